@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,9 @@ import msgspec
 from artemis.api.cli import api_client
 from artemis.api.cli.changes import user_name
 from artemis.api.cli.options import CliCommand, options, service_prefix, single_option
-from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, warn
+from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, hint, printable, show, warn
 from artemis.api.service.text import counted
-from artemis.errors import ArtemisError
+from artemis.errors import ArtemisError, InvalidInput
 
 _HARMLESS_FILE = re.compile(r".*\.(md|rst|bak|orig|rej|swp|tmp)|[^.]*|(?!.*\.(toml|ya?ml|json)).*\.txt", re.I | re.S)
 """Names of files that nobody expects to be applied."""
@@ -84,6 +85,8 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, **flags:
     files = FileSet([Path(each) for each in paths], os.environ)
     for ignored in [each for each in files.ignored if not _HARMLESS_FILE.fullmatch(each.name)][:10]:
         warn(f"{ignored} is ignored, because it does not end in .toml, .yaml, .yml or .json.")
+    for warning in files.warnings:
+        warn(str(warning))
     if files.set_source is not None and set_name not in (None, files.set_name):
         files.errors.append(files.set_source.error("", f"is {files.set_name!r}, but --set is {set_name!r}"))
     if flags["prune"] and not flags["prune_all"]:
@@ -127,12 +130,14 @@ def _default_name(path: Path) -> str:
 )
 @click.option("--keys", "key_prefixes", metavar="PREFIX", multiple=True, help="Only such keys. Repeatable.")
 @single_option("--set", "set_name", metavar="NAME", type=_set_name, strict=True, help="A name to write into the files.")
+@click.option("--with-values", is_flag=True, help="Write keys and URLs that came from variables in clear.")
 def export(
     directory: Path | None,
     format_name: str | None,
     services: tuple[str, ...],
     key_prefixes: tuple[str, ...],
     set_name: str | None,
+    with_values: bool,
 ) -> None:
     """Write the permanent instances, route rules, primaries, failover policies and keys as files for artemis apply.
 
@@ -143,6 +148,7 @@ def export(
     Example: artemis export registry --format yaml --service orders --keys config/orders/
     """
     from artemis.api.cli.apply import formats
+    from artemis.api.cli.apply.references import restore_originals
     from artemis.api.service.declarative.definitions import SECTIONS
 
     format_name = format_name or ("json" if options().json else "toml")
@@ -156,10 +162,20 @@ def export(
     api_client.allow_long_requests()
     found: dict[str, list[dict[str, Any]]] = {}
     unverified: list[str] = []
+    hidden: list[dict[str, Any]] = []
     for section in SECTIONS:
         prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
-        if rows := _read_section(section, list(prefixes) if services or key_prefixes else [""], unverified):
-            found[section] = rows
+        for page in _read_section(section, list(prefixes) if services or key_prefixes else [""]):
+            # Version 0.4.0 has neither field, and hides no such values.
+            if with_values and "unverified" in page and page.get("hidden") is None:
+                raise CommandError("--with-values requires version 0.6.0 on the node", EXIT_UNAVAILABLE)
+            if page["definitions"]:
+                found.setdefault(section, []).extend(page["definitions"])
+            unverified += page.get("unverified", ())
+            hidden += page.get("hidden") or ()
+            for sentence in page["skipped"]:
+                warn(f"Left out {sentence}.")
+    restore_originals(found, hidden, with_values=with_values)
     head = {} if set_name is None else {"set": set_name}
 
     if directory is None:
@@ -183,23 +199,21 @@ def export(
         )
 
 
-def _read_section(section: str, prefixes: list[str], unverified: list[str]) -> list[dict[str, Any]]:
-    """Return the definitions of a section, and add to ``unverified`` those that may contain a secret."""
+def _read_section(section: str, prefixes: list[str]) -> Iterator[dict[str, Any]]:
+    """Yield the cluster's listing of a section for each prefix."""
     from artemis.api.cli.apply.run import cluster_error
 
-    rows: list[dict[str, Any]] = []
     for prefix in sorted(set(prefixes)):
         if any(prefix != other and prefix.startswith(other) for other in prefixes):
             continue  # the shorter one covers it
         try:
-            page = api_client.read("apply/definitions", section=section, prefix=prefix)
+            try:
+                page = api_client.read("apply/definitions", section=section, prefix=prefix, hidden="true")
+            except InvalidInput:  # nodes before version 0.6.0 do not know the parameter
+                page = api_client.read("apply/definitions", section=section, prefix=prefix)
         except ArtemisError as exc:
             raise cluster_error(exc) from exc
-        rows += page["definitions"]
-        unverified += page.get("unverified", ())  # version 0.4.0 lacks it
-        for sentence in page["skipped"]:
-            warn(f"Left out {sentence}.")
-    return rows
+        yield page
 
 
 def _remark_on(found: dict[str, list[dict[str, Any]]]) -> None:
@@ -211,7 +225,7 @@ def _remark_on(found: dict[str, list[dict[str, Any]]]) -> None:
     checks = [check for instance in found.get("instances", ()) for check in instance.get("checks", ())]
     values = [value for check in checks for value in (check.get("url"), *check.get("headers", {}).values())]
     values += [key.get("value") for key in found.get("keys", ())]
-    if secrets := sum(isinstance(value, dict) for value in values):
+    if secrets := len({value["env"] for value in values if isinstance(value, dict)}):
         hint(f"The files refer to {counted(secrets, 'variable')} for secrets. Set them for another cluster.")
     if sum(map(len, found.values())) > OBJECTS_MAX or len(msgspec.json.encode(found)) > HttpSettings().body_bytes_max:
         warn("This is more than one apply takes. Export it in parts, with --service and --keys.")

@@ -6,13 +6,14 @@ import contextlib
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from msgspec import inspect
 
 from artemis.api.cli.apply import formats, locations
 from artemis.api.cli.apply.formats import SUFFIXES, Document
+from artemis.api.cli.apply.references import generated_variables
 from artemis.api.cli.apply.scanning import stable_scan
 from artemis.api.cli.apply.validation import INVALID, Validator, is_null
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, File, label_of
@@ -75,6 +76,7 @@ class FileSet:
         self.blank: list[Path] = []
         """Files with nothing but white space, as a failed export or download leaves them."""
         self.errors = [FileError(str(path), None, "", message) for path, message in scan.errors.items()]
+        self.warnings: list[FileError] = []
         self._environment = environment
         self._file_type = inspect.type_info(File)
         self._first_sources: dict[ObjectRef, Source] = {}
@@ -124,19 +126,33 @@ class FileSet:
         assert isinstance(self._file_type, inspect.StructType)
         validator = Validator(self._environment)
         fields = validator.fields(document.value, self._file_type, ()) or {}
+        if not validator.errors and (renamed := self._renamed_variables(fields, validator.variables)):
+            for path, variable in renamed.items():
+                message = f"{variable} is set, and takes the place of {validator.variables[path]}"
+                self.warnings.append(FileError(file, document.line_of(path), _field_name(path), message))
+            validator = Validator(self._environment, renamed)
+            fields = validator.fields(document.value, self._file_type, ()) or {}
         for path, message in validator.errors:
             self.errors.append(FileError(file, document.line_of(path), _field_name(path), message))
         if isinstance(name := fields.get("set"), str):
             self._name_set(name, Source(file, document, ("set",)))
-        variables: dict[locations.Path, dict[str, str]] = {}
-        for path, variable in validator.variables.items():
-            variables.setdefault(path[:2], {})[_field_name(path[2:])] = variable
+        variables = _by_definition(validator.variables)
         for section in SECTIONS:
             elements = fields.get(section)
             for position, definition in enumerate(elements if isinstance(elements, list) else ()):
                 if definition is not INVALID:
                     source = Source(file, document, (section, position), variables.get((section, position), {}))
                     self._define(section, definition, source)
+
+    def _renamed_variables(
+        self, sections: Mapping[str, Any], variables: Mapping[locations.Path, str]
+    ) -> dict[locations.Path, str]:
+        """Return the fields whose value comes from the variable that an export generates for them."""
+        generated = {
+            place: generated_variables(sections[str(place[0])][place[1]], names, self._environment)
+            for place, names in _by_definition(variables).items()
+        }
+        return {path: name for path in variables if (name := generated[path[:2]].get(_field_name(path[2:])))}
 
     def _name_set(self, name: str, source: Source) -> None:
         if self.set_source is None:
@@ -153,6 +169,14 @@ class FileSet:
             self.errors.append(source.error("", f"{label_of(ref)} is defined twice, also in {first.place}"))
         self.sources[f"{section}[{len(self.definitions[section])}]"] = source
         self.definitions[section].append(definition)
+
+
+def _by_definition(variables: Mapping[locations.Path, str]) -> dict[locations.Path, dict[str, str]]:
+    """Group the variables of a document by section and position."""
+    grouped: dict[locations.Path, dict[str, str]] = {}
+    for path, variable in variables.items():
+        grouped.setdefault(path[:2], {})[_field_name(path[2:])] = variable
+    return grouped
 
 
 def _field_name(path: locations.Path) -> str:

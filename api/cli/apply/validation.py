@@ -24,7 +24,9 @@ INVALID = object()
 class Validator:
     """Converts the values of one document into definitions."""
 
-    def __init__(self, environment: Mapping[str, str]) -> None:
+    def __init__(self, environment: Mapping[str, str], renamed: Mapping[Path, str] = {}) -> None:
+        """``renamed``: the variable to read for a field, instead of the one that it names."""
+        self._renamed = renamed
         self._environment = environment
         self.errors: list[tuple[Path, str]] = []
         self.variables: dict[Path, str] = {}
@@ -86,6 +88,7 @@ class Validator:
     def _resolved(self, value: object, path: Path) -> object:
         if not isinstance(value, Secret):
             return value
+        value = Secret(env=self._renamed.get(path, value.env))
         self.variables[path] = value.env
         # CI systems set a secret that does not exist to the empty string.
         if not (text := self._environment.get(value.env)):

@@ -32,10 +32,12 @@ async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def definitions(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the objects of one section of a file as definitions."""
-    given = read_parameters(request.query, ("section", "prefix", "after", *READ_PARAMETERS))
+    given = read_parameters(request.query, ("section", "prefix", "after", "hidden", *READ_PARAMETERS))
     section = SECTIONS.get(given.get("section", ""))
     if section is None:
         raise bad_request(f"section: must be one of {', '.join(SECTIONS)}")
+    if given.get("hidden", "false") not in ("true", "false"):
+        raise bad_request("hidden: must be true or false")
     try:
         after = msgspec.json.decode(given["after"], type=ObjectRef) if "after" in given else ObjectRef(section.kind)
     except (msgspec.DecodeError, UnicodeError):
@@ -47,6 +49,7 @@ async def definitions(deps: Dependencies, request: DialectRequest) -> ApiRespons
             "definitions": _verbatim(page.definitions),
             "skipped": page.skipped,
             "unverified": page.unverified,
+            "hidden": _verbatim(page.hidden) if given.get("hidden") == "true" else None,
             "next": None if page.last is None else msgspec.json.encode(page.last).decode(),
         }
 

@@ -108,7 +108,7 @@ def without_secrets(instance: PermanentInstance, secrets: StoredSecrets) -> Perm
         headers: dict[str, str | Secret] = {name: _variable("CHECK", *place, name) for name in check.headers}
         url = check.url
         if isinstance(url, str) and ("?" in url or secrets.covers(f"checks[{position}].url")):
-            url = _variable("CHECK", *place, "url")
+            url = url_reference(instance, numbers[position])
         checks.append(replace(check, url=url, headers=headers))
     return replace(instance, checks=checks)
 
@@ -137,8 +137,18 @@ def _check_numbers(instance: PermanentInstance, secrets: StoredSecrets) -> list[
 def key_without_secret(entry: KeyEntry, secrets: StoredSecrets) -> Key:
     """The definition of a key, with a reference in place of a value that came from a variable."""
     if secrets.covers("value"):
-        return Key(key=entry.key, value=_variable("KEY", entry.key), flags=entry.flags)
+        return Key(key=entry.key, value=key_reference(entry.key), flags=entry.flags)
     return describe_entry(entry)
+
+
+def key_reference(key: str) -> Secret:
+    """The variable that is generated for the value of a key."""
+    return _variable("KEY", key)
+
+
+def url_reference(instance: PermanentInstance, number: int) -> Secret:
+    """The variable that is generated for the URL of a check. The first check has the number 1."""
+    return _variable("CHECK", instance.service_id, instance.instance_id, str(number), "url")
 
 
 def _variable(prefix: str, *parts: str) -> Secret:

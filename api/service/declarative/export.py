@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from artemis.api.service.access.auth import Authorizer, Principal
-from artemis.api.service.declarative.definitions import GROUPS_MAX, Definition, Primary, label_of
+from artemis.api.service.declarative.definitions import (
+    GROUPS_MAX,
+    Definition,
+    PermanentInstance,
+    Primary,
+    Secret,
+    label_of,
+)
 from artemis.api.service.declarative.describing import (
     as_written,
+    describe_entry,
     describe_instance,
     describe_policy,
     describe_rule,
     foreign_protocol,
+    key_reference,
     key_without_secret,
+    url_reference,
     without_secrets,
 )
 from artemis.api.service.declarative.variables import secret_capable_fields, stored_secrets
@@ -38,6 +48,17 @@ Row = tuple[ObjectRef, Definition | str]
 """An object with its definition, or with the reason why it can have none."""
 
 
+class HiddenValue(msgspec.Struct):
+    """A value that a definition hides only because it came from a variable. The caller may read it anyway."""
+
+    reference: str
+    """The generated variable that stands for it in the definition."""
+    variable: str | None
+    """The variable that it came from. None if that no longer describes the value."""
+    field: str
+    value: str
+
+
 class ExportPage(NamedTuple):
     definitions: list[object]
     """Plain values, as they are written in files."""
@@ -45,6 +66,7 @@ class ExportPage(NamedTuple):
     """What is left out, such as each object that no definition can express."""
     unverified: list[str]
     """The objects with a value that may have come from a variable, which their apply did not record."""
+    hidden: list[HiddenValue]
     last: ObjectRef | None
     """Where the next page continues. None on the last page."""
 
@@ -63,7 +85,7 @@ class DefinitionReads:
         A token gets only the services to which it is limited, and the keys that it may read.
         """
         registry = self._node.registry
-        page, size, slicer = ExportPage([], [], [], None), 0, Slicer(HEAVY_BATCH_SIZE)
+        page, size, slicer = ExportPage([], [], [], [], None), 0, Slicer(HEAVY_BATCH_SIZE)
         if kind == "key":
             readable = self._authorizer.visible_prefixes(principal, "read-keys")
             if not after.name and not prefix.startswith(readable):
@@ -73,6 +95,7 @@ class DefinitionReads:
             rows = self._of_services(registry, kind, canonical(prefix), self._authorizer.scope_of(principal), after)
         try:
             async for ref, found in rows:
+                hidden: list[HiddenValue] = []
                 if kind == "key" and ref.name.startswith(RECEIPTS):
                     if _RECEIPTS_SKIPPED not in page.skipped:
                         page.skipped.append(_RECEIPTS_SKIPPED)
@@ -80,10 +103,12 @@ class DefinitionReads:
                     page.skipped.append(f"{label_of(ref)}: {found}")
                 else:
                     page.definitions.append(as_written(found))
+                    hidden = list(self._hidden_values(registry, ref, found))
+                    page.hidden.extend(hidden)
                     has_plain_value = any(isinstance(value, str) for _, value in secret_capable_fields(found))
                     if has_plain_value and stored_secrets(ref, registry).is_unknown:
                         page.unverified.append(label_of(ref))
-                row_bytes = len(msgspec.json.encode((ref, found)))
+                row_bytes = len(msgspec.json.encode((ref, found, hidden)))
                 size += row_bytes
                 if len(page.definitions) + len(page.skipped) >= PAGE_ROWS_MAX or size >= PAGE_BYTES_MAX:
                     return page._replace(last=ref)
@@ -91,6 +116,29 @@ class DefinitionReads:
         finally:
             await rows.aclose()
         return page
+
+    def _hidden_values(self, registry: Registry, ref: ObjectRef, definition: Definition) -> Iterator[HiddenValue]:
+        """The values behind the references of a definition, except for headers and queries, which no route shows."""
+        if not any(isinstance(value, Secret) for _, value in secret_capable_fields(definition)):
+            return
+        secrets = stored_secrets(ref, registry)
+        variables = secrets.variables if secrets.is_current else {}
+        if not isinstance(definition, PermanentInstance):
+            key = describe_entry(registry.keys.by_name[ref.name])
+            field = "value" if key.value_base64 is None else "value_base64"
+            yield HiddenValue(key_reference(ref.name).env, variables.get("value"), field, getattr(key, field))
+            return
+        record = registry.find(ref.instance_key)
+        assert record is not None
+        instance = registry.primaries.as_registered(record)
+        stored = describe_instance(instance, registry.health.definitions_of(record), self._home_region)
+        for position, check in enumerate(definition.checks):
+            url = stored.checks[position].url
+            if isinstance(check.url, Secret) and isinstance(url, str) and "?" not in url:
+                # ``apply`` derives the generated name from the position, so a check that has moved must keep it.
+                is_in_place = check.url == url_reference(definition, position + 1)
+                variable = variables.get(f"checks[{position}].url") if is_in_place else None
+                yield HiddenValue(check.url.env, variable, "url", url)
 
     async def _keys(
         self, registry: Registry, prefix: str, readable: tuple[str, ...], after: ObjectRef
