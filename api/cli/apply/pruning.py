@@ -1,11 +1,16 @@
 """Recognizes a ``--prune`` whose files may be incomplete, and asks a person before it deletes.
 
-Such a prune may just as well be intended, so a script only gets the warnings.
+Such a prune may just as well be intended, so a script only gets the warnings. A job may have a pseudo-terminal, so
+only an answer shows that there is a person, and the question has a timeout.
 """
 
 from __future__ import annotations
 
+import os
+import select
+import sys
 from collections.abc import Sequence
+from contextlib import suppress
 
 import click
 
@@ -17,34 +22,89 @@ from artemis.api.service.text import counted
 
 PATHS_SHOWN_MAX = 10
 DELETIONS_SHOWN_MAX = 50
+OBJECTION_S = 8.0
+"""How long a prune waits for an objection before it continues."""
+CONFIRMATION_S = 120.0
+"""How long a mass deletion waits for its confirmation before it fails."""
 
 
 def prune_warnings(files: FileSet, plan: ApplyResult) -> list[str]:
     """The reasons to doubt that the deletions of a plan are intended."""
-    deleted = sum(change.action == "delete" for change in plan.changes)
+    deleted = _deleted(plan)
     if not deleted:
         return []
     warnings = [
         f"{path} defines nothing and may have lost its content; --prune deletes {counted(deleted, 'object')}"
         for path in files.without_definitions[:PATHS_SHOWN_MAX]
     ]
-    existing = plan.unchanged + sum(change.action != "create" for change in plan.changes)
-    if deleted > 1 and 2 * deleted >= existing:
-        warnings.append(f"--prune deletes {deleted} of the {existing} objects of the set; are all its files named?")
+    if _is_mass_deletion(plan):
+        warnings.append(
+            f"--prune deletes {deleted} of the {_existing(plan)} objects of the set; are all its files named?"
+        )
     return warnings
 
 
+def _deleted(plan: ApplyResult) -> int:
+    return sum(change.action == "delete" for change in plan.changes)
+
+
+def _existing(plan: ApplyResult) -> int:
+    return plan.unchanged + sum(change.action != "create" for change in plan.changes)
+
+
+def _is_mass_deletion(plan: ApplyResult) -> bool:
+    deleted = _deleted(plan)
+    return deleted > 1 and 2 * deleted >= _existing(plan)
+
+
 def confirm_prune(set_name: str, plan: ApplyResult, warnings: Sequence[str]) -> None:
-    """Show the deletions, and raise ``CommandError`` unless the operator types the name of the set."""
+    """Show the deletions, and raise ``CommandError`` for any answer but the name of the set.
+
+    Without an answer the prune continues, unless it is a mass deletion outside CI.
+    """
     deletions = [change for change in plan.changes if change.action == "delete"]
     lines = list(report.change_lines(deletions[:DELETIONS_SHOWN_MAX]))
     if len(deletions) > DELETIONS_SHOWN_MAX:
         lines.append(f"and {len(deletions) - DELETIONS_SHOWN_MAX} more")
     lines += [printable(f"warning: {warning}") for warning in warnings]
-    click.echo("\n".join(lines), err=True)
-    try:
-        answer = click.prompt(f"Type {set_name} to continue", default="", show_default=False, err=True)
-    except click.Abort:  # Ctrl-C, or the end of the input
-        answer = ""
-    if answer.strip() != set_name:
+    is_ci = os.environ.get("CI", "").lower() not in ("", "0", "false")
+    needs_answer = _is_mass_deletion(plan) and not is_ci
+    if not needs_answer:
+        lines.append(f"The prune continues in {OBJECTION_S:g} s. Press Enter to cancel it.")
+    lines.append(f"Type {set_name} to continue: ")
+
+    answer = _ask("\n".join(lines), CONFIRMATION_S if needs_answer else OBJECTION_S)
+    if answer is None:
+        click.echo(err=True)
+        if needs_answer:
+            message = "not confirmed; nothing was changed. In a job, set CI=true or use --prune-all"
+            raise CommandError(message, EXIT_USAGE, "not-confirmed")
+    elif answer.strip() != set_name:
         raise CommandError("not confirmed; nothing was changed", EXIT_USAGE, "not-confirmed")
+
+
+def _ask(question: str, timeout_s: float) -> str | None:
+    """Return the line that is typed, or None if nobody answers. Ctrl-C and Ctrl-D are empty answers."""
+    was_readable = _wait_for_input(0)
+    try:
+        click.echo(question, nl=False, err=True)
+        if _is_in_background() or not _wait_for_input(timeout_s):
+            return None
+        line: str = sys.stdin.readline()
+    except (KeyboardInterrupt, UnicodeError):
+        return ""
+    # An input that had ended before the question, as under ``script </dev/null``, has not answered it.
+    return None if was_readable and not line else line
+
+
+def _wait_for_input(timeout_s: float) -> bool:
+    if sys.platform == "win32":  # ``select`` cannot wait for a console, so the read waits instead
+        return timeout_s > 0
+    return bool(select.select([sys.stdin], [], [], timeout_s)[0])
+
+
+def _is_in_background() -> bool:
+    """Whether reading the terminal would stop this process, as it does under ``timeout``."""
+    with suppress(OSError, AttributeError):  # not the controlling terminal, or Windows
+        return os.tcgetpgrp(sys.stdin.fileno()) != os.getpgrp()
+    return False

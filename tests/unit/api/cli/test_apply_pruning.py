@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import shutil
 from itertools import count
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from artemis.api.cli import changes
+from artemis.api.cli.apply import pruning
 from tests.support.applying import Site, write
 
 TEAM = Path("team")
@@ -133,6 +135,26 @@ def mishap(request, site):
 def answer_in_terminal(monkeypatch, text):
     monkeypatch.setattr(changes, "is_interactive", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
+    monkeypatch.setattr(pruning, "_wait_for_input", lambda timeout_s: timeout_s > 0)
+
+
+@pytest.mark.parametrize("ci", ["", "true"])
+@pytest.mark.parametrize("typed", [b"", b"\x04"], ids=["silent", "ended"])
+def test_without_an_answer_only_a_mass_deletion_outside_ci_fails(site, monkeypatch, mishap, ci, typed):
+    command, _, deletions = mishap
+    monkeypatch.setenv("CI", ci)
+    monkeypatch.setattr(changes, "is_interactive", lambda: True)
+    monkeypatch.setattr(pruning, "OBJECTION_S", 0)
+    monkeypatch.setattr(pruning, "CONFIRMATION_S", 0)
+    master, slave = os.openpty()
+    with open(master, "wb", buffering=0) as keyboard, open(slave) as terminal:
+        keyboard.write(typed)
+        monkeypatch.setattr("sys.stdin", terminal)
+        if deletions > 1 and not ci:
+            assert "--prune-all" in site.refused(command)
+        else:
+            site.run(command)
+            assert len(site.keys()) == 9 - deletions
 
 
 def test_an_unattended_prune_warns_of_files_that_may_be_incomplete(site, mishap):
