@@ -77,6 +77,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
           ``SSL_CERT_DIR``. The files of ``verify`` and ``cert`` are reloaded when they change.
         - ``token``: the bearer token, for a registry that enforces permissions. White space around it is ignored.
         - ``token_file``: a file with the token, instead of ``token``. Changes of the file apply to later calls.
+          Registrations, sessions and locks keep their token until it is refused.
         - ``cache_dir``: a directory in which followed services are cached, for processes that start during an outage.
 
         Proxy environment variables are ignored: behind a proxy, a refused connection says nothing about the node.
@@ -89,7 +90,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
             policy=policy or RetryPolicy(),
             rng=random.Random(environment.seed),
             new_request_id=lambda: uuid.uuid4().hex,
-            token_headers=AccessToken(token, token_file).headers,
+            token=AccessToken(token, token_file),
         )
         options = HttpOptions(
             uses_tls=any(node.startswith("https:") for node in factory.nodes.nodes),
@@ -196,3 +197,8 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         coordinator = self._for_handle().coordinator
         fields = {"name": name, "limit": limit, "value": to_bytes(value)}
         return self._lock_type(coordinator, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner)
+
+
+def access_token_of(client: BaseClient[Any, Any, Any, Any, Any, Any]) -> AccessToken:
+    """Return the token of a client, for the commands that are built on it."""
+    return client._parts.factory.token

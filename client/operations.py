@@ -284,7 +284,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         """Release all locks, unregister all instances and close the connections. A second call does nothing.
 
         A lock that a ``with`` statement or another thread or task has acquired only counts as lost. It is freed when
-        its holder releases it, or expires.
+        its holder releases it, or expires. If that thread has ended, the exit of the program frees it at the latest.
 
         This takes at most about 2 s, and another second with locks. What could not be given up in that time is logged,
         and expires with its TTL. Entering a ``with`` block opens a closed client again.

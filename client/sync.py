@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import atexit
 import os
+import time
 import warnings
 import weakref
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -15,15 +17,18 @@ from artemis.client.base import BaseClient
 from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.pool import BlockingPool
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
+from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.operations import ClientOperations
 from artemis.client.registration.registrations import Registration
 from artemis.client.runtime import greenlets
-from artemis.client.runtime.base import Environment
-from artemis.client.runtime.blocking import blocking, blocking_iterator
+from artemis.client.runtime.base import CLOSE_STEP_S, Environment
+from artemis.client.runtime.blocking import blocking, blocking_iterator, run_sync
 from artemis.client.runtime.threads import ThreadRuntime
 
 _Operations = ClientOperations[httpx.BaseTransport, Registration, Lock, Campaign, Keys, Session]
 _clients: weakref.WeakSet[ArtemisClient] = weakref.WeakSet()
+_unreleased: deque[Coordinator] = deque(maxlen=100)
+"""The latest closed clients that had to leave a lock to another thread. That thread may have ended by the exit."""
 
 
 class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign, Keys, Session]):
@@ -55,7 +60,18 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     history = blocking(_Operations.history)
     why = blocking(_Operations.why)
     request = blocking(_Operations.request)
-    _close = blocking(_Operations.close)
+
+    def _close(self) -> None:
+        parts = self._parts
+        run_sync(parts.close())
+        # A custom transport has just been closed, and cannot send a release later.
+        has_own_transport = parts.connection.can_interrupt
+        if has_own_transport and parts.coordinator.resources and parts.coordinator not in _unreleased:
+            _unreleased.append(parts.coordinator)
+
+    def _close_at_exit(self) -> None:
+        self._parts.runtime.is_exiting = True
+        self.close()
 
     def close(self) -> None:
         """Release all locks, unregister all instances and close the connections, like ``AsyncArtemisClient.close``.
@@ -76,7 +92,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
 
     def _open(self) -> None:
         super()._open()
-        _clients.add(self)
+        close_at_exit(self)
 
     @property
     def _needs_closing(self) -> bool:
@@ -97,10 +113,24 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
             self.close()
 
 
+def close_at_exit(client: object) -> None:
+    """Close ``client`` when the interpreter exits. Each ``ArtemisClient`` arranges this itself."""
+    if isinstance(client, ArtemisClient):
+        _clients.add(client)
+    else:
+        warnings.warn(f"a {type(client).__name__} cannot be closed at exit", RuntimeWarning, stacklevel=2)
+
+
 @atexit.register
 def _close_all() -> None:
     """Close the open clients at interpreter exit, so that their instances do not stay listed until the TTL expires."""
+    deadline = time.monotonic() + CLOSE_STEP_S
+    for coordinator in list(_unreleased):
+        if coordinator.runtime.pid == os.getpid():
+            coordinator.runtime.is_exiting = True
+            for resource in coordinator.resources:
+                run_sync(resource.give_up(max(0.001, deadline - time.monotonic())))
     for client in list(_clients):
         if client._needs_closing:
             warnings.warn("an ArtemisClient was not closed before the program ended", ResourceWarning, stacklevel=1)
-            client.close()
+            client._close_at_exit()

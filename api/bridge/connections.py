@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Generator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -18,13 +18,12 @@ from artemis.api.bridge.bridge import Bridge
 from artemis.api.bridge.consul.adapter import ConsulAdapter
 from artemis.api.bridge.consul.keys import KeyCopier
 from artemis.api.bridge.eureka import EurekaAdapter
-from artemis.api.bridge.http import Http
+from artemis.api.bridge.http import Http, TokenFile
 from artemis.api.bridge.java import JavaAdapter
 from artemis.api.bridge.settings import Settings, Status
 from artemis.api.mirror.probes import serve_probes
 from artemis.client import AsyncArtemisClient, InvalidInput
 from artemis.client.connection.certificates import tls_context
-from artemis.client.connection.tokens import AccessToken
 from artemis.text_files import decode_text
 
 
@@ -37,18 +36,6 @@ class OldCredentials(NamedTuple):
     cacert: Path | None = None
     cert: Path | None = None
     key: Path | None = None
-
-
-class _TokenFile(httpx.Auth):
-    """Sends the current content of a token file."""
-
-    def __init__(self, path: Path) -> None:
-        """Raises ``InvalidInput``."""
-        self._token = AccessToken(None, path)
-
-    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
-        request.headers.update(self._token.headers())
-        yield request
 
 
 def old_registry(urls: Sequence[str], credentials: OldCredentials) -> Http:
@@ -90,7 +77,7 @@ def _auth(urls: Sequence[httpx.URL], credentials: OldCredentials) -> httpx.Auth 
             if path is None and password is None:
                 raise click.UsageError("--old-user requires --old-password-file, or ARTEMIS_OLD_PASSWORD")
             logins.add((credentials.user, decode_text(path.read_bytes()).rstrip("\r\n") if path else password or ""))
-        token = None if credentials.token_file is None else _TokenFile(credentials.token_file)
+        token = None if credentials.token_file is None else TokenFile(credentials.token_file)
     except InvalidInput as exc:
         raise click.UsageError(f"cannot read the credentials of the old registry: {exc.rule}") from exc
     except (OSError, ValueError) as exc:

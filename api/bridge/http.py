@@ -6,7 +6,8 @@ import asyncio
 import mmap
 import ssl
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple, TypeVar
 from urllib.parse import urlencode
 
@@ -16,6 +17,7 @@ import msgspec
 from artemis.api.bridge.adapter import SourceError
 from artemis.api.mirror.backoff import retry_after_s
 from artemis.api.service.json_depth import decode_json
+from artemis.client.connection.tokens import AccessToken
 
 BODY_BYTES_MAX = 64 * 1024 * 1024
 """Bound of a decompressed listing. Eureka needs about 1.2 kB for an instance."""
@@ -55,6 +57,18 @@ class Response(NamedTuple):
         return f"HTTP {self.status} {text!r}" if text else f"HTTP {self.status}"
 
 
+class TokenFile(httpx.Auth):
+    """Sends the token that a file had at the start, or at the last ``Http.reload_token``."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises ``InvalidInput``."""
+        self.token = AccessToken(None, path)
+
+    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
+        request.headers.update(self.token.headers(is_ongoing=True))
+        yield request
+
+
 class Http:
     """The nodes of the old registry, with its credentials."""
 
@@ -76,6 +90,16 @@ class Http:
         self._idle: list[httpx.AsyncBaseTransport] = []
         """Each serves one request at a time. A shared pool examines all its connections for each request, and
         ``httpx.AsyncClient`` stores cookies without a limit."""
+
+    def reload_token(self) -> bool:
+        """Read the token file again, because its token was refused or cannot see everything. Return whether it changed.
+
+        All requests change together: a probe of permissions must speak for the token that has made the listing.
+        """
+        if not isinstance(self._auth, TokenFile) or not self._auth.token.has_changed():
+            return False
+        self._auth.token.adopt_file()
+        return True
 
     async def request(
         self,
@@ -106,6 +130,10 @@ class Http:
                 # httpx's timeouts apply to each read, so they would never end a response that trickles.
                 async with asyncio.timeout(timeout_s):
                     response = await self._send(url, request, bytes_max)
+                    if response.status in (401, 403) and response.status not in accept and self.reload_token():
+                        response = await self._send(url, request, bytes_max)
+                    elif response.status == 403:
+                        self.reload_token()  # the caller expects refusals, and has to see this one
             except TimeoutError:
                 errors.append(SourceError(f"{url}: no complete response within {timeout_s:g} s"))
             except (httpx.HTTPError, httpx.InvalidURL, zlib.error, OSError) as exc:

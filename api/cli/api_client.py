@@ -79,12 +79,17 @@ def connect_to(url: str, wait_s: float) -> ArtemisClient:
 
 def _new_client(urls: Sequence[str], policy: RetryPolicy) -> ArtemisClient:
     from artemis.client import ArtemisClient
+    from artemis.client.base import access_token_of
 
     verify, certificate = _tls()
     token_file = options().token_file
-    secret = token() if token_file is None else None  # the client reads a file itself, and again when it changes
+    secret = token() if token_file is None else None  # the client reads a file itself, and again after a refusal
     with _token_file_errors():
-        return ArtemisClient(urls, policy=policy, token=secret, token_file=token_file, verify=verify, cert=certificate)
+        client = ArtemisClient(
+            urls, policy=policy, token=secret, token_file=token_file, verify=verify, cert=certificate
+        )
+    access_token_of(client).is_kept_for_all_calls = True
+    return client
 
 
 def http() -> httpx.Client:

@@ -10,6 +10,7 @@ import click
 
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.client import AsyncArtemisClient, InvalidInput, RetryPolicy
+from artemis.client.base import access_token_of
 from artemis.client.connection.nodes import split_nodes
 from artemis.client.environment import environment_token
 
@@ -34,7 +35,7 @@ def artemis_client(
     except InvalidInput as exc:
         raise click.UsageError(str(exc)) from exc
     try:
-        return AsyncArtemisClient(
+        client = AsyncArtemisClient(
             split_nodes(servers),
             region_id=region,
             policy=POLICY,
@@ -47,6 +48,8 @@ def artemis_client(
         if exc.field == "token_file":
             raise click.UsageError(f"--token-file {exc.rule}") from exc
         raise click.UsageError(f"cannot create a client of Artemis: {exc}") from exc
+    access_token_of(client).is_kept_for_all_calls = True
+    return client
 
 
 def listen_address(text: str) -> tuple[str, int]:

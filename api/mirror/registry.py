@@ -7,6 +7,7 @@ registering it again, which watchers would see, and it rejects a whole batch for
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -14,6 +15,8 @@ from msgspec.structs import asdict
 
 from artemis.api.mirror.leadership import Fence, Leadership
 from artemis.client import AsyncArtemisClient, Instance, InvalidInput, LockLost, Refused
+from artemis.client.base import access_token_of
+from artemis.client.connection.tokens import using_file_token
 from artemis.model import InstanceKey, NativeRegistration, identity
 
 PAGE_SIZE = 1_000
@@ -82,8 +85,17 @@ class Registry:
 
     async def renew(self, writes: Iterable[Write]) -> set[InstanceKey]:
         """Renew leases. Return the instances that are gone, or that somebody else has registered since."""
+        rows = list(map(_reference, writes))
+        failed = await self._renew_rows(rows)
+        # The response does not say which failures are refusals of the token.
+        if failed and access_token_of(self.client).has_changed():
+            with using_file_token(), suppress(Refused):
+                failed = await self._renew_rows(row for row in rows if _key_of(row) in failed)
+        return failed
+
+    async def _renew_rows(self, rows: Iterable[Row]) -> set[InstanceKey]:
         failed: set[InstanceKey] = set()
-        for batch in _batches(map(_reference, writes)):
+        for batch in _batches(rows):
             # The cluster does not fence renewals. A late one only extends a lease that the successor has adopted.
             if self._leadership is not None:
                 self._leadership.check()
@@ -92,6 +104,17 @@ class Registry:
         return failed
 
     async def _write(self, changes: Iterable[Row]) -> dict[InstanceKey, Result]:
+        if not access_token_of(self.client).has_changed():
+            return await self._write_rows(changes)
+        # The file's new token may cover services that the kept one does not.
+        rows = list(changes)
+        results = await self._write_rows(rows)
+        failed = {key for key, result in results.items() if result.error and not result.is_conflict}
+        with using_file_token(), suppress(Refused):
+            results |= await self._write_rows(row for row in rows if _key_of(row) in failed)
+        return results
+
+    async def _write_rows(self, changes: Iterable[Row]) -> dict[InstanceKey, Result]:
         results: dict[InstanceKey, Result] = {}
         for batch in _batches(changes):
             try:
@@ -110,7 +133,7 @@ class Registry:
                 return {_key_of(batch[0]): Result(error="the instance is too large")}
             if exc.code == "http-413":
                 half = len(batch) // 2
-                return await self._write(batch[:half]) | await self._write(batch[half:])
+                return await self._write_rows(batch[:half]) | await self._write_rows(batch[half:])
             if exc.code != "http-404" or fence is not None or "native" in batch[0]:
                 raise
             return await self._write_to_older_node(batch)

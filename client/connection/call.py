@@ -11,6 +11,7 @@
    handshakes of a fleet that retries in haste keep a cluster overloaded.
 6. If a node rejects the timeout, or the duration of a long poll, as too long, the request is repeated with half of it.
    Later calls keep to the shorter limit.
+7. If the token is refused and its file has another by now, the call continues with that one, once.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import math
 import random
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Generic, NoReturn, TypeVar
 
 from artemis.client.connection.actions import (
@@ -43,7 +44,8 @@ from artemis.client.connection.responses import (
     decode_warnings,
     is_not_applied,
 )
-from artemis.client.errors import Attempt, ClusterUnavailable
+from artemis.client.connection.tokens import REFUSAL_CODES, AccessToken
+from artemis.client.errors import Attempt, ClusterUnavailable, Refused
 from artemis.client.results import Provenance
 from artemis.errors import ArtemisError, InvalidInput
 
@@ -184,7 +186,11 @@ class Call(Generic[T_co]):
         retries: RetryBudget,
         session: ClientSession,
         rng: random.Random,
+        token: AccessToken | None = None,
     ) -> None:
+        self._token = token
+        self._replaced_token_status: int | None = None
+        """The HTTP status that refused the first token, once the call has changed to that of the file."""
         self._operation = operation
         self._policy = policy
         self._nodes = nodes
@@ -217,6 +223,11 @@ class Call(Generic[T_co]):
     def definite(self) -> bool:
         """False if a failed attempt may have been applied, or still may be."""
         return all(attempt.definite for attempt in self._attempts)
+
+    @property
+    def token_headers(self) -> dict[str, str]:
+        """The header with the token of the latest attempt."""
+        return {name: value for name, value in self._operation.headers.items() if name == "authorization"}
 
     def step(self, event: AttemptResult | None, now: float) -> Action[T_co]:
         """Return the next action, or raise the call's final error.
@@ -316,7 +327,12 @@ class Call(Generic[T_co]):
                 self._session.observe_revision(provenance, revision_at_start=self._revision_at_start, current=current)
                 self._session.succeeded(self._operation.what, provenance.consistency, now)
                 self._session.log_warnings(decode_warnings(response))
+                # A token that only lacks one permission may still be the right one for all other calls.
+                if self._token is not None and self._replaced_token_status == 401:
+                    self._token.keep(self.token_headers)
                 return Done(result.value)
+            case Refused() if result.code in REFUSAL_CODES and self._replace_token(response):
+                return self._send(now)
             case ArtemisError() if response.status == 401:
                 self._token_rejections[self._node] = result
                 self._record_attempt(result.message, True, now, reached=True)
@@ -331,6 +347,18 @@ class Call(Generic[T_co]):
             case Retryable():
                 self._session.retry_after.note(self._node, self._operation.path, response.headers, now, self._rng)
                 return self._on_failure(result.reason, is_not_applied(response), now, reached=True)
+
+    def _replace_token(self, refusal: HttpResponse) -> bool:
+        """Change to the token that the file has now. Return False if there is no other to try."""
+        if self._token is None or self._replaced_token_status is not None:
+            return False
+        current = self._token.file_headers()
+        if current == self.token_headers or refusal.headers.get("x-artemis-outcome") == "unknown":
+            return False
+        self._operation = replace(self._operation, headers={**self._operation.headers, **current})
+        self._replaced_token_status = refusal.status
+        self._token_rejections.clear()
+        return True
 
     def _lower_limit(self, rejected_field: str) -> bool:
         """Halve the timeout or the wait that a node has rejected. Return False for other fields, and at 1 ms."""

@@ -16,6 +16,7 @@ from artemis.client.connection.call import Call, ClientSession, Operation
 from artemis.client.connection.nodes import NodeSelector
 from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.client.connection.responses import Parser
+from artemis.client.connection.tokens import AccessToken
 from artemis.client.results import CONSISTENCIES, Consistency, Reply
 from artemis.errors import InvalidInput
 from artemis.model import Member
@@ -33,15 +34,14 @@ class CallFactory:
         policy: RetryPolicy,
         rng: random.Random,
         new_request_id: Callable[[], str],
-        token_headers: Callable[[], Mapping[str, str]] = dict,
+        token: AccessToken | None = None,
     ) -> None:
         if not isinstance(policy, RetryPolicy):
             raise InvalidInput("policy", f"must be a RetryPolicy, not {policy!r}")
         self.policy = policy
         self.rng = rng
         self._new_request_id = new_request_id
-        self.token_headers = token_headers
-        """Returns the header with the current access token. All attempts of a call send the same one."""
+        self.token = token or AccessToken(None, None)
         self.nodes = NodeSelector(nodes, rng)
         self.session = ClientSession()
         self._retries = RetryBudget()
@@ -129,13 +129,14 @@ class CallFactory:
         backoff_s_max: Callable[[float], float] | None = None,
         background: bool = False,
         wait_ms: int | None = None,
+        is_ongoing: bool = False,
     ) -> Call[T]:
         """Build a call. An empty ``body`` makes it a GET request.
 
         ``changes`` marks a write, which gets a request ID unless it is ``idempotent``. Without ``policy``, the client's
-        policy applies, shortened to ``budget_s``.
+        policy applies, shortened to ``budget_s``. ``is_ongoing`` selects the token; see ``AccessToken.headers``.
         """
-        merged = {"accept": "application/json", **self.token_headers(), **headers}
+        merged = {"accept": "application/json", **self.token.headers(is_ongoing=is_ongoing), **headers}
         if body:
             merged["content-type"] = "application/json"
         if changes and not idempotent and "x-artemis-request-id" not in merged:
@@ -155,6 +156,7 @@ class CallFactory:
             retries=retries or self._retries,
             session=self.session,
             rng=self.rng,
+            token=None if "authorization" in headers else self.token,  # a session chooses its token itself
         )
 
 

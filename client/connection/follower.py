@@ -79,7 +79,11 @@ class Follower(Generic[EventT]):
         runtime = self._runtime
         # While the watch runs, any thread or event loop of its process may read the cache.
         if runtime.is_closed or runtime.pid != os.getpid() or not self.is_running:
-            self._ensure_running()
+            if not runtime.is_frozen_copy:
+                self._ensure_running()
+            elif not self._is_behind:
+                self._is_behind = True
+                logger.warning("%s does not run in a forked child, which reads its parent's last data", self._what)
         if self._first_outcome is not None and runtime.is_blocking:
             run_sync(self._wait_for_first_outcome())
 

@@ -1,10 +1,17 @@
-"""The access token of a client: a fixed one, or the current content of a file."""
+"""The access token of a client: a fixed one, or the content of a file.
+
+A changed file may hold the successor of this client's token, or the token of another program for which a script has
+reused the file. Only a refusal tells which. So work that is under way keeps its token until the cluster refuses it.
+"""
 
 from __future__ import annotations
 
 import logging
 import os
 import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 
 from artemis.errors import InvalidInput
@@ -13,6 +20,19 @@ from artemis.text_files import decode_text, parse_token
 logger = logging.getLogger("artemis.client")
 
 FILE_BYTES_MAX = 4096
+REFUSAL_CODES = ("http-401", "http-403", "no-permission")
+
+_prefers_file = ContextVar("artemis_prefers_token_file", default=False)
+
+
+@contextmanager
+def using_file_token() -> Iterator[None]:
+    """Make the calls in this block send the file's current token, to repeat what the kept token was refused."""
+    previous = _prefers_file.set(True)
+    try:
+        yield
+    finally:
+        _prefers_file.reset(previous)
 
 
 class AccessToken:
@@ -23,6 +43,10 @@ class AccessToken:
         self._path: Path | None = None
         """The file that is read again for each call."""
         self._is_failing = False
+        self._kept = self._token
+        """The token of work that is under way."""
+        self.is_kept_for_all_calls = False
+        """Set by commands, because all their calls continue the work that they were started for."""
         if token_file is None:
             return
         if token is not None:
@@ -31,11 +55,31 @@ class AccessToken:
             raise InvalidInput("token_file", f"must be a path, not {type(token_file).__name__}")
         path = Path(token_file)
         self._token = read_token(path)
+        self._kept = self._token
         if path.is_file():  # a pipe can be read only once
             # Symbolic links are not resolved, because Kubernetes replaces them when a Secret changes.
             self._path = path.absolute()
 
-    def headers(self) -> dict[str, str]:
+    def headers(self, *, is_ongoing: bool = False) -> dict[str, str]:
+        """Return the header for a call. ``is_ongoing``: the call continues earlier work, as a heartbeat does."""
+        if (is_ongoing or self.is_kept_for_all_calls) and not _prefers_file.get():
+            return _headers_of(self._kept)
+        return self.file_headers()
+
+    def has_changed(self) -> bool:
+        """Whether the file has another token than the kept one."""
+        return self.file_headers() != _headers_of(self._kept)
+
+    def adopt_file(self) -> None:
+        """Keep the file's current token from now on."""
+        self.keep(self.file_headers())
+
+    def keep(self, headers: Mapping[str, str]) -> None:
+        """Keep the token in ``headers`` from now on."""
+        if headers:
+            self._kept = headers["authorization"].removeprefix("Bearer ")
+
+    def file_headers(self) -> dict[str, str]:
         """Return the header with the current token. While the file is unusable, the previous token stays in use."""
         if self._path is not None:
             try:
@@ -45,7 +89,11 @@ class AccessToken:
                 if not self._is_failing:
                     logger.warning("the previous token stays in use: %s", exc)
                 self._is_failing = True
-        return {} if self._token is None else {"authorization": f"Bearer {self._token}"}
+        return _headers_of(self._token)
+
+
+def _headers_of(token: str | None) -> dict[str, str]:
+    return {} if token is None else {"authorization": f"Bearer {token}"}
 
 
 def read_token(path: Path) -> str:

@@ -91,6 +91,11 @@ class CampaignHandle(Generic[LockT]):
         return f"<{type(self).__name__} {self._lock.name!r} {'primary' if self.is_primary else 'not primary'}>"
 
     async def shut_down(self, budget_s: float | None) -> None:
+        """Resign, and wait up to ``budget_s`` seconds until ``on_deposed`` has returned and the lock is released."""
+        await self.give_up(budget_s)
+        await self.wait_released(budget_s)
+
+    async def give_up(self, budget_s: float | None) -> None:
         """Resign, without waiting for the end of the term."""
         if os.getpid() == self._pid:  # a forked child leaves the campaign to its parent
             self._resigned.set()
@@ -184,7 +189,6 @@ class AsyncCampaign(CampaignHandle[AsyncLock]):
     async def resign(self) -> None:
         """End the campaign. If the instance is the primary, ``on_deposed`` runs and then the next one is elected."""
         await self.shut_down(None)
-        await self.wait_released(None)
 
 
 def _takes_an_argument(callback: Callable[..., Any]) -> bool:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
 from weakref import WeakSet
 
 from artemis.client.connection.factory import checked_ttl
+from artemis.client.connection.tokens import REFUSAL_CODES, using_file_token
 from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.keeper import CANCEL_S, RELEASED, SessionKeeper, process_name
@@ -17,6 +19,9 @@ from artemis.client.errors import ClientClosed, Refused
 from artemis.errors import InvalidInput
 
 logger = logging.getLogger("artemis.client")
+
+_enclosing_blocks = ContextVar[tuple["Contender", ...]]("artemis_enclosing_blocks", default=())
+"""The contenders whose ``with`` statements enclose the running code. An asyncio task inherits its creator's."""
 
 
 class Contender:
@@ -51,6 +56,9 @@ class Contender:
         """Whether ``acquire`` has begun and ``release`` has not followed."""
         self._is_abandoned = False
         self._open_blocks = 0
+        self._helpers: dict[object, Callable[[], bool]] = {}
+        """The threads or tasks that may have acquired the lock for the body of an open ``with`` statement, each with a
+        function that tells whether its job has ended."""
         self._callers = WeakSet[object]()
         """The threads or tasks that have called ``acquire``."""
         self._refused = WeakSet[object]()
@@ -94,8 +102,7 @@ class Contender:
                     if keeper.token is not None and keeper.is_alive:
                         keeper.holder = caller
                         keeper.is_in_block = is_in_block
-                        if is_in_block:
-                            self._open_blocks += 1
+                        self._note_holder(caller, is_in_block=is_in_block)
                         self.tenure = keeper
                         return True
                 await keeper.close()
@@ -107,6 +114,27 @@ class Contender:
         await self.free(CANCEL_S)
         return False
 
+    def _note_holder(self, holder: object, *, is_in_block: bool) -> None:
+        """Record what ``leave_block`` has to know about a new tenure."""
+        runtime = self._client.runtime
+        self._forget_ended_helpers()
+        self._callers.add(holder)
+        self._helpers.pop(holder, None)
+        enclosing = [each for each in _enclosing_blocks.get() if each._open_blocks]
+        if is_in_block:
+            self._open_blocks += 1
+            _enclosing_blocks.set((*enclosing, self))
+        elif self._open_blocks and (runtime.is_blocking or self in enclosing):  # the threads of a pool inherit nothing
+            self._helpers[holder] = runtime.watch_job()
+
+    def _forget_ended_helpers(self) -> list[object]:
+        """Return the helpers whose jobs have ended. They are no rivals, so a later job of theirs may release."""
+        ended = [helper for helper, has_ended in self._helpers.items() if has_ended()]
+        for helper in ended:
+            del self._helpers[helper]
+            self._callers.discard(helper)
+        return ended
+
     async def _wait_in_queue(self, give_up_at: float) -> bool:
         """Wait with a new session until it holds the lock or ends. Return False after a timeout."""
         client = self._client
@@ -117,6 +145,11 @@ class Contender:
             if not await keeper.claim({**self._fields, "queue": self.timeout_s > 0}):
                 return False
         except Refused as exc:
+            if exc.code in REFUSAL_CODES and keeper.token_headers != client.factory.token.file_headers():
+                # A session belongs to its token, so the file's new token needs a session of its own.
+                await keeper.close(CANCEL_S)
+                with using_file_token():
+                    return await self._wait_in_queue(give_up_at)
             if exc.code != calls.SESSION_NOT_FOUND:
                 raise
             return True
@@ -156,15 +189,28 @@ class Contender:
         await tenure.close()
 
     async def leave_block(self) -> None:
-        """End a ``with`` statement. If its body has released the lock, another thread or task may hold it by now."""
+        """End a ``with`` statement. If its body has released the lock, another thread or task may hold it by now.
+
+        A job that acquired the lock and ended, as with ``asyncio.wait_for`` or a pool, did so for the body. One that is
+        still running may be working under the lock, and keeps it.
+        """
         runtime = self._client.runtime
         with self._state_lock():
             tenure = self.tenure
             assert tenure is not None
             self._open_blocks -= 1
-            # ``ExitStack`` can end a block in another thread or task than the one that began it.
-            is_own = tenure.holder is runtime.current_task() or (tenure.is_in_block and not self._open_blocks)
-            if not is_own or tenure is not self._keeper:
+            _enclosing_blocks.set(tuple(each for each in _enclosing_blocks.get() if each is not self))
+            is_own = tenure.holder is runtime.current_task()
+            if not self._open_blocks:
+                ended_helpers = self._forget_ended_helpers()
+                self._helpers.clear()
+                # ``ExitStack`` can end a block in another thread or task than the one that began it.
+                is_own = is_own or tenure.is_in_block or tenure.holder in ended_helpers
+            if tenure is not self._keeper:
+                return
+            if not is_own:
+                if not tenure.is_in_block:
+                    logger.warning("the lock %r was not released: another thread or task holds it", self.name)
                 return
             self._keeper = None
             self._is_acquired = False

@@ -17,11 +17,11 @@ class OwnedResource(Protocol):
     instance_key: InstanceKey | None
     """The instance whose unregistration ends it too."""
 
-    async def shut_down(self, budget_s: float) -> None:
+    async def give_up(self, budget_s: float) -> None:
         """Give the resource up within ``budget_s`` seconds, or tell the application's code that uses it to stop."""
 
     async def wait_released(self, budget_s: float) -> None:
-        """After ``shut_down``, wait up to ``budget_s`` seconds until that code has stopped."""
+        """After ``give_up``, wait up to ``budget_s`` seconds until that code has stopped."""
 
 
 class Coordinator:
@@ -60,14 +60,18 @@ class Coordinator:
 
     async def close(self) -> None:
         """Close all sessions and end all campaigns."""
+        await self._give_up(self.resources)
+
+    @property
+    def resources(self) -> tuple[OwnedResource, ...]:
+        """The open sessions and campaigns. After ``close``, those that were left to their holders."""
         with self.runtime.lock:
-            resources = tuple(self._owned)
-        await self._give_up(resources)
+            return tuple(self._owned)
 
     async def _give_up(self, resources: Sequence[OwnedResource]) -> None:
         clock = self.runtime.clock
         deadline = clock() + CLOSE_STEP_S
         for resource in resources:
-            await resource.shut_down(max(0.001, deadline - clock()))
+            await resource.give_up(max(0.001, deadline - clock()))
         for resource in resources:
             await resource.wait_released(max(0.0, deadline - clock()))

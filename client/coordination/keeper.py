@@ -100,11 +100,10 @@ class SessionKeeper:
         """Create a session. It is not renewed before ``start``."""
         client.runtime.check_usable()
         body = {"name": name, "ttl_ms": ttl_ms}
-        headers = client.factory.token_headers()
         what = "creation of a session"
-        call = calls.post(client.factory, what, "/sessions/create", body, calls.SessionResponse, headers=headers)
+        call = calls.post(client.factory, what, "/sessions/create", body, calls.SessionResponse)
         response = await client.connection.call(call)
-        return cls(client, response.session, ttl_ms, call.applied_not_before, headers)
+        return cls(client, response.session, ttl_ms, call.applied_not_before, call.token_headers)
 
     @classmethod
     async def open(cls, client: Coordinator, name: str, ttl_ms: int) -> SessionKeeper:
@@ -230,10 +229,14 @@ class SessionKeeper:
         finally:
             self._closed.set()
 
-    async def shut_down(self, budget_s: float) -> None:
+    async def give_up(self, budget_s: float) -> None:
         """End the session because the client closes. A lock under which work may be running is left to its holder."""
         self.end("the client was closed")
-        if self.holder is None or not (self.is_in_block or self._client.runtime.may_be_working(self.holder)):
+        runtime = self._client.runtime
+        if runtime.is_exiting and self.holder is not None and self.deadline < runtime.clock():
+            return  # the lock has expired, so a request could only delay the exit
+        will_leave_block = self.is_in_block and not runtime.is_exiting
+        if self.holder is None or not (will_leave_block or runtime.may_be_working(self.holder)):
             await self.close(budget_s)
 
     async def wait_released(self, budget_s: float) -> None:
@@ -306,7 +309,7 @@ class SessionKeeper:
         code = error.code if isinstance(error, Refused) else None
         if code == calls.SESSION_NOT_FOUND:
             self._end_within(MARGIN * self._ttl_s, _EXPIRED)
-        elif code in _TOKEN_REFUSED and (current := self._client.factory.token_headers()) != self.token_headers:
+        elif code in _TOKEN_REFUSED and (current := self._client.factory.token.file_headers()) != self.token_headers:
             self.token_headers = current  # a new secret under the same token name still owns the session
         elif code in _TOKEN_REFUSED:
             # This may be a restored cluster, which knows neither the token nor the lock.

@@ -47,6 +47,10 @@ def address_of(instance: Instance) -> Address:
     return key_of(instance)
 
 
+def _was_tried(instance: Instance, tried: Collection[Address]) -> bool:
+    return address_of(instance) in tried or key_of(instance) in tried
+
+
 class _Failure(NamedTuple):
     at: float
     avoid_s: float
@@ -157,7 +161,7 @@ class Balancer:
         any_status: bool,
         tried: Collection[Address] = (),
     ) -> Instance | None:
-        """Pick an instance that has not failed recently, preferably in ``zone_id``, and none at a ``tried`` address.
+        """Pick an instance that has not failed recently, preferably in ``zone_id``, and none that was ``tried``.
 
         If all have failed recently, return the one that failed longest ago.
         """
@@ -165,7 +169,7 @@ class Balancer:
         all_eligible = not failures and not tried
 
         def is_eligible(instance: Instance) -> bool:
-            return all_eligible or (address_of(instance) not in tried and not failures.avoids(instance, now))
+            return all_eligible or (not _was_tried(instance, tried) and not failures.avoids(instance, now))
 
         zone = canonical(zone_id)
         for scope in (zone, "") if zone and zone in self._zones else ("",):
@@ -178,7 +182,7 @@ class Balancer:
                         return instance
             if found := _least_recently_failed(filter(is_eligible, rotation.items), failures):
                 return found
-        left = (instance for instance in self._rotation(any_status, "").items if address_of(instance) not in tried)
+        left = (instance for instance in self._rotation(any_status, "").items if not _was_tried(instance, tried))
         return _least_recently_failed(left, failures)
 
     def next_instance(self, any_status: bool) -> Instance | None:

@@ -96,13 +96,16 @@ class RegistrationCalls:
             retries=None if budget_s is None else self._retries,
             backoff_s_max=_backoff_limit(leases),
             background=budget_s is not None and bool(leases),
+            is_ongoing=True,
         )
 
     def unregister(self, leases: Sequence[Lease], budget_s: float = math.inf) -> Call[BatchResult]:
         """Unregister the instances of ``leases``, within ``budget_s`` seconds."""
         body = wire.encode_instances([(lease.instance, None, lease.expected) for lease in leases])
         what = f"unregistration of {describe(leases)}"
-        return self._factory.new_call(what, wire.UNREGISTER_PATH, _parse_batch, body, changes=True, budget_s=budget_s)
+        return self._factory.new_call(
+            what, wire.UNREGISTER_PATH, _parse_batch, body, changes=True, budget_s=budget_s, is_ongoing=True
+        )
 
     def report(self, lease: Lease, verdict: str, note: str, name: str | None) -> Call[None]:
         """Build a report to a TTL check. Like a renewal it is idempotent, so it needs no request ID."""
@@ -120,6 +123,7 @@ class RegistrationCalls:
             idempotent=True,
             retries=self._retries,
             backoff_s_max=lambda _: ttl_s / 6,
+            is_ongoing=True,
         )
 
     def stored_registrations(self, leases: Sequence[Lease], after: str | None, budget_s: float) -> Call[InstancePage]:
@@ -138,13 +142,18 @@ class RegistrationCalls:
             budget_s=budget_s,
             retries=self._retries,
             backoff_s_max=_backoff_limit(leases),
+            is_ongoing=True,
         )
 
     def changes_since(self, lease: Lease, revision: int, budget_s: float) -> Call[PollResult]:
         """Read the changes to the service of ``lease`` after ``revision``, without waiting for new ones."""
         query = urlencode({"since": revision, "wait": 0, "services": lease.key.service_id})
         return self._factory.new_call(
-            f"changes of {describe([lease])}", f"{wire.WATCH_PATH}?{query}", responses.parse_poll, budget_s=budget_s
+            f"changes of {describe([lease])}",
+            f"{wire.WATCH_PATH}?{query}",
+            responses.parse_poll,
+            budget_s=budget_s,
+            is_ongoing=True,
         )
 
     def heartbeat(self, batch: HeartbeatBatch) -> Call[BatchResult]:
@@ -167,6 +176,7 @@ class RegistrationCalls:
             retries=self._retries,
             backoff_s_max=_backoff_limit(batch.leases),
             background=batch.kind == "renew",
+            is_ongoing=True,
         )
 
 

@@ -73,8 +73,14 @@ class LeaseKeeper:
         elif self._scheduler.leases:
             self._start_heartbeats()
 
+    def _choose_token(self) -> None:
+        """Take the token of a new registration. One heartbeat renews all leases, so the earlier ones share it."""
+        token = self._connection.factory.token
+        token.keep(token.headers())
+
     async def register_permanent(self, lease: Lease, expected: Precondition) -> None:
         """Register an instance that needs no heartbeats."""
+        self._choose_token()
         await self._registrar.write_permanent(lease, expected)
 
     async def register_all(self, leases: Sequence[Lease], *, wait: bool) -> None:
@@ -93,6 +99,7 @@ class LeaseKeeper:
 
     async def register(self, leases: Sequence[Lease], expected: Precondition, *, wait: bool) -> None:
         """Register ``leases`` in one request, or leave that to the heartbeat loop, and keep them alive."""
+        self._choose_token()
         if not wait:
             for lease in leases:
                 lease.registration_done = self._runtime.new_event()
@@ -222,6 +229,8 @@ class LeaseKeeper:
         else:
             failed, started_at = await registrar.write_heartbeat(batch)
             failed, of_workers = await registrar.resolve_conflicts(batch, failed)
+        if any(failure.code == "no-permission" for failure in failed):
+            self._connection.factory.token.adopt_file()  # for the next attempt
         with self._runtime.lock:
             return self._scheduler.complete(batch, failed, started_at, self.clock(), of_workers)
 

@@ -73,6 +73,8 @@ class Runtime(ABC):
         self._custom_wait = environment.wait
         self._reset_callbacks: list[ResetCallback] = []
         self.is_closed = False
+        self.is_exiting = False
+        """Whether the interpreter exits, so that only daemon threads still run."""
         self.owner: object = None
         """Keeps the client from being collected, and thereby closed, while its handles or tasks are in use."""
         self.pid = os.getpid()
@@ -135,6 +137,11 @@ class Runtime(ABC):
         """Wait for the background tasks to end, and cancel the remaining ones if that is possible."""
 
     @property
+    def is_frozen_copy(self) -> bool:
+        """Whether the caller may read the caches of the parent process, although nothing can update them here."""
+        return False
+
+    @property
     def forks_without_the_gil(self) -> bool:
         """Whether this is uWSGI's master process. A worker that it forks while a thread holds the GIL deadlocks."""
         return False
@@ -142,6 +149,10 @@ class Runtime(ABC):
     @abstractmethod
     def current_task(self) -> object:
         """The identity of the running thread or asyncio task."""
+
+    @abstractmethod
+    def watch_job(self) -> Callable[[], bool]:
+        """Return a function that tells whether the caller's job has ended: its task, or the function of its thread."""
 
     @abstractmethod
     def may_be_working(self, task: object) -> bool:

@@ -46,6 +46,15 @@ class EventLoopRuntime(Runtime):
         """Whether an event loop has used the client."""
         return self._loop is not None
 
+    @property
+    def is_frozen_copy(self) -> bool:
+        # A worker of ``multiprocessing`` may read a view. A child with an event loop can have a client of its own.
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return os.getpid() != self.pid and not self.is_closed
+        return False
+
     def check_context(self) -> None:
         pid = os.getpid()
         if pid != self.pid and self._loop is not None:
@@ -104,6 +113,10 @@ class EventLoopRuntime(Runtime):
 
     def current_task(self) -> object:
         return asyncio.current_task()
+
+    def watch_job(self) -> Callable[[], bool]:
+        task = asyncio.current_task()
+        return lambda: task is not None and task.done()
 
     def may_be_working(self, task: object) -> bool:
         # ``asyncio.wait_for`` and ``gather`` run a coroutine in a task that ends with it.

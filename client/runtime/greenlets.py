@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import atexit
 import importlib
+import math
 import os
 import socket
+import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
 from artemis.client.runtime.signal_safe_event import SignalSafeEvent
 
+POLL_S = 0.05
 EXIT_WAIT_S = 10.0
 """Twice the longest request of the default policy."""
 
@@ -73,6 +76,13 @@ class GeventEvent:
 def new_event() -> SignalSafeEvent | GeventEvent:
     """Create an event that blocks only the thread or greenlet that waits for it."""
     return GeventEvent() if socket_patcher() == "gevent" else SignalSafeEvent()
+
+
+def poll(event: SignalSafeEvent, timeout_s: float | None) -> None:
+    """Wait for an event from before gevent's patch, whose own ``wait`` would block all greenlets of this thread."""
+    deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    while not event.is_set() and (remaining_s := deadline - time.monotonic()) > 0:
+        _gevent().sleep(min(POLL_S, remaining_s))
 
 
 def threads_are_greenlets() -> bool:

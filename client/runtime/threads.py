@@ -18,12 +18,14 @@ import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 
-from artemis.client.errors import ClientClosed
 from artemis.client.runtime import greenlets
 from artemis.client.runtime.base import Environment, Runtime, T, Work
 from artemis.client.runtime.blocking import run_sync
 from artemis.client.runtime.greenlets import GeventEvent, socket_patcher
+from artemis.client.runtime.jobs import ThreadJob
 from artemis.client.runtime.signal_safe_event import SignalSafeEvent
+
+_OWN_THREADS = ("artemis-client-", "artemis-memory-registry")
 
 _task_pid = ContextVar[int | None]("artemis_task_pid", default=None)
 """The process that started the running background task. None in the application's code."""
@@ -83,14 +85,13 @@ class _ThreadTask:
 
 
 class ThreadRuntime(Runtime):
-    """A runtime on threads. It survives a fork, and monkey-patching unless real threads are already running."""
+    """A runtime on threads. It survives a fork, and monkey-patching."""
 
     is_blocking = True
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
         self._socket_type = socket.socket
-        self._patched_too_late: str | None = None
 
     def _begin_context(self) -> None:
         super()._begin_context()
@@ -106,30 +107,22 @@ class ThreadRuntime(Runtime):
             return
         with _context_locks.setdefault(pid, _thread.RLock()):
             if pid != self.pid:
-                self._patched_too_late = None
                 self._reset()
-            elif socket.socket is not self._socket_type and (patcher := socket_patcher()):
-                if self._tasks:
-                    self._patched_too_late = patcher
-                else:
-                    self._reset()  # the old events and connections would block all greenlets
+            elif socket.socket is not self._socket_type and socket_patcher() and not self._tasks:
+                # The old events would block all greenlets. Threads that are already running still need them.
+                self._reset()
             # Last, so that other threads wait for the reset.
             self._socket_type = socket.socket
             self.pid = pid
-
-    def check_usable(self) -> None:
-        super().check_usable()
-        if self._patched_too_late is not None:
-            raise ClientClosed(
-                f"{self._patched_too_late} patched the standard library after the client had started its threads; "
-                "patch before the first use of the client, best in the first line of the program"
-            )
 
     def new_event(self) -> SignalSafeEvent | GeventEvent:
         return greenlets.new_event()
 
     async def _wait(self, event: SignalSafeEvent | GeventEvent, timeout_s: float | None) -> None:
-        event.wait(timeout_s)
+        if isinstance(event, SignalSafeEvent) and greenlets.threads_are_greenlets():
+            greenlets.poll(event, timeout_s)
+        else:
+            event.wait(timeout_s)
 
     def stop_if_inherited(self) -> None:
         if _task_pid.get() not in (None, os.getpid()):
@@ -165,9 +158,20 @@ class ThreadRuntime(Runtime):
     def current_task(self) -> object:
         return threading.current_thread()
 
+    def watch_job(self) -> Callable[[], bool]:
+        return ThreadJob().has_ended
+
     def may_be_working(self, task: object) -> bool:
-        # Even a thread that has ended may have handed its work to another.
-        return task is not (threading.main_thread() if greenlets.is_deferred_handler() else threading.current_thread())
+        caller = threading.main_thread() if greenlets.is_deferred_handler() else threading.current_thread()
+        if task is caller:
+            return False
+        threads = set(threading.enumerate())
+        if task in threads:
+            return True
+        if self.is_exiting:
+            return False
+        # A thread that has ended may have handed its work to any other of the application. Greenlets are not listed.
+        return socket_patcher() is not None or any(map(_may_run_application, threads - {caller}))
 
     async def run_file_io(self, work: Callable[[], T]) -> T:
         return work()
@@ -201,6 +205,11 @@ class ThreadRuntime(Runtime):
 
     async def start_callback(self, work: Work) -> None:
         await work()
+
+
+def _may_run_application(thread: threading.Thread) -> bool:
+    """Whether work under a lock may run on ``thread``. Of the client's own threads, a campaign's runs such work."""
+    return not thread.name.startswith(_OWN_THREADS) or thread.name == "artemis-client-campaign"
 
 
 async def _await(result: Awaitable[object]) -> None:

@@ -230,7 +230,7 @@ client.close()
     [
         *[(order, "works") for order in ("first", "without threads", "after the import", "after the constructor")],
         ("after a lookup", "works"),
-        ("after a thread", "gevent patched the standard library after the client had started its threads; patch"),
+        ("after a thread", "works"),
         ("after an SSLContext", "verify: is an SSLContext from before gevent patched the standard library; patch"),
     ],
 )

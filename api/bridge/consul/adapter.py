@@ -56,6 +56,7 @@ class ConsulAdapter(Adapter):
     async def probe(self) -> None:
         await self._http.request("GET", "/v1/catalog/services", bytes_max=BODY_BYTES_MAX)
         if missing := await self._visibility.missing_permissions():
+            self._http.reload_token()
             raise SourceError(missing[0])
 
     async def watch(self) -> None:
@@ -76,6 +77,8 @@ class ConsulAdapter(Adapter):
                 self._missing_permissions = missing_permissions
             listing = await self._verify_absences(listing)
         listing.hidden = missing_permissions + self._visibility.hidden_results()
+        if listing.hidden:
+            self._http.reload_token()
         is_restored = self._restore_count != self._restores.count
         listing.is_complete = self._reset_count == self._catalog.reset_count and not is_restored
         self._reset_count = self._catalog.reset_count

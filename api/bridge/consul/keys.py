@@ -280,6 +280,8 @@ class KeyCopier:
         servers = frozenset(f"{each.node_id}@{each.joined_index}" for each in await read_servers(self._http))
         modify_indexes = {each.key: each.modify_index for each in keys}
         is_blind = is_filtered(response) or not await self._deletions[prefix].may_read_prefix()
+        if is_blind:
+            self._http.reload_token()
         return KeyListing(index_of(response), servers, modify_indexes, is_blind, period, restore_count), wanted
 
     async def _apply(self, plan: _Plan) -> bool:

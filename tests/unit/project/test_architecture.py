@@ -156,9 +156,10 @@ LAYERS = {
     ),
     CLIENT: (
         "asgi gunicorn kubernetes testing",
+        "balancer policy registrations views",
         "listings",
         "__init__",
-        "aiohttp requests transports",
+        "aiohttp exits requests transports",
         "service_calls",
         "aio sync",
         "operations",
@@ -168,7 +169,7 @@ LAYERS = {
         "discovery environment registration serving traffic",
         "connection",
         "runtime",
-        "cache_files checks errors exits local_instances results supervisor",
+        "cache_files checks errors local_instances results supervisor",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above.

@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from multiprocessing.pool import ThreadPool
 
 import pytest
 
@@ -131,6 +132,21 @@ def test_a_lock_that_its_holder_never_releases_expires_after_the_client_is_close
     assert not is_taken(client)
 
 
+@pytest.mark.parametrize("has_other_thread", [False, True])
+def test_closing_frees_the_lock_of_an_ended_thread_unless_another_may_have_it(
+    running, client, monkeypatch, has_other_thread
+):
+    of_pytest = set(threading.enumerate()) - {threading.current_thread()}
+    monkeypatch.setattr(threading, "enumerate", lambda listed=threading.enumerate: set(listed()) - of_pytest)
+    with ThreadPoolExecutor(1) as pool, running.client() as closing:
+        lock = closing.lock("job")
+        in_new_thread(lock.acquire)
+        if has_other_thread:
+            pool.submit(lambda: None)
+    assert is_taken(client) == has_other_thread
+    lock.release()
+
+
 def test_closing_the_client_inside_a_with_statement_frees_the_lock_at_its_end(running, client):
     closing = running.client()
     with closing.lock("job"):
@@ -226,13 +242,84 @@ def test_a_refused_thread_does_not_disturb_one_that_waits(client):
     assert not is_taken(client)
 
 
-def test_a_with_statement_that_released_early_leaves_the_next_holder_alone(client, other_thread):
+def in_new_thread(function):
+    thread = threading.Thread(target=function)
+    thread.start()
+    thread.join()
+
+
+@pytest.fixture(params=["executor", "multiprocessing", "thread"])
+def delegate(request, other_thread):
+    with ThreadPool(1) as pool:
+        yield {"executor": other_thread, "multiprocessing": pool.apply, "thread": in_new_thread}[request.param]
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_with_statement_releases_what_a_finished_job_has_acquired(client, delegate, is_wrapped):
     lock = client.lock("job")
-    with lock:
+    for pauses in 1, 2:
+        with lock:
+            for _ in range(pauses):
+                delegate(lock.release)
+                assert not lock.held
+                delegate((lambda: lock.acquire()) if is_wrapped else lock.acquire)
+                assert lock.held
+        assert not is_taken(client)
+
+
+@pytest.mark.parametrize("how", ["with", "acquire", "in a function", "in a coroutine"])
+def test_a_with_statement_leaves_the_lock_to_a_running_job(client, how):
+    lock = client.lock("job")
+    working, finish = threading.Event(), threading.Event()
+
+    def work():
+        {"with": lock.__enter__, "in a function": lambda: lock.acquire()}.get(how, lock.acquire)()
+        working.set()
+        finish.wait(60)
         lock.release()
-        assert other_thread(lock.acquire)
-    assert (lock.held, is_taken(client)) == (True, True)
-    other_thread(lock.release)
+
+    async def work_in_loop():
+        lock.acquire()
+        await asyncio.to_thread(lambda: (working.set(), finish.wait(60)))
+        lock.release()
+
+    with ThreadPoolExecutor(1) as pool:
+        with lock:
+            lock.release()
+            job = pool.submit(asyncio.run, work_in_loop()) if how == "in a coroutine" else pool.submit(work)
+            assert working.wait(60)
+        was_taken = is_taken(client)
+        finish.set()
+        job.result()
+    assert (was_taken, is_taken(client)) == (True, False)
+
+
+@pytest.mark.parametrize("through", [lambda work: asyncio.wait_for(work, 60), asyncio.gather, lambda work: work])
+@pytest.mark.parametrize("is_rival", [False, True])
+def test_with_asyncio_a_with_statement_releases_only_what_its_body_has_acquired(running, through, is_rival):
+    async def main():
+        async def rival():
+            await released.wait()
+            await through(lock.acquire())
+            working.set()
+            await asyncio.Event().wait()
+
+        released, working = asyncio.Event(), asyncio.Event()
+        async with running.async_client() as client:
+            lock = client.lock("job")
+            task = asyncio.create_task(rival())
+            async with lock:
+                await lock.release()
+                if is_rival:
+                    released.set()
+                    await working.wait()
+                else:
+                    await through(lock.acquire())
+            assert lock.held == is_rival
+            task.cancel()
+            await lock.release()
+
+    asyncio.run(main())
 
 
 def test_a_with_statement_may_end_in_another_thread(client, other_thread):

@@ -1,0 +1,54 @@
+"""Work that is under way keeps its token until that is refused, whatever is written into the file."""
+
+import asyncio
+from contextlib import suppress
+
+import httpx
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from artemis.api.bridge.http import Http, TokenFile
+from artemis.client import ArtemisClient, Refused
+from artemis.client.base import access_token_of
+
+STATUSES = st.fixed_dictionaries(dict.fromkeys("abc", st.sampled_from([200, 401, 403])))
+
+
+def answering(statuses, sent):
+    def handle(request):
+        sent.append(request.headers["authorization"].removeprefix("Bearer "))
+        return httpx.Response(statuses[sent[-1]], stream=httpx.ByteStream(b"{}"))
+
+    return httpx.MockTransport(handle)
+
+
+@given(steps=st.lists(st.tuples(st.sampled_from("abc"), STATUSES), max_size=6), is_command=st.booleans())
+def test_a_command_tries_the_file_only_after_a_refusal_and_an_application_at_once(tmp_path_factory, steps, is_command):
+    path = tmp_path_factory.mktemp("token") / "token"
+    path.write_text(kept := "a")
+    statuses, sent = {}, []
+    with ArtemisClient(["n1", "n2", "n3"], token_file=path, transport=answering(statuses, sent)) as client:
+        access_token_of(client).is_kept_for_all_calls = is_command
+        for in_file, current in steps:
+            path.write_text(in_file)
+            statuses.update(current)
+            sent.clear()
+            with suppress(Refused):
+                client.request("/api/keys/put", body={"key": "k"})
+            first = kept if is_command else in_file
+            assert (sent[0], sent[-1]) == (first, first if statuses[first] == 200 else in_file)
+            if (statuses[first], statuses[in_file]) == (401, 200):
+                kept = in_file
+
+
+@pytest.mark.parametrize(("status", "expected"), [(200, "aa"), (401, "abb"), (403, "abb")])
+def test_the_bridge_keeps_the_token_of_the_old_registry_until_it_is_refused(tmp_path, status, expected):
+    path = tmp_path / "token"
+    path.write_text("a")
+    sent = []
+    http = Http(["http://old.test"], auth=TokenFile(path), transport=answering({"a": status, "b": 200}, sent))
+    path.write_text("b")
+    for _ in range(2):
+        asyncio.run(http.request("GET", "/"))
+    assert "".join(sent) == expected
