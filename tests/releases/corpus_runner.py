@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import subprocess
+import sysconfig
 import tomllib
 import uuid
 from contextlib import suppress
@@ -31,6 +32,12 @@ class Program:
     @property
     def name(self):
         return str(self.path.relative_to(CORPUS))
+
+    @property
+    def node_flags(self):
+        """The flags of a line ``# Node flags: …``."""
+        line = re.search(r"^# Node flags: (.*)$", self.path.read_text("utf-8"), re.MULTILINE)
+        return tuple(line[1].split()) if line else ()
 
     def runs_on(self, release):
         return release == WORKING_TREE or Version(release.version) >= Version(self.since)
@@ -69,6 +76,7 @@ def run(program, node, directory):
         NAME=name,
         SUPPORT=str(CORPUS / "support"),
         PYTHONPATH=str(CORPUS / "support"),
+        TEST_PACKAGES=sysconfig.get_path("platlib"),
         WORKING_TREE_BIN=str(Installation.bin),
     )
     work = directory / "work"

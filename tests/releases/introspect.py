@@ -16,7 +16,7 @@ from importlib.metadata import entry_points
 
 DOCUMENTED_MODULES = {
     "artemis.client.asgi": ["lifespan"],
-    "artemis.client.exits": ["exit_on_sigterm"],
+    "artemis.client.exits": ["exit_on_sigterm", "close_at_exit"],
     "artemis.client.testing": ["registry"],
 }
 CREATED_BY_THE_CLIENT = {"Registration", "AsyncRegistration", "ServiceView"}

@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack
 from functools import cache
+from importlib.util import find_spec
 
 import pytest
 
@@ -21,18 +22,20 @@ RUNS = [
 
 @pytest.fixture(scope="module")
 def node_of(current, tmp_path_factory):
-    """Returns a node of a release, which all its programs share."""
+    """Returns a node of a release, which all its programs with the same flags share."""
     with ExitStack() as stack:
 
         @cache
-        def node_of(release):
+        def node_of(release, flags):
             try:
                 installation = current if release == WORKING_TREE else Installation(release.install())
             except ReleaseUnavailable as exc:
                 pytest.skip(str(exc))
             directory = tmp_path_factory.mktemp(release.version)
             # The other tests shorten this wait, which breaks the locks of 0.4.0's client.
-            return stack.enter_context(installation.node(directory, free_ports(2), without="--watch-wait-ms-max"))
+            return stack.enter_context(
+                installation.node(directory, free_ports(2), *flags, without="--watch-wait-ms-max")
+            )
 
         yield node_of
 
@@ -41,7 +44,9 @@ def node_of(current, tmp_path_factory):
 @pytest.mark.cluster
 @pytest.mark.parametrize(("release", "program"), RUNS)
 def test_a_program_gives_its_result(node_of, release, program, tmp_path):
-    result, stderr = corpus_runner.run(program, node_of(release), tmp_path)
+    if "gevent" in program.name and not find_spec("gevent"):
+        pytest.skip("gevent is not available for this version of Python")
+    result, stderr = corpus_runner.run(program, node_of(release, program.node_flags), tmp_path)
     assert result == program.expected_result(release), f"the result:\n{result}\nstderr:\n{stderr}"
 
 

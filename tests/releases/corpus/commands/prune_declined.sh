@@ -1,0 +1,12 @@
+# An operator declines a prune whose files look incomplete.
+mkdir files
+echo "# Nothing yet." > files/later.yaml
+echo "keys: [{key: $NAME/a, value: a}, {key: $NAME/b, value: b}]" > files/keys.yaml
+artemis apply -f files --set "$NAME" >&2
+echo "keys: [{key: $NAME/a, value: a}]" > files/keys.yaml
+python "$SUPPORT/terminal.py" no artemis apply -f files --set "$NAME" --prune
+
+# Result since 0.5.0:
+# [exit 2]
+# [key NAME/a]
+# [key NAME/b]
