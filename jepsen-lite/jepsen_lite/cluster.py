@@ -66,7 +66,7 @@ def node_command() -> list[str]:
     return [str(Path(sys.executable).with_name("artemis-node"))]
 
 
-_given = set[int]()
+_given_at: dict[int, float] = {}
 
 
 def free_ports(count: int) -> list[int]:
@@ -85,15 +85,13 @@ def free_ports(count: int) -> list[int]:
     if setting.exists():
         lowest_ephemeral = int(setting.read_text().split()[0])
     start = min(10_000, lowest_ephemeral // 2) + os.getpid() % HARNESSES
-    own = range(start, lowest_ephemeral, HARNESSES)
-    if len(own) - len(_given) < 2 * count:
-        _given.clear()
-    candidates = [port for port in own if port not in _given]
+    candidates = list(range(start, lowest_ephemeral, HARNESSES))
     random.shuffle(candidates)
+    candidates.sort(key=lambda port: _given_at.get(port, 0.0))
     ports: list[int] = []
     for port in candidates:
         if len(ports) == count:
-            _given.update(ports)
+            _given_at.update(dict.fromkeys(ports, time.monotonic()))
             return ports
         with socket.socket() as probe:
             try:
