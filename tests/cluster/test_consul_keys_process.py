@@ -14,6 +14,7 @@ from tools.local_cluster import free_ports
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_workers_serve_keys_locks_and_node_metadata(tmp_path):
     flags = "--consul", "--readers=2", "--consul-node-meta=rack=007", "--watch-wait-ms-max=60000"
     with Installation().node(tmp_path, free_ports(2), *flags) as node, ThreadPoolExecutor(4) as pool:

@@ -21,6 +21,7 @@ def register(cluster, name):
     httpx.post(url, content=body, headers={"content-type": "application/json"}, timeout=READY_S).raise_for_status()
 
 
+@pytest.mark.slow
 def test_a_storm_of_hangups_from_the_first_import_to_the_exit_harms_no_process(tmp_path):
     cluster = Cluster(tmp_path, size=1, arguments=[f"--dns-listen={HOST}:{free_ports(1)[0]}", "--readers=1"])
     node, done = cluster.nodes["n1"], threading.Event()

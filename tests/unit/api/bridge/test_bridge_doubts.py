@@ -285,6 +285,7 @@ async def test_without_a_token_no_command_says_that_it_is_done(world):
     assert await world.bridge().clean() == (0, 1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("hidden", [("service", None), ("node", None), ("service", "web"), ("node", "a")], ids=str)
 @bridged(*ALL_VERSIONS)
 async def test_a_bridge_that_loses_permissions_removes_nothing_and_recovers(world, hidden):

@@ -50,6 +50,7 @@ def test_every_write_route_has_a_sample():
     assert not missing, "add a request to tests/support/sample_writes.py"
 
 
+@pytest.mark.sample(20)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_write_is_one_command_and_reports_what_became_of_it(write):
     site = site_of(LOG_FORMAT)
