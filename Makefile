@@ -30,10 +30,10 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run run-regions demo example screenshots test test-slow test-tools test-rest upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
+.PHONY: help .venv run run-regions demo example screenshots test test-slow test-tools test-rest test-interpreter test-repeats upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
 
 help:  ## list the targets
-	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 .venv: $(INSTALLED)  ## the virtual environment, rebuilt when pyproject.toml or requirements/ change
 
@@ -67,18 +67,31 @@ screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the 
 	@$(BIN)/python -m tools.screenshots
 
 test: $(INSTALLED)  ## quick tests of every feature, on all cores; choose with ARGS="-k name"
-	$(PYTEST) $(WORKERS) -m "not slow and not tools" --hypothesis-profile=quick $(ARGS)
+	$(PYTEST) $(WORKERS) -m "not slow and not tools" --hypothesis-profile=quick $(TESTS) $(ARGS)
 
-test-slow: $(INSTALLED)  ## the product's other tests: all seeds and examples, real faults, third-party programs, installations, earlier releases
-	$(PYTEST) $(SLOW_WORKERS) -m "(slow or hypothesis) and not tools" $(ARGS)
+test-slow: $(INSTALLED)  ## the product's other tests: more seeds, all examples, real faults, third-party programs, installations, earlier releases
+	$(PYTEST) $(SLOW_WORKERS) -m "(slow or hypothesis) and not tools and not repetition" $(ARGS)
 
 test-tools: $(INSTALLED)  ## tests of the testing tools: planted bugs, checkers, harness, benchmarks
-	$(PYTEST) $(WORKERS) -m tools $(ARGS)
+	$(PYTEST) $(WORKERS) -m "tools and not repetition" $(ARGS)
 
 test-rest: $(INSTALLED)  ## test-slow and test-tools in one run, which is faster than one after the other
-	$(PYTEST) $(SLOW_WORKERS) -m "slow or hypothesis or tools" $(ARGS)
+	$(PYTEST) $(SLOW_WORKERS) -m "(slow or hypothesis or tools) and not repetition" $(ARGS)
 
-upgrade-test: $(INSTALLED)  ## a rolling upgrade from each release (tools/releases.txt) under load
+# The client, real processes, and the code that is closest to asyncio, ssl, the garbage collector and the recursion limit.
+INTERPRETER_TESTS := tests/cluster tests/unit/client tests/unit/consensus $(addprefix tests/unit/api/,http server workers) \
+	$(addprefix tests/contract/,golden test_bounded_work.py test_http_reading.py test_http_transport.py) \
+	$(addprefix tests/unit/project/,test_extras.py test_python_versions.py)
+
+test-interpreter:  ## the part of make test that depends most on the version of Python
+	$(MAKE) test TESTS="$(INTERPRETER_TESTS)"
+
+test-repeats: $(INSTALLED)  ## before a release: further seeds, the middle releases, and all of make test on the newest Python
+	$(PYTEST) $(SLOW_WORKERS) -m "repetition" $(ARGS)
+	@$(BIN)/python -m tools.upgrade --middle
+	$(MAKE) test PYTHON=python3.15 VENV=.venv-3.15
+
+upgrade-test: $(INSTALLED)  ## a rolling upgrade from the oldest and the newest release (tools/releases.txt) under load
 	@$(BIN)/python -m tools.upgrade
 
 secure-test: $(INSTALLED)  ## an open cluster gets TLS and tokens, and then new certificates, under load
@@ -114,7 +127,7 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 	$(BIN)/deptry tests tools benchmarks jepsen-lite --ignore DEP002
 	$(BIN)/mypy
 
-verify: lint test test-rest  ## all that CI checks, except upgrade-test
+verify: lint test test-rest  ## all that CI checks, except upgrade-test and the newest Python
 
 fix: $(INSTALLED)  ## fix format and import order, and regenerate the reference pages
 	$(BIN)/ruff check --fix .

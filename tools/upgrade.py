@@ -1,6 +1,6 @@
-"""``make upgrade-test``: a rolling upgrade from each release to this version, under load.
+"""``make upgrade-test``: a rolling upgrade from the oldest and the newest release to this version, under load.
 
-``python -m tools.upgrade COMMIT`` starts from another commit.
+``python -m tools.upgrade --middle`` starts from the releases between them, and ``… COMMIT`` from another commit.
 
 Three members of the release are replaced one by one. The first one goes back and forth, since an upgrade can be
 rolled back until the last member runs the new version. Applications keep their leases and look each other up meanwhile.
@@ -8,6 +8,7 @@ rolled back until the last member runs the new version. Applications keep their 
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import subprocess
@@ -145,11 +146,17 @@ def upgrade_from(release: Release) -> bool:
     return not failures
 
 
-def main(names: list[str]) -> int:
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m tools.upgrade", description="Test rolling upgrades under load.")
+    origins = parser.add_mutually_exclusive_group()
+    origins.add_argument("commits", nargs="*", default=[], metavar="COMMIT", help="default: oldest and newest release")
+    origins.add_argument("--middle", action="store_true", help="the releases between the oldest and the newest")
+    options = parser.parse_args(arguments)
+    oldest, *middle, newest = releases()
     try:
         # Resolved, because the commit names the cached environment, and HEAD~1 is another commit tomorrow.
-        chosen = [Release(git("rev-parse", "--verify", name).decode().strip(), name) for name in names]
-        passed = [upgrade_from(release) for release in chosen or releases()]
+        chosen = [Release(git("rev-parse", "--verify", name).decode().strip(), name) for name in options.commits]
+        passed = [upgrade_from(release) for release in chosen or (middle if options.middle else [oldest, newest])]
     except ReleaseUnavailable as error:
         print(f"make upgrade-test: {error}", file=sys.stderr)
         return 1

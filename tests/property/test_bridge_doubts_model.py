@@ -237,7 +237,8 @@ def _quick_retries(monkeypatch):
     monkeypatch.setattr(keys, "WAIT_S", 0.05)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.ci_sample(8)
+@pytest.mark.sample(1)
 @pytest.mark.usefixtures("_quick_retries")
 @pytest.mark.parametrize("seed", SEEDS)
 @bridged(MockConsul, MockNewerConsul, MockEureka, MockJava)

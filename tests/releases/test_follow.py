@@ -21,6 +21,7 @@ with ArtemisClient([sys.argv[1]]) as client:
 """
 
 
+@pytest.mark.ci_sample(2)
 def test_the_client_follows_a_service_at_a_node_that_does_not_stream(comparison, tmp_path):
     with comparison.old.node(tmp_path, free_ports(2)) as old_node:
         done = comparison.new.run("python", "-c", FOLLOW, old_node.url)

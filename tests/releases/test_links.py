@@ -10,7 +10,8 @@ from tools.releases import releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-WITH_LINKS = [release for release in releases() if release.version not in ("0.1.0", "0.2.0")]
+OLDEST, *MIDDLE, NEWEST = (release for release in releases() if release.version not in ("0.1.0", "0.2.0"))
+WITH_LINKS = [OLDEST, *(pytest.param(release, marks=pytest.mark.repetition) for release in MIDDLE), NEWEST]
 
 
 def command(node, *arguments):

@@ -96,12 +96,14 @@ def shell_facts(release, installation, directory):
     return facts
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_the_shell_sessions_of_the_manual_end_the_same(comparison, tmp_path):
     before = shell_facts(comparison.release, comparison.old, tmp_path / "old")
     assert surface.breaks(before, shell_facts(comparison.release, comparison.new, tmp_path / "new")) == []
 
 
+@pytest.mark.ci_sample(2)
 def test_the_commands_of_the_release_read_from_this_version(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     expected = {command: done.returncode for command, done in comparison.before.commands.items()}
@@ -173,6 +175,7 @@ def test_a_member_starts_with_its_old_configuration_and_data(comparison, tmp_pat
         start_and_stop(installation, tmp_path / "log", port, f"--config={config}", *flags)
 
 
+@pytest.mark.ci_sample(2)
 def test_convert_config_keeps_its_results(comparison, tmp_path):
     (tmp_path / "java.properties").write_text(JAVA_PROPERTIES)
     facts = []

@@ -20,6 +20,7 @@ def passes_probe(cluster, node):
     return serves_stale_reads(status_of(cluster, node))
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("size", [3, 5])
@@ -85,6 +86,7 @@ def test_the_probe_passes_without_a_quorum_until_the_node_restarts():
     assert not cluster.world.run_until_true(lambda: passes_probe(cluster, "n1"), within=10)
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_new_addresses_among_other_faults(seed):

@@ -34,7 +34,9 @@ def fresh_seeds(count: int) -> list[int]:
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("seed", [*FIXED_SEEDS, *fresh_seeds(10)])
+@pytest.mark.parametrize(
+    "seed", [*FIXED_SEEDS, *(pytest.param(seed, marks=pytest.mark.repetition) for seed in fresh_seeds(10))]
+)
 def test_every_invariant_holds(seed: int) -> None:
     report = simulate(seed, SECONDS)
     assert report.acknowledged > 0

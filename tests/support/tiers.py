@@ -1,4 +1,4 @@
-"""A pytest plugin that divides long tests between ``make test`` and ``make test-slow``, and schedules all tests."""
+"""A pytest plugin that divides tests between ``make test``, ``test-slow`` and ``test-repeats``, and schedules them."""
 
 import re
 from collections import Counter, defaultdict
@@ -19,8 +19,10 @@ LONGEST_FIRST = (
 )
 """Long units of work start first, and short ones fill the gaps at the end."""
 
-SHARE_RELEASE_DATA = [f"tests/releases/test_{name}.py" for name in ("programs", "stored_data", "surface")]
-"""In these files, the tests with a version in their id share the data that this release wrote."""
+SHARE_A_RELEASE = [
+    f"tests/releases/test_{name}.py" for name in ("corpus", "follow", "links", "programs", "stored_data", "surface")
+]
+"""In these files, the tests with a version in their id share that release's installation, nodes and data."""
 
 
 @pytest.hookimpl(tryfirst=True)  # before the option -m reads the marks
@@ -30,6 +32,7 @@ def pytest_collection_modifyitems(items):
     if repeated:
         raise pytest.UsageError(f"tests share an id: {', '.join(repeated)}")
 
+    mark_repetitions(items)
     mark_unsampled_cases(items)
     for item in items:
         if item.get_closest_marker("slow") or item.get_closest_marker("tools"):
@@ -37,14 +40,35 @@ def pytest_collection_modifyitems(items):
     items.sort(key=start_order)
 
 
+def cases_by_test(items, marker):
+    """Yield the cases of each test that has the marker, and the marker's argument."""
+    found = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker(marker):
+            found[item.parent, item.originalname].append(item)
+    for cases in found.values():
+        yield cases, *cases[0].get_closest_marker(marker).args
+
+
+def mark_repetitions(items):
+    """Of a test with ``@pytest.mark.ci_sample(n)``, mark all but ``n`` evenly spaced cases as repetitions.
+
+    The last case stays, and from two on also the first: of releases, the newest and the oldest.
+    """
+    for cases, size in cases_by_test(items, "ci_sample"):
+        last = len(cases) - 1
+        sampled = {last, *(number * last // (size - 1) for number in range(size - 1))}
+        for position, case in enumerate(cases):
+            if position not in sampled:
+                case.add_marker(pytest.mark.repetition)
+    for item in items:
+        if item.get_closest_marker("repetition"):
+            item.add_marker(pytest.mark.slow)
+
+
 def mark_unsampled_cases(items):
     """Of a test with ``@pytest.mark.sample(n)``, mark all but ``n`` evenly spaced cases as slow."""
-    cases_by_test = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("sample") and not item.get_closest_marker("slow"):
-            cases_by_test[item.parent, item.originalname].append(item)
-    for cases in cases_by_test.values():
-        (size,) = cases[0].get_closest_marker("sample").args
+    for cases, size in cases_by_test((item for item in items if not item.get_closest_marker("slow")), "sample"):
         sampled = {number * len(cases) // size for number in range(size)}
         for position, case in enumerate(cases):
             if position not in sampled:
@@ -65,7 +89,7 @@ class Scheduling(LoadScopeScheduling):
         path, _, name = nodeid.partition("::")
         if path.startswith("tests/kubernetes/"):
             return "control plane"
-        if path in SHARE_RELEASE_DATA and (version := re.search(r"\d+\.\d+\.\d+|unreleased", name)):
+        if path in SHARE_A_RELEASE and (version := re.search(r"\d+\.\d+\.\d+|unreleased", name)):
             return version[0]
         return path
 

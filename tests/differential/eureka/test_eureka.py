@@ -36,6 +36,7 @@ def test_a_node_responds_as_eureka_does(theirs, tmp_path):
     assert totals.steps > 30
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_difference_is_found(theirs, monkeypatch, name):
     monkeypatch.setattr(*PLANTED[name])

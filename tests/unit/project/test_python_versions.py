@@ -18,6 +18,7 @@ def test_ci_tests_the_oldest_and_the_newest_declared_version():
     assert project["requires-python"] == f">={oldest}"
     assert f"PYTHONS=({oldest} {newest})" in (ROOT / ".ci" / "install").read_text("utf-8")
     assert re.findall(r"PYTHON=python(\S+)", (ROOT / ".ci" / "run").read_text("utf-8")) == [oldest, newest]
+    assert f"$(MAKE) test PYTHON=python{newest} " in (ROOT / "Makefile").read_text("utf-8")
 
 
 @pytest.fixture
