@@ -100,3 +100,5 @@ RESTORE_GRACE_MIN: Final = 8
 """After a restore, locks are blocked for a minimum time, even if the backup has no session."""
 COPIES_REWRITTEN: Final = 8
 """A write of a key that the bridge has copied gets a revision even if the value stays (``keys.model.RECEIPTS``)."""
+
+# Format 9, written by version 0.6.0, adds ``Detach``: a tenure that outlasts the registration of its instance.

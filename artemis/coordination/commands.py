@@ -68,6 +68,19 @@ class Release(Command, frozen=True, tag=94):
     attempt: int = 0
 
 
+class Detach(Command, frozen=True, tag=100):
+    """Separate a session's tenure from its instance, unless it belongs to a later attempt. 0 stands for any attempt.
+
+    The instance stops being the primary, and unregistering it no longer revokes the lock. So a holder that has stopped
+    serving can finish its work before the successor starts.
+    """
+
+    since_format = 9
+    lock: str
+    session_id: str
+    attempt: int = 0
+
+
 class Revoke(Command, frozen=True, tag=95):
     """Stop extending the tenure of the holder with ``token``, or of all holders if that is 0."""
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from artemis import formats
 from artemis.catalog.part import Catalog
 from artemis.changes import ChangeHistory
-from artemis.coordination.commands import Acquire, HoldsLock, Release, Revoke
+from artemis.coordination.commands import Acquire, Detach, HoldsLock, Release, Revoke
 from artemis.coordination.model import (
     SESSION_CLAIMS_MAX,
     WAITERS_MAX,
@@ -61,7 +61,7 @@ class Locks(Part):
 
     name = "locks"
     since_format = 7
-    commands = (Acquire, Release, Revoke)
+    commands = (Acquire, Release, Detach, Revoke)
     conditions = (HoldsLock,)
 
     def __init__(self, state: State) -> None:
@@ -115,7 +115,7 @@ class Locks(Part):
 
     # Commands
 
-    def execute(self, command: Acquire | Release | Revoke, state: State) -> Outcome:
+    def execute(self, command: Acquire | Release | Detach | Revoke, state: State) -> Outcome:
         match command:
             case Acquire():
                 if reason := self.refusal(command):
@@ -125,6 +125,9 @@ class Locks(Part):
             case Release():
                 released = self._release(command, state)
                 return Coordinated(state.revision, released)
+            case Detach():
+                detached = self._detach(command, state)
+                return Coordinated(state.revision, detached)
             case Revoke():
                 tokens = self._revoke_holders(command, state)
                 return Coordinated(state.revision, bool(tokens), tokens)
@@ -196,6 +199,18 @@ class Locks(Part):
         if claim is None or 0 < command.attempt < claim.attempt:
             return False
         self._end(claim, "released", state)
+        return True
+
+    def _detach(self, command: Detach, state: State) -> bool:
+        """Returns whether the session holds the lock without an instance afterwards."""
+        claim = self.find(command.lock, command.session_id)
+        if claim is None or claim.state != "held" or 0 < command.attempt < claim.attempt:
+            return False
+        if claim.instance is not None:
+            self._unindex_instance(claim)
+            claim = replace(claim, instance=None, standby=False)
+            self._store(claim)
+            self._sessions.record("detached", claim.session_id, claim, state)
         return True
 
     def _revoke_holders(self, command: Revoke, state: State) -> tuple[int, ...]:
@@ -333,6 +348,9 @@ class Locks(Part):
         self._by_token.pop(claim.token, None)
         if claim.revoked is not None:
             self._ending.compact(lambda _, token: token in self._by_token, len(self._by_token))
+        self._unindex_instance(claim)
+
+    def _unindex_instance(self, claim: Claim) -> None:
         if claim.instance is not None:
             counts = self._of_service[claim.instance.service_id]
             counts[claim.lock] -= 1

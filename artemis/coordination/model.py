@@ -26,7 +26,9 @@ comes from a backup."""
 
 ClaimState = Literal["waiting", "held", "revoked"]
 
-EventType = Literal["opened", "closed", "queued", "left", "granted", "revoked", "released", "expired", "forced"]
+EventType = Literal[
+    "opened", "closed", "queued", "left", "granted", "detached", "revoked", "released", "expired", "forced"
+]
 """``opened`` and ``closed`` concern a session, ``queued`` and ``left`` a waiter. The last three end a tenure."""
 
 _encoder = msgspec.msgpack.Encoder()

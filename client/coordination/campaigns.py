@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.locks import AsyncLock, LockHandle, contender_of
 from artemis.client.registration.registrations import RegistrationView
@@ -189,6 +190,21 @@ class AsyncCampaign(CampaignHandle[AsyncLock]):
     async def resign(self) -> None:
         """End the campaign. If the instance is the primary, ``on_deposed`` runs and then the next one is elected."""
         await self.shut_down(None)
+
+
+async def detach_instance(campaign: CampaignHandle[Any]) -> None:
+    """Give up the role of primary but keep its lock, so that unregistering the instance does not end the term.
+
+    Raises ``ArtemisError``, also if the cluster has a member older than 0.6.0.
+    """
+    client = campaign._client
+    tenure = contender_of(campaign.lock).tenure
+    assert tenure is not None
+    body = {"name": campaign.lock.name, "session": tenure.id}
+    what = f"detachment of {campaign.lock.name!r}"
+    call = calls.post(client.factory, what, "/locks/detach", body, dict, idempotent=True, headers=tenure.token_headers)
+    await client.connection.call(call)
+    campaign.instance_key = None
 
 
 def _takes_an_argument(callback: Callable[..., Any]) -> bool:

@@ -159,6 +159,31 @@ def test_a_drain_revokes_the_primary_and_its_successor_waits_for_the_release():
         assert f"\nartemis_{sample}.0\n" in metrics
 
 
+def test_a_detached_primary_loses_the_tag_and_keeps_the_lock_without_its_instance():
+    orders = Orders()
+    first, second = (orders.caller.campaign("orders", ip) for ip in IPS)
+
+    def detach(claim):
+        return orders.caller.post("locks/detach", name="primary/orders", session=claim["session"])
+
+    assert not detach(second)["detached"]
+    orders.assert_primaries({ONE: first["token"]})
+
+    response = detach(first)
+    assert response["detached"]
+    assert detach(first) == response
+    orders.assert_primaries({})
+    pull_out(orders.api, "orders", ONE, "lab")
+    assert orders.caller.claims("primary/orders") == {first["session"]: "held", second["session"]: "waiting"}
+
+    # An operator can still end the tenure, and detaching does not undo that.
+    orders.caller.post("primaries/move", service_id="orders")
+    assert not detach(first)["detached"]
+    assert orders.caller.claims("primary/orders") == {first["session"]: "revoked", second["session"]: "waiting"}
+    orders.caller.post("locks/release", name="primary/orders", session=first["session"])
+    orders.assert_primaries({TWO: orders.caller.get("primaries")["primaries"][0]["token"]})
+
+
 def test_the_cluster_moves_the_tag_in_the_entry_that_hides_the_primary_and_does_not_move_it_back():
     orders = Orders()
     first = orders.caller.post("primaries/enable", service_id="Orders")["primary"]

@@ -18,6 +18,7 @@ from artemis.commands import Proposal
 from artemis.coordination.commands import (
     Acquire,
     CloseSession,
+    Detach,
     HoldsLock,
     MovePrimary,
     OpenSession,
@@ -77,13 +78,17 @@ class Run:
             return OpenSession(f"s{self.seq}", pick((1_000, 3_000, 9_000)))
         session, lock = pick(alive + list(self.sessions)[-1:]), pick(list(LIMITS))
         attempt = max(1, self.released[session] + pick((0, 1, 1, 1, 2)))
-        kind = pick(["acquire"] * 6 + ["release", "renew", "renew", "keys", "instance"] * 2 + ["rare"] * 2)
+        kind = pick(["acquire"] * 6 + ["release", "renew", "renew", "keys", "instance"] * 2 + ["rare"] * 2 + ["detach"])
         if kind == "acquire":
             who = pick(INSTANCES).key if lock == "primary/orders" or pick((0, 0, 0, 1)) else None
             standby, queue = who is not None and pick((False, False, True)), pick((True, True, True, False))
             return Acquire(lock, session, attempt, LIMITS[lock], b"v", who, standby, queue)
         if kind == "release":
             return Release(lock, session, attempt)
+        if kind == "detach":
+            claims = [claim for claim in self.claims().values() if claim.instance]
+            claim = pick(claims) if claims else None
+            return Detach(claim.lock, claim.session_id, attempt) if claim else Detach(lock, session, attempt)
         if kind == "renew":
             return Renew(tuple(self.sessions[each][0] for each in list(self.sessions)[-6:] if pick((0, 1, 1, 1))))
         if kind == "keys":
@@ -244,6 +249,14 @@ class Run:
             elif name in after and claim.token:
                 assert after[name].token == claim.token
                 assert claim.state == "held" or after[name].state == "revoked"
+                if claim.state == "held" and claim.instance is None:
+                    assert after[name].revoked != "unavailable", "a tenure without an instance depended on one"
+                if after[name].instance != claim.instance:
+                    detachments = [
+                        each for each, _ in done if isinstance(each, Detach) and each.attempt >= claim.attempt
+                    ]
+                    assert name in [(each.lock, each.session_id) for each in detachments]
+                    self.seen["detached"] += 1
         for claim in after.values():
             if claim.state == "revoked":
                 self.seen[claim.revoked] += 1
@@ -368,6 +381,6 @@ def test_long_runs_reach_every_situation():
         run.play(150)
         seen += run.seen
     assert set(seen) >= {
-        *("handover", "expired", "expired while revoked", "operator", "unavailable", "restored"),
+        *("handover", "expired", "expired while revoked", "operator", "unavailable", "restored", "detached"),
         *("primary by lock", "primary by cluster", "aborted", "key-quota", "stale-attempt", "no-session", "conflict"),
     }

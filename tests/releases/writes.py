@@ -444,6 +444,7 @@ class Writer:
         elected = f"{service}-elected"
         self.register(*(instance(elected, name, metadata={"tags": "primary"}) for name in "ab"), variant="primaries")
         post("locks/acquire", name=f"primary/{elected}", session=gone, instance=key(elected, "a"))
+        post("locks/detach", name=f"primary/{elected}", session=gone)
         post("sessions/close", id=gone)
         for verb in "enable", "disable", "enable", "move":
             post(f"primaries/{verb}", service_id=elected)

@@ -122,6 +122,7 @@ SETUP = [
     *(consul("catalog/register", in_catalog("external", name)) for name in "ab"),
     *(coordinate("sessions/create", name=name) for name in ("holder", "waiter")),
     *(coordinate("locks/acquire", name="cron", session=session) for session in (HOLDER, WAITER)),
+    coordinate("locks/acquire", name="bound", session=HOLDER, instance={"service_id": "orders", "instance_id": "b"}),
     *(coordinate("keys/put", key=f"config/{name}", value="AA==", session=HOLDER) for name in "ab"),
     coordinate("primaries/enable", service_id="billing"),
 ]
@@ -260,6 +261,7 @@ COORDINATION = [
     coordinate("sessions/close", id=HOLDER),
     coordinate("locks/acquire", name="other", session=WAITER),
     coordinate("locks/release", name="cron", session=HOLDER),
+    coordinate("locks/detach", name="bound", session=HOLDER)._replace(since_format=9),
     coordinate("locks/revoke", name="cron"),
     coordinate("locks/revoke", "by force", name="cron", force=True),
     coordinate("primaries/enable", service_id="orders"),

@@ -7,7 +7,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec, parse_since, parse_topic
-from artemis.coordination.commands import Acquire, Release, Revoke
+from artemis.coordination.commands import Acquire, Detach, Release, Revoke
 
 
 class SessionRoutes:
@@ -70,6 +70,11 @@ class LockRoutes:
         call, body = await self._codec.write(request, schemas.ReleaseLock)
         released = await self._locks.release(call, Release(body.name, body.session, body.attempt))
         return self._codec.respond(schemas.ReleasedResponse(self._codec.revision, released))
+
+    async def detach(self, request: ApiRequest) -> ApiResponse:
+        call, body = await self._codec.write(request, schemas.DetachLock)
+        detached = await self._locks.detach(call, Detach(body.name, body.session, body.attempt))
+        return self._codec.respond(schemas.DetachedResponse(self._codec.revision, detached))
 
     async def revoke(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.RevokeLock)

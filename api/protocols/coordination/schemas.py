@@ -116,6 +116,12 @@ class ReleaseLock(Request, frozen=True):
     attempt: Attempt = 0
 
 
+class DetachLock(Request, frozen=True):
+    name: str
+    session: SessionId
+    attempt: Attempt = 0
+
+
 class RevokeLock(Request, frozen=True):
     name: str
     token: Annotated[Positive, Meta(description="Only the holder with this fencing token.")] | None = None
@@ -145,6 +151,11 @@ class ClaimResponse(Struct):
 class ReleasedResponse(Struct):
     revision: Revision
     released: bool
+
+
+class DetachedResponse(Struct):
+    revision: Revision
+    detached: Annotated[bool, Meta(description="False if the session does not hold the lock, or it is revoked.")]
 
 
 class RevokedResponse(Struct):

@@ -83,6 +83,14 @@ OPERATIONS = (
         _CLAIM,
     ),
     CoordinationOperation(
+        "detachLock",
+        "Keep a lock without its instance",
+        "The instance stops being the primary, and can unregister while the holder finishes its work. Safe to repeat.",
+        schemas.DetachLock,
+        schemas.DetachedResponse,
+        _CLAIM,
+    ),
+    CoordinationOperation(
         "listLocks",
         "List locks",
         "A listing by `prefix` shows the first 10 waiters of each lock, and one by `name` shows all.",

@@ -18,7 +18,7 @@ from artemis.api.service.slicing import slices
 from artemis.api.service.text import shown
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.coordination.commands import Acquire, Release, Revoke
+from artemis.coordination.commands import Acquire, Detach, Release, Revoke
 from artemis.coordination.model import WAITERS_MAX, Claim, elected_service, primary_lock
 from artemis.errors import InvalidInput
 from artemis.model import InstanceKey, canonical, identity
@@ -84,6 +84,13 @@ class LockService:
 
     async def release(self, call: CallContext, command: Release) -> bool:
         """Give up a lock or a place in its queue. Returns whether there was one."""
+        return await self._change_claim(call, command)
+
+    async def detach(self, call: CallContext, command: Detach) -> bool:
+        """Separate a tenure from its instance. Returns False if the tenure has ended or is revoked."""
+        return await self._change_claim(call, command)
+
+    async def _change_claim(self, call: CallContext, command: Release | Detach) -> bool:
         call.describe = lambda: {"lock": command.lock[: limits.NAME_BYTES_MAX], "session": command.session_id}
         limits.check_name("name", command.lock)
         self._authorize(call.principal, command.lock)

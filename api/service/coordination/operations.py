@@ -35,6 +35,9 @@ ACQUIRE_LOCK = Operation(
 RELEASE_LOCK = Operation(
     name="release-lock", permission="locks", writes=True, audit_subject=("lock",), openapi="releaseLock"
 )
+DETACH_LOCK = Operation(
+    name="detach-lock", permission="locks", writes=True, audit_subject=("lock",), openapi="detachLock"
+)
 REVOKE_LOCK = Operation(
     name="revoke-lock",
     permission="locks",
