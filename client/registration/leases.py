@@ -67,6 +67,8 @@ class Lease:
     """Set while other processes at the same address may share this registration, without ``shared=True``."""
     version: InstanceVersion | None = None
     """The version that the registry returned. None if it is unknown."""
+    replaces: Lease | None = None
+    """With ``wait=False``, this client's earlier lease of the instance, until the registry has accepted this one."""
     was_registered: bool = False
     """The registry has accepted it at least once."""
     registration_done: Event | None = None
@@ -154,7 +156,7 @@ class HeartbeatScheduler:
 
     def predecessor(self, lease: Lease) -> Lease | None:
         """The lease that this client holds for the same instance, which may be ``lease`` itself."""
-        return self._leases.get(lease.key)
+        return lease.replaces or self._leases.get(lease.key)
 
     def add(self, lease: Lease, registered_at: float) -> None:
         """Keep ``lease`` alive. Its registration began at ``registered_at``.
@@ -170,6 +172,9 @@ class HeartbeatScheduler:
         for lease in leases:
             lease.must_register = True
             lease.due_at = now
+            # Otherwise the client would take its own registration for another worker's, and not unregister it.
+            if (former := self._leases.get(lease.key)) is not None and former.state != "lost":
+                lease.replaces = former.replaces or former
             self._put(lease)
 
     def _put(self, lease: Lease) -> None:

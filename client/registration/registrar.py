@@ -57,6 +57,7 @@ class Registrar:
             registered = [lease for lease in subset if lease not in rejected]
             for lease, version in zip(registered, decode_versions(result.response, len(registered)), strict=True):
                 lease.version, lease.was_registered = version, True
+                lease.replaces = None
             return [replace(failure, definite=call.definite) for failure in result.failed], call.applied_not_before
 
         if expected != UNCONDITIONAL:

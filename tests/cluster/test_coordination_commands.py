@@ -136,6 +136,9 @@ def test_run_moves_the_program_with_the_primary(start, artemis, client, service,
     until(lambda: {each.instance_id: each.status for each in view.instances} == {"a": "starting", "b": "up"})
     second.terminate()
     assert second.wait(60) == 128 + signal.SIGTERM
+    assert [
+        each["instance_id"] for each in client.request("/api/instances", {"service": service}).content["instances"]
+    ] == ["a"]
     until(lambda: view.primary is not None and view.primary.instance_id == "a")
 
 
