@@ -86,9 +86,11 @@ def confirm_prune(set_name: str, plan: ApplyResult, warnings: Sequence[str]) -> 
 def _ask(question: str, timeout_s: float) -> str | None:
     """Return the line that is typed, or None if nobody answers. Ctrl-C and Ctrl-D are empty answers."""
     was_readable = _wait_for_input(0)
+    if was_readable and _is_in_background():
+        return None  # that input is not for us, and hides any answer
     try:
         click.echo(question, nl=False, err=True)
-        if _is_in_background() or not _wait_for_input(timeout_s):
+        if not _wait_for_input(timeout_s):
             return None
         line: str = sys.stdin.readline()
     except (KeyboardInterrupt, UnicodeError):
