@@ -44,21 +44,36 @@ RETRY_S = 1.0
 @click.option(
     "--limit", type=click.IntRange(1), default=1, show_default=True, help="Number of holders, for a semaphore."
 )
-def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, limit: int) -> int:
+@click.option(
+    "--leftovers",
+    type=programs.LEFTOVER_POLICIES,
+    help="What to do with the background jobs of COMMAND when it exits. [default: wait until idle for a minute]",
+)
+@programs.SAME_JOB
+def lock(
+    name: str,
+    command: tuple[str, ...],
+    ttl: float,
+    wait: float | None,
+    limit: int,
+    leftovers: programs.LeftoverPolicy | None,
+    same_job: bool,
+) -> int:
     """Wait for the lock NAME, run COMMAND, and release the lock.
 
     COMMAND gets the fencing token in ARTEMIS_LOCK_TOKEN. If the lock is lost, all its processes get SIGTERM, and
     SIGKILL before anyone else can hold the lock. That also happens if this command is killed. The lock is also held
-    for processes that COMMAND leaves behind.
+    for background jobs that COMMAND leaves behind, but not for daemons, which keep running.
 
     The exit code is that of COMMAND, 1 if the lock was not free within --wait, or 75 if it was lost.
 
     Example: artemis lock reports/nightly -- ./report.sh
     """
     from artemis.api.cli.wrapper.guard import EXIT_LOCK_LOST, GuardedProgram
+    from artemis.api.cli.wrapper.leftovers import after_lock
     from artemis.client import exit_on_sigterm
 
-    with SignalRelay() as signals:
+    with SignalRelay(is_same_job=same_job) as signals:
         exit_on_sigterm()  # so that a waiter leaves the queue
         if signal.SIGHUP not in signals.ignored:
             signal.signal(signal.SIGHUP, signal.getsignal(signal.SIGTERM))
@@ -70,7 +85,7 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, li
             with GuardedProgram(command, acquired, ttl, signals) as program:
                 while program.is_running:
                     program.poll()
-                program.wait_for_leftovers(is_primary=False)
+                after_lock(program, leftovers)
                 reason = program.lost_reason
         if reason is not None or program.exit_code is None:
             raise CommandError(f"lost the lock {name!r} while the command ran: {reason}", EXIT_LOCK_LOST, "lock-lost")

@@ -15,7 +15,7 @@ from jepsen_lite.cluster import HOST, Cluster, free_ports, node_command
 from jepsen_lite.proxy import Proxies
 from tests.cluster.calls import checked
 from tests.support.waiting import until
-from tests.support.wrapped_programs import ARTEMIS, is_running, pid_in, with_default_signals
+from tests.support.wrapped_programs import ARTEMIS, is_running, patched_watchdog, pid_in, with_default_signals
 
 pytestmark = pytest.mark.cluster
 slow = pytest.mark.slow
@@ -25,7 +25,10 @@ STUBBORN = "trap '' TERM; echo $$ > pid; for n in $(seq 3000); do echo $n >> log
 # Three ways to leave the process group, and to lose the parent.
 ESCAPING = 'timeout 300 sh -c \'(setsid sh -c "$0" &); sleep 300\' "$0"; echo done'
 CLEANS_UP = "trap 'sleep 0.5; echo clean > result; exit' TERM; echo $$ > pid; sleep 300 & wait"
-SHORT_LEFTOVER_TIME = "from artemis.api.cli.wrapper import guard; guard.LEFTOVER_S = 3"
+SHORT_LEFTOVER_TIME = "from artemis.api.cli.wrapper import leftovers; leftovers.IDLE_S_MAX = 3"
+SHORT_HANDOVER = "from artemis.api.cli.wrapper import leftovers as l; l.HANDOVER_TERMINATE_S = 2; l.HANDOVER_KILL_S = 3"
+DAEMON = "setsid sh -c 'echo $$ > pid; exec sleep 300' & until test -s pid; do sleep 0.02; done"
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @pytest.fixture
@@ -145,7 +148,7 @@ def test_a_worker_below_a_shell_gets_sigterm_and_time_to_clean_up(start, client,
 
 
 @slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs_root
 def test_a_process_that_cannot_be_signalled_is_reported_and_does_not_block(start, client, service, tmp_path):
     as_nobody = "sh", "-c", "echo $$ > pid; exec setpriv --reuid=65534 sleep 300"
     wrapper = start("lock", service, "--ttl", "6s", "--", *as_nobody, prefix=("setpriv", "--bounding-set=-kill"))
@@ -158,9 +161,7 @@ def test_a_process_that_cannot_be_signalled_is_reported_and_does_not_block(start
 
 @slow
 def test_without_a_subreaper_the_group_and_the_visible_tree_are_ended(start, client, service, tmp_path):
-    other_system = "from artemis.api.cli import watchdog; watchdog._has_proc = lambda: False"
-    (tmp_path / "watchdog.py").write_text(f"import sys; sys.path = {sys.path!r}; {other_system}; watchdog.main()")
-    setup = f"{other_system}; watchdog.__file__ = {str(tmp_path / 'watchdog.py')!r}"
+    setup = patched_watchdog("has_proc = lambda: False")
     script = '(sleep 300 & echo $! > orphan); timeout 300 sh -c "$0"; echo done'
     wrapper = start("lock", service, "--ttl", "10s", "--", "sh", "-c", script, STUBBORN, setup=setup)
     workers = pid_in(tmp_path / "pid"), pid_in(tmp_path / "orphan")
@@ -170,7 +171,7 @@ def test_without_a_subreaper_the_group_and_the_visible_tree_are_ended(start, cli
 
 
 @slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs_root
 def test_without_a_list_of_processes_the_group_is_ended(start, client, service, tmp_path):
     # ``/proc`` stays that of the outer namespace. Its first process has to outlive the command, or all would be killed.
     namespace = "unshare", "--pid", "--fork", "--kill-child", "sh", "-c", '"$@"; echo $? > code; sleep 300', "sh"
@@ -251,7 +252,111 @@ def test_a_daemon_outlives_a_program_that_ends_by_itself(start, client, service,
     assert start("lock", service, "--", sys.executable, "-c", launcher, setup=SHORT_LEFTOVER_TIME).wait(60) == 0
     assert (is_running(pid_in(tmp_path / "pid")), is_taken(client, service)) == (True, False)
     assert "daemons go on without the lock" in errors(tmp_path)
-    assert ("is held for sleep" in errors(tmp_path)) != closes_descriptors
+    assert "is held for" not in errors(tmp_path)
+
+
+@slow
+@pytest.mark.parametrize("event", ["terminate", "kill", "revoke", "kill the watchdog"])
+@pytest.mark.parametrize("has_exited", [True, False], ids=["after the exit", "before the exit"])
+def test_a_daemon_is_spared_exactly_if_the_program_has_exited(start, client, service, tmp_path, event, has_exited):
+    script = f"{DAEMON}; sleep 300 & echo $! > job" + ("" if has_exited else "; wait")
+    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.SETTLE_S = 0"
+    wrapper = start("lock", service, "--", "sh", "-c", script, setup=setup)
+    job = pid_in(tmp_path / "job")
+    watchdog = watchdog_of(wrapper)
+    if has_exited:
+        until(lambda: "is held for" in errors(tmp_path))
+    if event == "revoke":
+        revoke(client, service)
+    elif event == "kill the watchdog":
+        os.kill(watchdog, signal.SIGKILL)
+    else:
+        getattr(wrapper, event)()
+    wrapper.wait(60)
+    until(lambda: not is_running(watchdog))
+    assert (is_running(job), is_running(pid_in(tmp_path / "pid"))) == (False, has_exited)
+
+
+@slow
+def test_a_daemon_does_not_end_the_wait_for_a_chain_of_short_lived_processes(start, client, service, tmp_path):
+    (tmp_path / "chain").write_text("echo $1 > log; [ $1 = 0 ] || sh chain $(($1 - 1)) &")
+    assert start("lock", service, "--", "sh", "-c", f"{DAEMON}; sh chain 1000").wait(120) == 0
+    assert (tmp_path / "log").read_text() == "0\n"
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("command", "policy", "survivors"),
+    [
+        ("lock", "stop", ["pid"]),
+        ("lock", "leave", ["job", "pid"]),
+        ("run --primary", "stop", []),
+        ("run --primary", "leave", ["job", "pid"]),
+    ],
+)
+def test_the_user_decides_about_leftovers(start, client, service, tmp_path, command, policy, survivors):
+    script = f"{DAEMON}; sleep 300 & echo $! > job; exit 3"
+    assert start(*command.split(), service, "--leftovers", policy, "--", "sh", "-c", script).wait(50) == 3
+    running = [name for name in ("job", "pid") if is_running(pid_in(tmp_path / name))]
+    if "job" in running:
+        os.kill(pid_in(tmp_path / "job"), signal.SIGKILL)
+    assert running == survivors
+    assert not is_taken(client, service)
+    assert not is_taken(client, f"primary/{service}")
+
+
+@slow
+@pytest.mark.parametrize("command", ["lock", "run --primary"])
+def test_an_explicit_wait_covers_idle_leftovers_of_a_failed_program(start, client, service, tmp_path, command):
+    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.IDLE_S_MAX = leftovers.SETTLE_S = 0.1"
+    script = "(sleep 1; echo whole > result) & exit 3"
+    assert start(*command.split(), service, "--leftovers", "wait", "--", "sh", "-c", script, setup=setup).wait(60) == 3
+    assert (tmp_path / "result").read_text() == "whole\n"
+
+
+@slow
+@pytest.mark.parametrize("options", [(), ("--leftovers", "wait")], ids=["default", "wait"])
+def test_a_primary_hands_over_in_a_fixed_time_whatever_it_leaves_behind(start, client, service, tmp_path, options):
+    program = "sh", "-c", 'sh -c "$0" &', STUBBORN
+    wrapper = start("run", service, "--primary", "--ttl", "5m", *options, "--", *program, setup=SHORT_HANDOVER)
+    worker = pid_in(tmp_path / "pid")
+    successor = client.campaign(client.register(Instance(service_id=service, instance_id="b", url="http://b.test/")))
+    until(lambda: successor.is_primary)
+    assert (is_running(worker), wrapper.wait(60)) == (False, 0)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("end", ["finish", "revoke"])
+def test_a_primary_is_unlisted_and_keeps_its_lock_while_leftovers_finish(start, client, service, tmp_path, end):
+    def listed():
+        return [
+            each["status"]
+            for each in client.request("/api/instances").content["instances"]
+            if each["service_id"] == service
+        ]
+
+    for name in "exit", "gate":
+        os.mkfifo(tmp_path / name)
+    wrapper = start("run", service, "--primary", "--", "sh", "-c", "(read x < gate; touch result) & read x < exit")
+    until(lambda: listed() == ["up"])
+    (tmp_path / "exit").write_text("\n")
+    until(lambda: listed() == [])
+    (lock,) = client.request("/api/locks", {"name": f"primary/{service}"}).content["locks"]
+    assert [each["state"] for each in lock["holders"]] == ["held"]
+    if end == "finish":
+        (tmp_path / "gate").write_text("\n")
+    else:
+        revoke(client, f"primary/{service}")
+    assert (wrapper.wait(60), (tmp_path / "result").exists()) == (0, end == "finish")
+
+
+@slow
+def test_a_primary_does_not_wait_for_a_daemon_that_has_closed_its_descriptors(start, client, service, tmp_path):
+    launcher = (
+        "import subprocess as s; print(s.Popen(['sleep', '300'], start_new_session=True).pid, file=open('pid', 'w'))"
+    )
+    assert start("run", service, "--primary", "--", sys.executable, "-c", launcher).wait(60) == 0
+    assert (is_running(pid_in(tmp_path / "pid")), "is held for" in errors(tmp_path)) == (False, False)
 
 
 @slow
@@ -259,6 +364,78 @@ def test_a_primary_that_crashes_leaves_nothing_behind(start, client, service, tm
     script = "setsid sleep 300 & echo $! > pid; exit 3"
     wrapper = start("run", service, "--url", "http://127.0.0.1/", "--primary", "--", "sh", "-c", script)
     assert (wrapper.wait(60), is_running(pid_in(tmp_path / "pid"))) == (3, False)
+
+
+# The wrapper's surroundings
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("command", ["lock", "run --primary"])
+@pytest.mark.parametrize("helper", ["watchdog.py", "witness.py"])
+def test_a_program_does_not_start_without_its_helpers(start, client, service, tmp_path, command, helper):
+    setup = f"from artemis.api.cli.wrapper import helpers; helpers.SOURCES[{helper!r}] = b'raise SystemExit(1)'"
+    assert start(*command.split(), service, "--", "touch", "started", setup=setup).wait(60) == 126
+    assert (f"{helper} failed" in errors(tmp_path), (tmp_path / "started").exists()) == (True, False)
+    assert not is_taken(client, service)
+    assert not is_taken(client, f"primary/{service}")
+
+
+@slow
+@pytest.mark.parametrize("command", ["lock", "run --primary"])
+def test_a_waiting_wrapper_no_longer_needs_its_installation(start, client, service, tmp_path, command):
+    # From the moment that the file ``removed`` exists, record each use of the package or its environment.
+    setup = """
+import os, sys, artemis
+installed = sys.prefix, os.path.dirname(artemis.__file__)
+def audit(event, arguments):
+    if event == "import":
+        is_used = arguments[0].partition(".")[0] not in sys.stdlib_module_names
+    else:
+        path = str(arguments[0]) if event in ("open", "subprocess.Popen") else ""
+        is_used = path.startswith(installed) and not path.endswith(".pyc")
+    if is_used and os.path.exists("removed"):
+        os.write(2, f"uses the installation: {arguments[0]}\\n".encode())
+sys.addaudithook(audit)
+"""
+    if command == "lock":
+        rival = client.lock(service)
+        rival.acquire()
+    else:
+        campaign = client.campaign(client.register(Instance(service_id=service, instance_id="b", url="http://b.test/")))
+        until(lambda: campaign.is_primary)
+        rival = campaign.lock
+    wrapper = start(*command.split(), service, "--", "sh", "-c", "sleep 0.5 & exit 0", setup=setup)
+    until(lambda: client.request("/api/locks", {"name": rival.name}).content["locks"][0]["waiters"])
+    (tmp_path / "removed").touch()
+    rival.release()
+    assert wrapper.wait(60) == 0
+    assert "uses the installation" not in errors(tmp_path)
+
+
+@slow
+@needs_root
+@pytest.mark.parametrize("proc", [("--mount-proc",), ()], ids=["own proc", "foreign proc"])
+@pytest.mark.parametrize("command", ["lock", "run --primary", "run --url http://127.0.0.1/"])
+def test_as_pid_1_the_wrapper_reaps_orphans_and_exits(start, client, service, tmp_path, command, proc):
+    # ``kill -0`` succeeds for a zombie. The last job becomes one only after the program has exited.
+    script = "orphan=$(sleep 0.1 & echo $!); while kill -0 $orphan; do sleep 0.05; done; (sleep 0.3; touch result) &"
+    namespace = "unshare", "--pid", "--fork", "--kill-child", *proc
+    assert start(*command.split(), service, "--", "sh", "-c", script, prefix=namespace).wait(50) == 0, errors(tmp_path)
+    assert (tmp_path / "result").exists() or "--url" in command
+
+
+@slow
+@needs_root
+@pytest.mark.parametrize("launcher", ["env", "timeout 300"])
+def test_as_pid_1_without_its_proc_a_deposed_primary_stops_and_competes_again(
+    start, client, service, tmp_path, launcher
+):
+    script = "flock --nonblock alive sh -c 'echo term >> log; sleep 300'; echo overlap >> log"
+    namespace = "unshare", "--pid", "--fork", "--kill-child"
+    start("run", service, "--primary", "--ttl", "5m", "--", *launcher.split(), "sh", "-c", script, prefix=namespace)
+    until(lambda: (tmp_path / "log").exists() and (tmp_path / "log").read_text())
+    revoke(client, f"primary/{service}")
+    until(lambda: (tmp_path / "log").read_text() == "term\nterm\n")
 
 
 # Waiting for the cluster

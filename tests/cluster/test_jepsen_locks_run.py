@@ -11,6 +11,7 @@ from benchmarks.locks import command
 from jepsen_lite import lock_contender, locks, nemesis
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.proxy import ProxiedCluster
+from tests.support.wrapped_programs import patched_watchdog
 
 pytestmark = pytest.mark.cluster
 
@@ -40,10 +41,8 @@ def test_a_client_without_a_deadline_is_caught(tmp_path):
 @pytest.mark.tools
 def test_a_wrapper_that_lets_its_work_escape_is_caught(tmp_path):
     # A watchdog that finds no process, and takes the program with it but not its descendants.
-    watchdog = tmp_path / "watchdog.py"
-    blind = "from artemis.api.cli import watchdog; watchdog.ProcessTree.scan = lambda _: []"
-    watchdog.write_text(f"import sys; sys.path = {sys.path!r}; {blind}; watchdog.main()")
-    planted = f"{blind}; watchdog.__file__ = {str(watchdog)!r}; from artemis.api.cli import tools; exit(tools.main())"
+    blind = patched_watchdog("ProcessTree.scan = lambda _: []")
+    planted = f"{blind}from artemis.api.cli import tools; exit(tools.main())"
 
     def contender(nodes, settings):
         return [sys.executable, "-c", planted, *locks.lock_wrapper(nodes, settings)[1:]]

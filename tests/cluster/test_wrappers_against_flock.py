@@ -26,12 +26,13 @@ pytestmark = [
 # Lists the signals that it gets, until SIGUSR2. They are blocked, so that each is taken as soon as it arrives.
 RECORDER = """
 import os, signal
-wanted = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
+wanted = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
 signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
 open("pid", "w").write(f"{os.getpid()}\\n")
 while (number := signal.sigwait(wanted)) != signal.SIGUSR2:
     open("signals", "a").write(f"{signal.Signals(number).name}\\n")
 """
+UNTIL_READY = "for n in $(seq 3000); do test -e ready && break; sleep 0.02; done"
 
 
 @pytest.fixture(params=["flock", "lock", "run", "run --primary"])
@@ -46,8 +47,8 @@ def wrapper(kind, cluster, service, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     if kind == "flock":
         return "flock lock-file"
-    if kind == "lock":
-        return f"{ARTEMIS} lock {service} --ttl 2m --"
+    if kind.startswith("lock"):
+        return f"{ARTEMIS} {kind} {service} --ttl 2m --"
     return f"{ARTEMIS} {kind} {service} --quiet --url http://127.0.0.1/ --ttl 2m --"
 
 
@@ -103,9 +104,9 @@ def bash(script):
             "W timeout 0.1 nohup setsid env nice sleep 300 2>/dev/null; echo $?", "124\n", id="common wrappers"
         ),
         pytest.param(
-            "W cut -d' ' -f5,6 /proc/self/stat /proc/$$/stat | uniq | wc -l",
+            "W cut -d' ' -f6 /proc/self/stat /proc/$$/stat | uniq | wc -l",
             "1\n",
-            id="process group and session",
+            id="session",
         ),
     ],
 )
@@ -113,7 +114,8 @@ def test_a_script_gives_the_same_result(wrapper, script, expected):
     assert bash(script.replace("W ", f"{wrapper} ")) == expected
 
 
-def test_a_signal_for_the_process_group_arrives_once(wrapper, kind, tmp_path):
+@pytest.mark.parametrize(("target", "name"), [("group", "SIGHUP"), ("group", "SIGWINCH"), ("each process", "SIGHUP")])
+def test_a_signal_for_the_whole_job_arrives_once(wrapper, kind, tmp_path, target, name):
     command = with_default_signals(*shlex.split(wrapper), sys.executable, "-c", RECORDER)
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
     program, log = pid_in(tmp_path / "pid"), tmp_path / "signals"
@@ -123,16 +125,116 @@ def test_a_signal_for_the_process_group_arrives_once(wrapper, kind, tmp_path):
             process.send_signal(signal.SIGUSR1)
             until(log.exists)
         log.write_text("")
-        os.killpg(process.pid, signal.SIGHUP)
+        if target == "group":
+            os.killpg(process.pid, getattr(signal, name))
+        else:
+            # As systemd does. The wrapper is paused, so that a busy machine cannot spread this over a long time.
+            process.send_signal(signal.SIGSTOP)
+            subprocess.run(["pkill", "--signal", name, "--session", str(process.pid)], check=True)
+            process.send_signal(signal.SIGCONT)
         until(log.read_text)
-        # A wrapper forwards signals in order, so a second SIGHUP would come before this.
+        # A wrapper forwards signals in order, so a duplicate would come before this.
         os.kill(program if kind == "flock" else process.pid, signal.SIGUSR2)
         until(lambda: not is_running(program))
-        assert log.read_text() == "SIGHUP\n"
+        assert log.read_text() == f"{name}\n"
     finally:
         if is_running(program):
             os.kill(program, signal.SIGKILL)
         process.wait(60)
+
+
+@pytest.mark.parametrize("kind", ["lock", "run", "run --primary"])
+def test_sigwinch_is_forwarded(wrapper):
+    program = "sh -c 'trap \"echo resized; exit\" WINCH; touch ready; for n in $(seq 600); do sleep 0.1; done'"
+    assert bash(f"{wrapper} {program} & {UNTIL_READY}; kill -WINCH $!; wait") == "resized\n"
+
+
+@pytest.mark.parametrize("kind", ["lock", "run", "run --primary"])
+def test_sigint_for_a_background_command_runs_the_cleanup_of_its_program(wrapper):
+    code = "import time\ntry: open('ready', 'w'); time.sleep(100)\nfinally: print('clean')"
+    script = f"nohup {wrapper} {sys.executable} -c {shlex.quote(code)} & {UNTIL_READY}; kill -INT $!; wait $!; echo $?"
+    assert bash(script) == "clean\n130\n"
+
+
+@pytest.mark.parametrize("kind", ["flock", "lock --same-job", "run --same-job", "run --primary --same-job"])
+def test_same_job_passes_on_the_group_and_the_signals_that_a_background_command_ignores(wrapper):
+    program = "sh -c 'kill -INT $$; cut -d\" \" -f5 /proc/$$/stat /proc/$0/stat | uniq | wc -l' $$"
+    assert bash(f"{wrapper} {program} & wait") == "1\n"
+
+
+@pytest.mark.parametrize("kind", ["flock", "lock"])
+def test_signals_that_cannot_be_caught_reach_the_whole_job(wrapper, tmp_path):
+    script = "trap '' TERM HUP; sleep 300 & echo $! > pid; wait"
+    with subprocess.Popen([*shlex.split(wrapper), "sh", "-c", script], start_new_session=True) as process:
+        try:
+            worker = pid_in(tmp_path / "pid")
+            os.killpg(process.pid, signal.SIGSTOP)
+            until(lambda: state_of(worker) == "T")
+            os.killpg(process.pid, signal.SIGCONT)
+            until(lambda: state_of(worker) == "S")
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+    until(lambda: not is_running(worker))
+
+
+@pytest.mark.parametrize("kind", ["flock", "lock"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "W sh ask; sh ask",
+        "bash -c 'W sh ask; sh ask'",
+        "bash -c 'W sh ask | cat; sh ask'",
+        "bash -c 'W sh ask & wait; sh ask'",
+        "bash -c 'W sh -c \"touch ready; cat gate\" & READY; sh ask; echo > gate; wait; sh ask'",
+        "x=$(W sh ask); sh ask",
+        "W sh -c 'sh ask; echo; cat gate' | (read x; sh ask; : > gate)",
+        "W W2 sh ask; sh ask",
+    ],
+    ids=["job", "script", "pipeline", "background", "beside the caller", "substitution", "pager", "nested"],
+)
+def test_the_terminal_goes_to_whoever_reads_it(wrapper, service, tmp_path, line):
+    os.mkfifo(tmp_path / "gate")
+    (tmp_path / "ask").write_text("exec < /dev/tty >&2; stty -echo; echo password:; read word; echo got $word")
+    inner = wrapper.replace(f" {service} ", f" {service}-2 ").replace("lock-file", "lock-file-2")
+    with Terminal(tmp_path) as terminal:
+        terminal.type(
+            line.replace("READY", UNTIL_READY).replace("W2 ", f"{inner} ").replace("W ", f"{wrapper} ") + "\n"
+        )
+        for word in "one", "two":
+            terminal.expect("password:")
+            terminal.type(f"{word}\n")
+            terminal.expect(f"got {word}")
+        terminal.expect("prompt>")
+
+
+@pytest.mark.parametrize("kind", ["lock"])
+@pytest.mark.parametrize("name", ["TERM", "INT", "KILL"])
+def test_kill_0_spares_the_caller_also_in_a_terminal(wrapper, tmp_path, name):
+    (tmp_path / "script").write_text(
+        f"{wrapper} sh -c 'stty -echo; kill -{name} 0'; code=$?; stty -echo; echo code $code"
+    )
+    with Terminal(tmp_path) as terminal:
+        terminal.type("sh script\n")
+        terminal.expect(f"code {128 + getattr(signal, f'SIG{name}')}")
+
+
+@pytest.mark.parametrize("kind", ["flock", "lock"])
+@pytest.mark.parametrize("first", ["true", "stty -echo -F /dev/tty"], ids=["without the terminal", "with the terminal"])
+def test_ctrl_z_and_ctrl_c_reach_the_calling_script_and_the_workers(wrapper, tmp_path, first):
+    program = f"bash -c '{first}; bash -c \"echo \\$\\$ > pid; exec sleep 300\"; echo survived'"
+    (tmp_path / "script").write_text(f"{wrapper} {program} < /dev/null; echo survived")
+    with Terminal(tmp_path) as terminal:
+        terminal.type("bash script\n")
+        worker = pid_in(tmp_path / "pid")
+        until(lambda: Path(f"/proc/{worker}/comm").read_text() == "sleep\n")
+        terminal.type("\x1a")
+        terminal.expect("prompt>")
+        until(lambda: state_of(worker) == "T")
+        terminal.type("fg\n")
+        until(lambda: state_of(worker) == "S")
+        terminal.type("\x03")
+        assert "survived" not in terminal.expect("prompt>")
+        until(lambda: not is_running(worker))
 
 
 def test_ctrl_c_ends_a_loop_of_the_shell(wrapper, tmp_path):

@@ -74,3 +74,14 @@ class Terminal:
             raise AssertionError(f"{exc}; the terminal shows {self._unread!r}") from None
         before, _, self._unread = self._unread.partition(text)
         return before
+
+
+def patched_watchdog(statement):
+    """Python code that runs ``statement`` in the module ``watchdog``, both of the wrapper and of its helper process."""
+    main = b'if __name__ == "__main__":'
+    return (
+        "from artemis.api.cli.wrapper import helpers, watchdog\n"
+        f"exec({statement!r}, vars(watchdog))\n"
+        f"before, main, after = helpers.SOURCES['watchdog.py'].partition({main!r})\n"
+        f"helpers.SOURCES['watchdog.py'] = before + {statement.encode()!r} + b'\\n' + main + after\n"
+    )

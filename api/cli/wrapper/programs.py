@@ -8,29 +8,41 @@ import os
 import signal
 import subprocess
 from collections.abc import Sequence
+from typing import Literal, get_args
+
+import click
 
 from artemis.api.cli.options import options
 from artemis.api.cli.output import CommandError
-from artemis.api.cli.watchdog import execute
 from artemis.api.cli.wrapper.relay import SignalRelay
+from artemis.api.cli.wrapper.watchdog import execute
 from artemis.api.server import stderr
 from artemis.errors import ArtemisError, Unavailable
 
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
 """The exit codes that shells use."""
 
+LeftoverPolicy = Literal["stop", "wait", "leave"]
+LEFTOVER_POLICIES = click.Choice(get_args(LeftoverPolicy))
+SAME_JOB = click.option(
+    "--same-job",
+    is_flag=True,
+    help="Let COMMAND inherit the caller's process group and all ignored signals, as if the caller had started it.",
+)
+
 
 def start(command: Sequence[str], signals: SignalRelay) -> subprocess.Popen[bytes]:
     """Start a program that needs no lock. Raises ``CommandError`` with the exit code that a shell would give."""
 
     def ignore_signals() -> None:
-        for number in signals.ignored:
+        for number in signals.inherited:
             signal.signal(number, signal.SIG_IGN)
 
     try:
         child = execute(command, ignore_signals)
     except OSError as exc:
         raise start_error(command, exc.errno or errno.EINVAL) from exc
+    signals.children.add(child)
     signals.ensure_witness()
     return child
 

@@ -1,8 +1,9 @@
 """Receives the signals of ``artemis run`` and ``artemis lock``, to pass them on to the program.
 
-The program shares our process group. A signal for that group, such as Ctrl-C, has already reached it, and many programs
-take a second one for an order to skip their cleanup. The kernel does not tell a receiver how a signal was addressed, so
-an idle *witness* process waits in the group: if the signal has ended it too, it was for the group.
+A signal for our process alone goes to the program alone. One for our process group, such as Ctrl-C, has to reach all
+the program's processes exactly once: many programs take a second one for an order to skip their cleanup. The kernel
+does not tell a receiver how a signal was addressed, so an idle *witness* process waits in the group. If it got the
+signal too, that was for the group.
 """
 
 from __future__ import annotations
@@ -13,14 +14,27 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import NamedTuple, Self
+from weakref import WeakSet
 
 from artemis.api.cli.output import EXIT_INTERRUPTED
+from artemis.api.cli.wrapper.watchdog import has_proc
 from artemis.api.server import stderr
 
-FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+FORWARDED = (
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGWINCH,
+)
+STOPPING = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 """Signals that end the command while it has no program. Others, such as SIGHUP, ask a program to do something."""
 MERGE_S = 0.02
@@ -34,19 +48,26 @@ class Received(NamedTuple):
     number: int
     is_for_group: bool
 
-    def has_reached(self, pid: int) -> bool:
-        """Whether the process ``pid`` has received this signal too. It may have left the group, as ``timeout`` does."""
+    def has_reached(self, pid: int, group: int | None = None) -> bool:
+        """Whether a process that was started in ``group``, or in ours, has the signal too. ``timeout`` leaves it."""
         with suppress(OSError):
-            return self.is_for_group and os.getpgid(pid) == os.getpgrp()
+            return self.is_for_group and os.getpgid(pid) == (group or os.getpgrp())
         return False
 
 
 class SignalRelay:
     """Queues signals for a supervising loop. Use it in a ``with`` statement in the main thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_same_job: bool) -> None:
+        self.is_same_job = is_same_job
         self.ignored = [number for number in FORWARDED if signal.getsignal(number) == signal.SIG_IGN]
-        """Signals that were ignored at the start, as under ``nohup``. The program has to inherit that."""
+        """Signals that were ignored at the start, as under ``nohup``."""
+        self.restored = [] if is_same_job else ignored_by_ampersand(self.ignored, reads_terminal=os.isatty(0))
+        """Ignored signals that have their default action in the program."""
+        self.inherited = [number for number in self.ignored if number not in self.restored]
+        """Ignored signals that the program ignores too."""
+        self.children: WeakSet[subprocess.Popen[bytes]] = WeakSet()
+        """Child processes whose exit code somebody needs."""
         self._queue = SimpleQueue[int]()
         self._queued = set[int]()
         self._witness: subprocess.Popen[bytes] | None = None
@@ -81,19 +102,44 @@ class SignalRelay:
 
     def receive(self, timeout_s: float) -> Received | None:
         """Wait for a signal. Return None after the timeout or earlier, for example when a child has exited."""
+        self.reap_orphans()
         try:
             number = self._queue.get(timeout=min(timeout_s, WAIT_S_MAX))
         except Empty:
             return None
+        if number == signal.SIGCHLD:
+            self._queued.discard(number)
+            return self.receive(0) if self._queued - {signal.SIGCHLD} else None
         is_for_group = False
+        if number == signal.SIGWINCH:
+            # It ends no process, so the witness blocks it instead. While a window is resized, more of them follow.
+            time.sleep(MERGE_S)
+            self._queued.discard(number)
+            is_for_group = self._witness is not None and _is_pending(self._witness.pid, number)
+            if is_for_group and not self._queued - {signal.SIGCHLD}:  # otherwise the witness is needed for those
+                self._replace_witness(_start_witness())
+            return Received(number, is_for_group)
         if number in FORWARDED:
             time.sleep(MERGE_S)
             is_for_group = self._replace_witness(_start_witness()) == number
         self._queued.discard(number)
-        # An ignored signal is still forwarded if it was meant for us, because the program may have its own handler.
-        if number == signal.SIGCHLD or (is_for_group and number in self.ignored):
-            return None
         return Received(number, is_for_group)
+
+    def ignores(self, received: Received) -> bool:
+        """Whether the wrapper must not act on a signal. One that was sent to its process alone always counts."""
+        return received.is_for_group and received.number in self.ignored
+
+    def reap_orphans(self) -> None:
+        """As PID 1 of a container, collect the orphans that have exited. They would stay zombies for ever."""
+        if sys.platform != "linux" or os.getpid() != 1:
+            return
+        with suppress(ChildProcessError):
+            while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                own = {child.pid: child for child in self.children if child.returncode is None}
+                if exited.si_pid in own:
+                    own[exited.si_pid].poll()
+                else:
+                    os.waitpid(exited.si_pid, 0)
 
     def finish(self, exit_code: int) -> int:
         """Return ``exit_code``. If that stands for Ctrl-C, die from SIGINT instead, which stops a shell's loop too."""
@@ -116,6 +162,8 @@ class SignalRelay:
         """End the witness, and return the signal that had ended it already, if any."""
         witness = self._witness
         self._witness = successor
+        if successor is not None:
+            self.children.add(successor)
         if witness is None:
             return None
         witness.send_signal(signal.SIGCONT)
@@ -129,14 +177,35 @@ class SignalRelay:
         return -witness.returncode if witness.returncode < 0 else None
 
 
+def ignored_by_ampersand(ignored: Collection[int], *, reads_terminal: bool) -> list[int]:
+    """Return the signals that are ignored only because a script has started this command with ``&``.
+
+    POSIX makes such a command ignore exactly SIGINT and SIGQUIT, and redirects its stdin. A program that
+    inherited that could not be stopped with ``kill -INT $!``. SIGHUP says nothing here, because ``nohup`` ignores it.
+    """
+    if set(ignored) - {signal.SIGHUP} == {signal.SIGINT, signal.SIGQUIT} and not reads_terminal:
+        return [signal.SIGINT, signal.SIGQUIT]
+    return []
+
+
+def _is_pending(pid: int, number: int) -> bool:
+    """Whether a process has received a signal that it blocks. False if the system does not say."""
+    if not has_proc():
+        return False
+    with suppress(OSError, IndexError):
+        mask = Path(f"/proc/{pid}/status").read_text().partition("ShdPnd:")[2].split()[0]
+        return bool(int(mask, 16) & 1 << (number - 1))
+    return False
+
+
 def _start_witness() -> subprocess.Popen[bytes] | None:
     """Start a process that waits for the end of its input. None if that fails: every signal is then forwarded."""
     # If Ctrl-Z stopped the child before its ``exec``, we would wait for it here, and never stop ourselves.
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU))
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, (*STOPPING, signal.SIGWINCH))
     try:
         witness = subprocess.Popen(
             ["cat"],
-            env={"PATH": os.defpath},
+            env={"PATH": os.pathsep.join([os.defpath, *os.get_exec_path()])},
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

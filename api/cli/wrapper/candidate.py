@@ -1,0 +1,133 @@
+"""Supervises the program of ``artemis run --primary``."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+
+from artemis.api.cli.output import CommandError, hint, printable, warn
+from artemis.api.cli.wrapper import guard, leftovers, programs
+from artemis.api.cli.wrapper.readiness import Readiness
+from artemis.api.cli.wrapper.relay import ENDING, SignalRelay
+from artemis.client import ArtemisClient, Campaign, Check, ClientClosed, Instance, Registration
+from artemis.client.coordination.campaigns import detach_instance
+from artemis.client.runtime.blocking import run_sync
+from artemis.errors import ArtemisError, Unavailable
+
+UNLIST_RETRY_S = 1.0
+STANDBY_S = 1.0
+"""How long a deposed primary delays its successor to register as ``starting`` first."""
+
+
+@dataclass
+class Candidate:
+    """An instance that runs its program only while it is the primary.
+
+    It is registered as ``starting`` while it waits, so that it gets no traffic, and as ``up`` once the program listens.
+    """
+
+    _command: Sequence[str]
+    _signals: SignalRelay
+    _client: ArtemisClient
+    _instance: Instance
+    _ttl_ms: int
+    _checks: Sequence[Check] = ()
+    _leftovers: programs.LeftoverPolicy | None = None
+    _registration: Registration = field(init=False)
+    _terms: SimpleQueue[threading.Event] = field(default_factory=SimpleQueue)
+    """One event for each election, which the main thread sets when the program of that term is gone."""
+
+    def run(self) -> int:
+        """Compete until the program exits by itself or a signal ends the wait. Return the exit code."""
+        if shutil.which(self._command[0]) is None:  # rather now than at the first failover
+            raise CommandError(
+                f"{self._command[0]}: not found, or not executable", programs.EXIT_NOT_FOUND, "not-started"
+            )
+        registration = self._register("starting")
+        campaign = self._client.campaign(
+            registration, on_elected=self._wait_out_term, ttl_ms=self._ttl_ms, standby=True
+        )
+        hint(f"artemis: waiting to become the primary of {printable(self._instance.service_id)}")
+        while True:
+            if not self._terms.empty():
+                term_ended = self._terms.get()
+                try:
+                    if (code := self._serve(campaign)) is not None:
+                        return code
+                finally:
+                    term_ended.set()
+            elif (received := self._signals.receive(guard.POLL_S)) and received.number in ENDING:
+                if not self._signals.ignores(received):
+                    return 128 + received.number
+            elif (error := campaign.last_error) is not None and not programs.is_temporary(error):
+                raise error
+
+    def _wait_out_term(self) -> None:
+        """Hand an election to the main thread. The campaign releases the lock only after this has returned."""
+        term_ended = threading.Event()
+        self._terms.put(term_ended)
+        term_ended.wait()
+
+    def _serve(self, campaign: Campaign) -> int | None:
+        """Run the program for one term. Return its exit code, or None if the instance was deposed."""
+        lock = campaign.lock
+        hint(f"artemis: elected with the token {lock.token}")
+        registration: Registration | None = None
+        readiness = Readiness(self._instance, self._command)
+        # Its daemons will be stopped. By default that waits for those that may still write, but not for ``gpg-agent``.
+        with_marker = self._leftovers is None
+        ttl_s = self._ttl_ms / 1000
+        with guard.GuardedProgram(self._command, lock, ttl_s, self._signals, with_marker=with_marker) as program:
+            # No drain after SIGTERM: clients have nowhere to go until the successor starts, after this program.
+            while program.is_running:
+                program.poll()
+                is_starting = registration is None and program.is_running and signal.SIGTERM not in program.received
+                if is_starting and readiness.is_ready():
+                    registration = self._register(self._instance.status)
+            if program.has_leftovers:
+                self._hand_over(program, campaign)
+                return program.exit_code
+            if (reason := program.lost_reason) is None:
+                return program.exit_code
+            hint(f"artemis: no longer the primary, because {reason}; stopping the program")
+            if signal.SIGTERM not in program.received:
+                program.received.clear()  # the program has survived them
+        if program.ending_signal is not None:
+            return 128 + program.ending_signal
+        lock.release()  # the watchdog may have ended the term, and not the cluster
+        # If this change arrived during the next term, it would end that term.
+        self._register("starting").wait(STANDBY_S)
+        return None
+
+    def _hand_over(self, program: guard.GuardedProgram, campaign: Campaign) -> None:
+        """Unlist the instance of a program that has exited, and keep the lock while its leftovers finish."""
+        # In a thread, because a slow cluster must not delay deadlines and signals.
+        threading.Thread(target=self._unlist, args=(campaign,), name="unlist", daemon=True).start()
+        leftovers.after_primary(program, self._leftovers)
+        if (reason := program.lost_reason) is not None:
+            warn(f"lost the lock, because {reason}; stopping what the program has left behind")
+
+    def _unlist(self, campaign: Campaign) -> None:
+        lock = campaign.lock
+        while lock.held:
+            try:
+                run_sync(detach_instance(campaign))  # first, or unregistering would revoke the lock
+                self._registration.unregister()
+                return
+            except Unavailable:
+                lock.wait_lost(UNLIST_RETRY_S)
+            except ArtemisError as exc:
+                if lock.held and not isinstance(exc, ClientClosed):
+                    warn(
+                        f"the instance stays listed until the lock is released; do all nodes run 0.6.0 or later? {exc}"
+                    )
+                return
+
+    def _register(self, status: str | None) -> Registration:
+        instance = self._instance.replace(status=status)
+        self._registration = self._client.register(instance, self._ttl_ms, checks=self._checks, wait=False)
+        return self._registration

@@ -1,0 +1,118 @@
+"""Decides what happens to the *leftovers*: the processes that still run when a program under a lock has exited.
+
+Some finish its work, such as ``>(gzip)``, and stopping them loses output. Others never end, and waiting for them blocks
+the successor. ``--leftovers`` lets the user say which they are. A *daemon* is a leftover with a session of its own.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+
+from artemis.api.cli.output import warn
+from artemis.api.cli.wrapper.guard import GuardedProgram, is_daemon, names
+from artemis.api.cli.wrapper.programs import LeftoverPolicy
+from artemis.api.cli.wrapper.watchdog import Process
+from artemis.client.runtime import clock
+
+SCAN_S = 0.25
+"""Interval at which the leftovers are listed."""
+DETACH_S = 0.25
+"""Time for a daemon to create its session, which it may do after its parent has exited."""
+SETTLE_S = 2.0
+"""How long leftovers may run before a warning names them, or before SIGTERM if the program was interrupted."""
+IDLE_S_MAX = 60.0
+"""How long idle leftovers hold a lock by default. Also the interval of the warning."""
+HANDOVER_TERMINATE_S = 55.0
+HANDOVER_KILL_S = 58.0
+"""When the leftovers of a primary get SIGTERM and SIGKILL at the latest, so that it hands over within a minute."""
+
+
+def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
+    """Deal with the leftovers of ``artemis lock``. Those that are not spared are stopped when ``program`` closes."""
+    if not program.has_leftovers:
+        return
+    if _was_interrupted(program):
+        _settle(program)
+        return
+    program.spare_daemons()
+    if policy == "leave":
+        program.spare_all()
+    elif policy == "stop":
+        _wait(program, limit_s=DETACH_S)
+    elif policy == "wait":
+        _wait(program)
+    else:
+        _wait(program, idle_s_max=IDLE_S_MAX)
+
+
+def after_primary(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
+    """Like ``after_lock``, for ``artemis run --primary``. Daemons are not spared, since they may be serving."""
+    program.kill_within(HANDOVER_KILL_S)
+    if _was_interrupted(program) or (policy is None and program.exit_code != 0):
+        _settle(program)
+    elif policy == "leave":
+        program.spare_all()
+    elif policy == "stop":
+        _wait(program, limit_s=0)
+    else:
+        _wait(program, limit_s=HANDOVER_TERMINATE_S)
+
+
+def _was_interrupted(program: GuardedProgram) -> bool:
+    """Whether the program has exited because of a signal to the wrapper, and not by itself."""
+    if signal.SIGTERM in program.received or _died_alone(program):
+        return True
+    return program.exit_code != 0 and program.ending_signal is not None
+
+
+def _died_alone(program: GuardedProgram) -> bool:
+    """Whether a signal has ended only the program, typically a shell whose worker knows nothing of it yet."""
+    return program.exit_code is not None and program.received.get(program.exit_code - 128) is False
+
+
+def _settle(program: GuardedProgram) -> None:
+    """Give leftovers that are already ending a moment to finish."""
+    if _died_alone(program):
+        return
+    give_up_at = clock.now() + SETTLE_S
+    while program.has_leftovers and clock.now() < give_up_at:
+        program.poll()
+    _announce_stop(program)
+
+
+def _wait(program: GuardedProgram, *, limit_s: float = math.inf, idle_s_max: float = math.inf) -> None:
+    """Hold the lock until the leftovers have ended, a limit is reached, or a signal ends the wait."""
+    program.received.clear()  # the program has survived them
+    began = clock.now()
+    active_at = began
+    scan_at = began
+    warn_at = began + SETTLE_S
+    last_seen: list[Process] = []
+    while program.has_leftovers:
+        if program.ending_signal is not None:
+            program.exit_code = 128 + program.ending_signal  # the work is incomplete, whatever the program has reported
+            break
+        now = clock.now()
+        if now >= min(began + limit_s, active_at + idle_s_max):
+            break
+        if now >= scan_at:
+            scan_at = now + SCAN_S
+            left = program.leftovers()
+            # One has started, ended or used the CPU. Of a process that is hidden from this user, we cannot tell.
+            if left != last_seen or not left:
+                last_seen = left
+                active_at = now
+            if left and all(map(is_daemon, left)) and program.is_marker_closed():
+                break
+            if now >= warn_at:
+                warn_at = now + IDLE_S_MAX
+                held = f"the lock {program.lock_name!r} is held for {names(left)}"
+                warn(f"the program has exited, but {held}; see --leftovers")
+        program.poll()
+    _announce_stop(program)
+
+
+def _announce_stop(program: GuardedProgram) -> None:
+    if program.has_leftovers and (left := program.leftovers()):
+        warn(f"stopping what the program has left behind: {names(left)}")

@@ -1,0 +1,74 @@
+"""Supervises the program of plain ``artemis run``."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from artemis.api.cli.output import hint
+from artemis.api.cli.wrapper import programs
+from artemis.api.cli.wrapper.readiness import Readiness
+from artemis.api.cli.wrapper.relay import Received, SignalRelay
+from artemis.client import ArtemisClient, Check, Instance, Registration
+from artemis.errors import ArtemisError
+
+POLL_S = 0.1
+"""Interval between attempts to connect to the program's port."""
+
+
+@dataclass
+class RegisteredProcess:
+    """A child process that is registered once it listens, and drained before it is terminated."""
+
+    _child: subprocess.Popen[bytes]
+    _signals: SignalRelay
+    _client: ArtemisClient
+    _instance: Instance
+    _ttl_ms: int
+    _drain_s: float
+    _checks: Sequence[Check] = ()
+    _registration: Registration | None = None
+    _terminate_at: float | None = None
+    """When to forward SIGTERM. None until one has arrived, infinity once it was forwarded."""
+
+    def wait(self, readiness: Readiness) -> int:
+        """Supervise the process until it exits, and return its exit code in the shell's convention."""
+        while (code := self._child.poll()) is None:
+            if self._registration is None and self._terminate_at is None and readiness.is_ready():
+                self._registration = self._client.register(
+                    self._instance, self._ttl_ms, checks=self._checks, wait=False
+                )
+            if (received := self._next_signal()) is not None and not self._signals.ignores(received):
+                self._forward(received)
+            if self._terminate_at is not None and time.monotonic() >= self._terminate_at:
+                self._child.terminate()
+                self._terminate_at = float("inf")
+        return programs.shell_code(code)
+
+    def _forward(self, received: Received) -> None:
+        child_has_it = received.has_reached(self._child.pid)
+        if received.number == signal.SIGTERM and self._registration is not None and self._terminate_at is None:
+            self._drain(self._registration)
+            if child_has_it:
+                self._terminate_at = float("inf")
+        elif not child_has_it:
+            self._child.send_signal(received.number)
+
+    def _next_signal(self) -> Received | None:
+        """Wait for a signal to forward. Returns None when the process or a deadline needs checking instead."""
+        if self._terminate_at is not None:
+            timeout_s = max(0.0, min(self._terminate_at - time.monotonic(), 3600.0))
+        else:
+            timeout_s = POLL_S if self._registration is None else 3600.0
+        return self._signals.receive(timeout_s)
+
+    def _drain(self, registration: Registration) -> None:
+        """Unregister, and give clients time to notice before the program is terminated."""
+        self._terminate_at = time.monotonic() + self._drain_s
+        try:
+            registration.unregister()
+        except ArtemisError as exc:
+            hint(f"artemis: stopping, although it could not be unregistered: {exc}")

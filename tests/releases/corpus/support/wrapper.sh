@@ -1,0 +1,38 @@
+# Functions for the programs in ../wrapper.
+
+# Repeat a shell command until it succeeds. Give up after a minute.
+await() {
+    local give_up=$((SECONDS + 60))
+    until eval "$1"; do
+        ((SECONDS < give_up)) || { echo "never happened: $1"; exit 1; }
+        sleep 0.05
+    done
+}
+
+is_running() {
+    grep -qs '^State:.[^Z]' "/proc/$1/status"
+}
+
+# Print whether the process whose pid is in the file $1 runs.
+report() {
+    if is_running "$(cat "$1")"; then echo "$1 runs"; else echo "$1 has ended"; fi
+}
+
+# Whether a response of the API has this pattern. It takes far less CPU than a command would in a loop.
+api_shows() {
+    curl --silent --noproxy '*' --header "Authorization: Bearer $ARTEMIS_TOKEN" "$ARTEMIS_SERVERS/api/$1" | grep -q "$2"
+}
+
+has_primary() {
+    api_shows "primaries?service_id=$NAME" '"instance_id":"'
+}
+
+# Options for an instance that is listed without waiting for a port.
+NO_PORT=(--url http://127.0.0.1/)
+
+# Remove the instances of primaries that have exited. 0.4.0 and 0.5.0 leave them listed for half a TTL (../client/register_again.py).
+remove_instances() {
+    for instance in "$@"; do
+        artemis unregister "$NAME" "$instance" > /dev/null || true
+    done
+}

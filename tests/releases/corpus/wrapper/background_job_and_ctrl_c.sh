@@ -1,0 +1,14 @@
+# Ctrl-C for a script does not interrupt the job that it runs in the background under a lock.
+. "$SUPPORT/wrapper.sh"
+
+trap : INT
+artemis lock "$NAME" -- sh -c 'echo $$ > job; exec sleep 300' &
+await 'test -s job && grep -q sleep /proc/$(cat job)/comm'
+kill -INT 0
+kill -USR1 $!
+wait $!
+echo "ended by SIG$(kill -l $?)"
+
+# Result since 0.4.0:
+# ended by SIGUSR1
+# [exit 0]

@@ -1,0 +1,9 @@
+# A script protects a migration from Ctrl-C and from a hangup.
+. "$SUPPORT/wrapper.sh"
+
+trap '' INT HUP
+artemis lock "$NAME" -- sh -c 'kill -HUP $$; kill -INT $$; echo migrated'
+
+# Result since 0.4.0:
+# migrated
+# [exit 0]

@@ -1,0 +1,17 @@
+"""The current ``artemis run --primary`` against a node that cannot detach a lock from its instance."""
+
+import pytest
+
+from tools.local_cluster import free_ports
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def test_leftovers_keep_the_lock_and_the_instance_stays_listed(comparisons, current, tmp_path):
+    (old,) = [each.old for release, each in comparisons.items() if release.version == "0.5.0"]
+    leftover = "for n in $(seq 600); do grep -q 'stays listed' errors && break; sleep 0.1; done; artemis locks"
+    script = 'artemis run orders --primary -- sh -c "artemis wait orders; ($0) &" 2> errors'
+    with old.node(tmp_path, free_ports(2)) as node:
+        done = current.run("sh", "-c", script, leftover, cwd=tmp_path, **node.cli_environment)
+    assert "stays listed" in (tmp_path / "errors").read_text()
+    assert (done.returncode, done.stdout.splitlines()[-1].split()[:2]) == (0, ["primary/orders", "held"])
