@@ -90,6 +90,7 @@ def inject(cluster, rng, frozen):
         cluster.throttle(name, rng.uniform(0.1, 0.9))
 
 
+@pytest.mark.ci_sample(20)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_any_member_can_stop_if_the_gate_passes(seed):

@@ -165,6 +165,7 @@ def test_the_status_tells_a_slow_disk_from_a_shortage_of_cpu() -> None:
     assert not any(peer.slow_disk or peer.short_of_cpu for peer in leader.readiness.status().peers)
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_quorum_makes_progress_under_generated_slowness(seed: int) -> None:
