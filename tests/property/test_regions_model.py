@@ -416,6 +416,6 @@ def test_the_promises_hold_after_every_entry(monkeypatch) -> None:
     assert situations <= seen.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.repetition
 def test_the_promises_hold_for_more_seeds(monkeypatch) -> None:
     assert run_seeds(range(6, 30), monkeypatch)["failover"] > 100
