@@ -103,7 +103,6 @@ def test_the_shell_sessions_of_the_manual_end_the_same(comparison, tmp_path):
     assert surface.breaks(before, shell_facts(comparison.release, comparison.new, tmp_path / "new")) == []
 
 
-@pytest.mark.ci_sample(2)
 def test_the_commands_of_the_release_read_from_this_version(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     expected = {command: done.returncode for command, done in comparison.before.commands.items()}
