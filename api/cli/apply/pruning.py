@@ -90,7 +90,7 @@ def _ask(question: str, timeout_s: float) -> str | None:
         return None  # that input is not for us, and hides any answer
     try:
         click.echo(question, nl=False, err=True)
-        if not _wait_for_input(timeout_s):
+        if not _wait_for_input(timeout_s) and not _is_typing():
             return None
         line: str = sys.stdin.readline()
     except (KeyboardInterrupt, UnicodeError):
@@ -103,6 +103,23 @@ def _wait_for_input(timeout_s: float) -> bool:
     if sys.platform == "win32":  # ``select`` cannot wait for a console, so the read waits instead
         return timeout_s > 0
     return bool(select.select([sys.stdin], [], [], timeout_s)[0])
+
+
+def _is_typing() -> bool:
+    """Whether somebody has begun a line, which a terminal shows to a program only outside its canonical mode."""
+    import termios
+    import tty
+
+    if _is_in_background():
+        return False
+    with suppress(termios.error):
+        saved = termios.tcgetattr(sys.stdin)
+        try:
+            tty.setcbreak(sys.stdin, termios.TCSANOW)
+            return _wait_for_input(0)
+        finally:
+            termios.tcsetattr(sys.stdin, termios.TCSANOW, saved)
+    return False
 
 
 def _is_in_background() -> bool:

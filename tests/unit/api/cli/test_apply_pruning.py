@@ -14,6 +14,7 @@ import pytest
 from artemis.api.cli import changes
 from artemis.api.cli.apply import pruning
 from tests.support.applying import Site, write
+from tests.support.waiting import until
 
 TEAM = Path("team")
 
@@ -155,6 +156,25 @@ def test_without_an_answer_only_a_mass_deletion_outside_ci_fails(site, monkeypat
         else:
             site.run(command)
             assert len(site.keys()) == 9 - deletions
+
+
+def test_a_prune_waits_for_the_end_of_an_answer_that_has_begun(site, monkeypatch, mishap):
+    is_typing = pruning._is_typing
+
+    def press_enter_after_the_timeout():
+        until(is_typing)
+        keyboard.write(b"\n")
+        return True
+
+    monkeypatch.setenv("CI", "true")
+    monkeypatch.setattr(changes, "is_interactive", lambda: True)
+    monkeypatch.setattr(pruning, "OBJECTION_S", 0)
+    monkeypatch.setattr(pruning, "_is_typing", press_enter_after_the_timeout)
+    master, slave = os.openpty()
+    with open(master, "wb", buffering=0) as keyboard, open(slave) as terminal:
+        keyboard.write(b"no")
+        monkeypatch.setattr("sys.stdin", terminal)
+        assert "not confirmed" in site.refused(mishap[0])
 
 
 def test_an_unattended_prune_warns_of_files_that_may_be_incomplete(site, mishap):
