@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 from artemis.client.connection.connection import Connection
 from artemis.client.connection.wire import UNCONDITIONAL, Precondition
@@ -73,15 +74,22 @@ class LeaseKeeper:
         elif self._scheduler.leases:
             self._start_heartbeats()
 
-    def _choose_token(self) -> None:
-        """Take the token of a new registration. One heartbeat renews all leases, so the earlier ones share it."""
+    @contextmanager
+    def _with_current_token(self) -> Iterator[None]:
+        """Register with the token of a new call. One heartbeat renews all leases, so they share it after a success."""
         token = self._connection.factory.token
+        former = token.headers(is_ongoing=True)
         token.keep(token.headers())
+        try:
+            yield
+        except BaseException:
+            token.keep(former)
+            raise
 
     async def register_permanent(self, lease: Lease, expected: Precondition) -> None:
         """Register an instance that needs no heartbeats."""
-        self._choose_token()
-        await self._registrar.write_permanent(lease, expected)
+        with self._with_current_token():
+            await self._registrar.write_permanent(lease, expected)
 
     async def register_all(self, leases: Sequence[Lease], *, wait: bool) -> None:
         """Register ``leases`` in batches. If one is refused, unregister those that were already registered."""
@@ -99,8 +107,10 @@ class LeaseKeeper:
 
     async def register(self, leases: Sequence[Lease], expected: Precondition, *, wait: bool) -> None:
         """Register ``leases`` in one request, or leave that to the heartbeat loop, and keep them alive."""
-        self._choose_token()
         if not wait:
+            if not self._scheduler.leases:  # otherwise the heartbeat loop changes the token after a refusal
+                token = self._connection.factory.token
+                token.keep(token.headers())
             for lease in leases:
                 lease.registration_done = self._runtime.new_event()
             with self._runtime.lock:
@@ -110,9 +120,10 @@ class LeaseKeeper:
         try:
             with self._runtime.lock:
                 self._registering.update(leases)
-            failed, started_at = await self._registrar.write_registrations(leases, expected)
-            for failure in failed:
-                raise failure.to_error()
+            with self._with_current_token():
+                failed, started_at = await self._registrar.write_registrations(leases, expected)
+                for failure in failed:
+                    raise failure.to_error()
             await self._registrar.observe_workers(leases, WorkerDetector.set_baseline)
             with self._runtime.lock:
                 if self._runtime.is_closed:

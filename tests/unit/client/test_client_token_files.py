@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from artemis.api.bridge.http import Http, TokenFile
-from artemis.client import ArtemisClient, Refused
+from artemis.client import ArtemisClient, Instance, Refused
 from artemis.client.base import access_token_of
 
 STATUSES = st.fixed_dictionaries(dict.fromkeys("abc", st.sampled_from([200, 401, 403])))
@@ -52,3 +52,14 @@ def test_the_bridge_keeps_the_token_of_the_old_registry_until_it_is_refused(tmp_
     for _ in range(2):
         asyncio.run(http.request("GET", "/"))
     assert "".join(sent) == expected
+
+
+@pytest.mark.parametrize("permanent", [False, True])
+def test_a_refused_registration_leaves_the_heartbeats_their_token(tmp_path, permanent):
+    path = tmp_path / "token"
+    path.write_text("a")
+    with ArtemisClient(["n1"], token_file=path, transport=answering({"b": 403}, [])) as client:
+        path.write_text("b")
+        with pytest.raises(Refused):
+            client.register(Instance(service_id="orders", instance_id="1", url="http://a.test/"), permanent=permanent)
+        assert access_token_of(client).headers(is_ongoing=True) == {"authorization": "Bearer a"}
