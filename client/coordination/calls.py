@@ -13,10 +13,12 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Struct
 
+from artemis.client.connection.actions import HttpResponse
 from artemis.client.connection.call import WAIT, Call
 from artemis.client.connection.factory import CallFactory
 from artemis.client.connection.policy import RetryBudget
-from artemis.client.connection.responses import make_plain_parser
+from artemis.client.connection.responses import ParseResult, make_plain_parser
+from artemis.client.errors import Refused
 from artemis.errors import InvalidInput
 
 T = TypeVar("T")
@@ -80,6 +82,19 @@ def post(
 def get(factory: CallFactory, what: str, path: str, query: Mapping[str, object], response_type: type[T]) -> Call[T]:
     """Build a linearizable read."""
     return factory.new_call(what, url(path, query), make_plain_parser(response_type))
+
+
+def detachment(factory: CallFactory, lock: str, session_id: str, headers: Mapping[str, str]) -> Call[object]:
+    """Build the request that separates a session's tenure from its instance."""
+
+    def parse(raw: HttpResponse, node: str) -> ParseResult[object]:
+        if raw.status == 404:  # while this member is old, no other one would accept the request either
+            return Refused("http-404", "detaching a lock requires version 0.6.0 on all members")
+        return make_plain_parser(object)(raw, node)
+
+    body = _encode({"name": lock, "session": session_id})
+    what = f"detachment of {lock!r}"
+    return factory.new_call(what, f"{PREFIX}/locks/detach", parse, body, changes=True, headers=headers, idempotent=True)
 
 
 def renewal(

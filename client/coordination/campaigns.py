@@ -200,10 +200,7 @@ async def detach_instance(campaign: CampaignHandle[Any]) -> None:
     client = campaign._client
     tenure = contender_of(campaign.lock).tenure
     assert tenure is not None
-    body = {"name": campaign.lock.name, "session": tenure.id}
-    what = f"detachment of {campaign.lock.name!r}"
-    call = calls.post(client.factory, what, "/locks/detach", body, dict, idempotent=True, headers=tenure.token_headers)
-    await client.connection.call(call)
+    await client.connection.call(calls.detachment(client.factory, campaign.lock.name, tenure.id, tenure.token_headers))
     campaign.instance_key = None
 
 

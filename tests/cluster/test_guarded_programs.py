@@ -278,6 +278,12 @@ def test_a_daemon_is_spared_exactly_if_the_program_has_exited(start, client, ser
 
 
 @slow
+def test_the_lock_covers_the_work_in_another_session_of_a_program_that_was_killed(start, client, service, tmp_path):
+    script = 'setsid --wait sh -c "kill -KILL $$; sleep 1; touch result"; true'
+    assert (start("lock", service, "--", "sh", "-c", script).wait(60), (tmp_path / "result").exists()) == (137, True)
+
+
+@slow
 def test_a_daemon_does_not_end_the_wait_for_a_chain_of_short_lived_processes(start, client, service, tmp_path):
     (tmp_path / "chain").write_text("echo $1 > log; [ $1 = 0 ] || sh chain $(($1 - 1)) &")
     assert start("lock", service, "--", "sh", "-c", f"{DAEMON}; sh chain 1000").wait(120) == 0

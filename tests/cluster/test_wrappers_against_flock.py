@@ -208,6 +208,33 @@ def test_the_terminal_goes_to_whoever_reads_it(wrapper, service, tmp_path, line)
 
 
 @pytest.mark.parametrize("kind", ["lock"])
+@pytest.mark.parametrize(
+    ("line", "place"),
+    [
+        ("W", "foreground"),
+        ("bash -c 'W; true'", "foreground"),
+        ("bash -c 'W > /dev/null; true' | cat", "background"),
+        ("bash -c 'W <&0 & wait'", "background"),
+        (f"{sys.executable} threaded.py W", "background"),
+    ],
+    ids=["job", "script", "script in a pipeline", "ampersand", "caller with threads"],
+)
+def test_a_program_starts_with_the_terminal_only_if_the_whole_job_waits_for_it(wrapper, tmp_path, line, place):
+    # Fields 5 and 8 are the process group and the terminal's foreground group.
+    (tmp_path / "place").write_text(
+        "set -- $(cat /proc/$$/stat); [ $5 = $8 ] && echo foreground >&2 || echo background >&2"
+    )
+    (tmp_path / "threaded.py").write_text(
+        "import _thread, subprocess, sys, time\n"
+        "_thread.start_new_thread(time.sleep, (60,)); subprocess.run(sys.argv[1:])"
+    )
+    before, _, after = line.rpartition("W")
+    with Terminal(tmp_path) as terminal:
+        terminal.type(f"{before}{wrapper} sh place{after}\n")
+        assert place in terminal.expect("prompt>")
+
+
+@pytest.mark.parametrize("kind", ["lock"])
 @pytest.mark.parametrize("name", ["TERM", "INT", "KILL"])
 def test_kill_0_spares_the_caller_also_in_a_terminal(wrapper, tmp_path, name):
     (tmp_path / "script").write_text(

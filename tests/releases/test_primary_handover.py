@@ -13,5 +13,6 @@ def test_leftovers_keep_the_lock_and_the_instance_stays_listed(comparisons, curr
     script = 'artemis run orders --primary -- sh -c "artemis wait orders; ($0) &" 2> errors'
     with old.node(tmp_path, free_ports(2)) as node:
         done = current.run("sh", "-c", script, leftover, cwd=tmp_path, **node.cli_environment)
-    assert "stays listed" in (tmp_path / "errors").read_text()
+    errors = (tmp_path / "errors").read_text()
+    assert ("requires version 0.6.0" in errors, "does not respond" in errors) == (True, False)
     assert (done.returncode, done.stdout.splitlines()[-1].split()[:2]) == (0, ["primary/orders", "held"])

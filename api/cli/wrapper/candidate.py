@@ -13,12 +13,11 @@ from artemis.api.cli.output import CommandError, hint, printable, warn
 from artemis.api.cli.wrapper import guard, leftovers, programs
 from artemis.api.cli.wrapper.readiness import Readiness
 from artemis.api.cli.wrapper.relay import ENDING, SignalRelay
-from artemis.client import ArtemisClient, Campaign, Check, ClientClosed, Instance, Registration
+from artemis.client import ArtemisClient, Campaign, Check, Instance, Registration
 from artemis.client.coordination.campaigns import detach_instance
 from artemis.client.runtime.blocking import run_sync
-from artemis.errors import ArtemisError, Unavailable
+from artemis.errors import ArtemisError
 
-UNLIST_RETRY_S = 1.0
 STANDBY_S = 1.0
 """How long a deposed primary delays its successor to register as ``starting`` first."""
 
@@ -112,20 +111,12 @@ class Candidate:
             warn(f"lost the lock, because {reason}; stopping what the program has left behind")
 
     def _unlist(self, campaign: Campaign) -> None:
-        lock = campaign.lock
-        while lock.held:
-            try:
-                run_sync(detach_instance(campaign))  # first, or unregistering would revoke the lock
-                self._registration.unregister()
-                return
-            except Unavailable:
-                lock.wait_lost(UNLIST_RETRY_S)
-            except ArtemisError as exc:
-                if lock.held and not isinstance(exc, ClientClosed):
-                    warn(
-                        f"the instance stays listed until the lock is released; do all nodes run 0.6.0 or later? {exc}"
-                    )
-                return
+        try:
+            run_sync(detach_instance(campaign))  # first, or unregistering would revoke the lock
+            self._registration.unregister()
+        except ArtemisError as exc:
+            if campaign.is_primary:  # otherwise the leftovers have ended meanwhile
+                warn(f"the instance stays listed until the lock is released: {exc}")
 
     def _register(self, status: str | None) -> Registration:
         instance = self._instance.replace(status=status)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from artemis.api.cli.wrapper import helpers
 from artemis.api.cli.wrapper.relay import FORWARDED, MERGE_S, STOPPING, Received, SignalRelay
-from artemis.api.cli.wrapper.watchdog import has_proc, has_terminal
+from artemis.api.cli.wrapper.watchdog import ProcessTree, has_proc, has_terminal
 
 RESPONSE_S_MAX = 0.1
 """How long a slow witness may delay the loop that passes deadlines to the watchdog."""
@@ -118,7 +118,9 @@ class OwnGroup(SharedGroup):
             return False
         if "ARTEMIS_LOCK_NAME" in os.environ:
             return False  # an outer wrapper has to get Ctrl-C from the terminal, or it would not repeat it
-        return os.getpgrp() == os.getpid() or _parent_waits()
+        if signal.SIGINT in self._signals.ignored:
+            return False  # as after a script's ``&``, so the caller goes on
+        return _job_waits_for_us() if has_proc() else os.getpgrp() == os.getpid()
 
     def on_program_start(self) -> None:
         """Nothing is left to do: signals from before the start are still queued, and will be repeated."""
@@ -134,7 +136,7 @@ class OwnGroup(SharedGroup):
         elif number in self._echoes:
             self._echoes.remove(number)
             return Received(number, is_for_group=True)
-        elif received.is_for_group and number not in self._signals.restored:
+        elif received.is_for_group:
             # systemd signals every process of a unit, so the program's group may have it already.
             delivered = self._recent | self._react(self._ask_witness(RESPONSE_S_MAX))
             if number not in delivered:
@@ -226,8 +228,20 @@ def _is_pipe(descriptor: int) -> bool:
     return False
 
 
-def _parent_waits() -> bool:
-    """Whether the parent process is blocked until a child exits, like a script. False if the system does not say."""
+def _job_waits_for_us() -> bool:
+    """Whether the rest of the job consists of our callers, each blocked until its child exits. Requires ``/proc``."""
+    own = {each.pid for each in ProcessTree(os.getpid(), is_subreaper=True).scan()} | {os.getpid()}
+    everything = ProcessTree(0, is_subreaper=True).scan()
+    if not everything:  # ``/proc`` hides the processes of other users, and so the root of the tree
+        return os.getpgrp() == os.getpid()
+    others = {each.pid: each for each in everything if each.group == os.getpgrp() and each.pid not in own}
+    caller = os.getppid()
+    while caller in others and _waits_for_child(caller):
+        caller = others.pop(caller).parent
+    return not others
+
+
+def _waits_for_child(pid: int) -> bool:
     with suppress(OSError):
-        return has_proc() and Path(f"/proc/{os.getppid()}/wchan").read_text() == "do_wait"
+        return all((thread / "wchan").read_text() == "do_wait" for thread in Path(f"/proc/{pid}/task").iterdir())
     return False

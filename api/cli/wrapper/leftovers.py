@@ -26,6 +26,7 @@ IDLE_S_MAX = 60.0
 HANDOVER_TERMINATE_S = 55.0
 HANDOVER_KILL_S = 58.0
 """When the leftovers of a primary get SIGTERM and SIGKILL at the latest, so that it hands over within a minute."""
+CRASH_CODES = [128 + number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT)]
 
 
 def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
@@ -35,6 +36,11 @@ def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
     if _was_interrupted(program):
         _settle(program)
         return
+    if policy in (None, "wait") and program.exit_code in CRASH_CODES:
+        # It may have been waiting for work in another session, as under ``setsid --wait``.
+        _wait(program, limit_s=IDLE_S_MAX)
+        if not program.has_leftovers or program.ending_signal is not None:
+            return
     program.spare_daemons()
     if policy == "leave":
         program.spare_all()
@@ -44,6 +50,7 @@ def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
         _wait(program)
     else:
         _wait(program, idle_s_max=IDLE_S_MAX)
+    _announce_stop(program)
 
 
 def after_primary(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
@@ -51,12 +58,12 @@ def after_primary(program: GuardedProgram, policy: LeftoverPolicy | None) -> Non
     program.kill_within(HANDOVER_KILL_S)
     if _was_interrupted(program) or (policy is None and program.exit_code != 0):
         _settle(program)
-    elif policy == "leave":
+        return
+    if policy == "leave":
         program.spare_all()
-    elif policy == "stop":
-        _wait(program, limit_s=0)
-    else:
+    elif policy != "stop":
         _wait(program, limit_s=HANDOVER_TERMINATE_S)
+    _announce_stop(program)
 
 
 def _was_interrupted(program: GuardedProgram) -> bool:
@@ -110,7 +117,6 @@ def _wait(program: GuardedProgram, *, limit_s: float = math.inf, idle_s_max: flo
                 held = f"the lock {program.lock_name!r} is held for {names(left)}"
                 warn(f"the program has exited, but {held}; see --leftovers")
         program.poll()
-    _announce_stop(program)
 
 
 def _announce_stop(program: GuardedProgram) -> None:

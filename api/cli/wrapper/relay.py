@@ -62,9 +62,8 @@ class SignalRelay:
         self.is_same_job = is_same_job
         self.ignored = [number for number in FORWARDED if signal.getsignal(number) == signal.SIG_IGN]
         """Signals that were ignored at the start, as under ``nohup``."""
-        self.restored = [] if is_same_job else ignored_by_ampersand(self.ignored, reads_terminal=os.isatty(0))
-        """Ignored signals that have their default action in the program."""
-        self.inherited = [number for number in self.ignored if number not in self.restored]
+        restored = [] if is_same_job else ignored_by_ampersand(self.ignored, reads_terminal=os.isatty(0))
+        self.inherited = [number for number in self.ignored if number not in restored]
         """Ignored signals that the program ignores too."""
         self.children: WeakSet[subprocess.Popen[bytes]] = WeakSet()
         """Child processes whose exit code somebody needs."""
@@ -127,7 +126,7 @@ class SignalRelay:
 
     def ignores(self, received: Received) -> bool:
         """Whether the wrapper must not act on a signal. One that was sent to its process alone always counts."""
-        return received.is_for_group and received.number in self.ignored
+        return received.is_for_group and received.number in self.inherited
 
     def reap_orphans(self) -> None:
         """As PID 1 of a container, collect the orphans that have exited. They would stay zombies for ever."""

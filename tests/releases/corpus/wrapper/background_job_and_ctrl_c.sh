@@ -1,4 +1,4 @@
-# Ctrl-C for a script does not interrupt the job that it runs in the background under a lock.
+# Ctrl-C for a script also interrupts the job that it runs in the background under a lock.
 . "$SUPPORT/wrapper.sh"
 
 trap : INT
@@ -10,5 +10,5 @@ wait $!
 echo "ended by SIG$(kill -l $?)"
 
 # Result since 0.4.0:
-# ended by SIGUSR1
+# ended by SIGINT
 # [exit 0]
