@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST := $(BIN)/pytest -o cache_dir=$(CACHE)/pytest
 # More workers than processors, because tests wait: the slow ones for about half of their time.
 WORKERS = -n $$(($$(getconf _NPROCESSORS_ONLN) + 1))
-SLOW_WORKERS = -n $$(($$(getconf _NPROCESSORS_ONLN) + 3))
+SLOW_WORKERS = -n $$(($$(getconf _NPROCESSORS_ONLN) + 2))
 
 # pip of the interpreter, where it has one: installing another one into .venv takes longer than all the rest. Without
 # the prefix it need not be compiled again.
