@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.releases import reads
 from tests.releases.installation import Installation
-from tests.releases.writes import Writer, instance
+from tests.releases.writes import Writer, instance, wait_for
 from tools.local_cluster import free_ports
 
 FILTER = """\
@@ -115,7 +115,16 @@ def observe_writes(installation, directory, ports):
         writer.register(instance("filtered", "shown"), instance("filtered", "hidden", metadata={"draining": "yes"}))
         facts = {"entry point artemis.discovery_filters"} if writer.listed("filtered") == {"shown"} else set()
         writer.changes("orders", 1)
+        if installation.has_command("checks"):
+            _wait_for_a_probe(node)
         return facts | response_facts(writer.responses) | metric_facts(node)
+
+
+def _wait_for_a_probe(node):
+    """Have the node probe its own port. A counter shows its labels only after its first event."""
+    check = {"type": "tcp", "address": node.url.removeprefix("http://"), "interval_ms": 1_000}
+    Writer(node).register(instance("probed", "node", checks=[check]))
+    wait_for(lambda: "artemis_check_probes_total{" in node.http.get("/metrics").text, "a probe is counted")
 
 
 def breaks(old, new):
