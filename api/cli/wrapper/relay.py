@@ -108,21 +108,28 @@ class SignalRelay:
             return None
         if number == signal.SIGCHLD:
             self._queued.discard(number)
-            return self.receive(0) if self._queued - {signal.SIGCHLD} else None
-        is_for_group = False
+            # The signal that has ended the child may be next in the queue, and the caller needs both together.
+            return self.receive(0) if self._has_queued_signal() else None
         if number == signal.SIGWINCH:
-            # It ends no process, so the witness blocks it instead. While a window is resized, more of them follow.
-            time.sleep(MERGE_S)
-            self._queued.discard(number)
-            is_for_group = self._witness is not None and _is_pending(self._witness.pid, number)
-            if is_for_group and not self._queued - {signal.SIGCHLD}:  # otherwise the witness is needed for those
-                self._replace_witness(_start_witness())
-            return Received(number, is_for_group)
+            return self._receive_resize()
+        is_for_group = False
         if number in FORWARDED:
             time.sleep(MERGE_S)
             is_for_group = self._replace_witness(_start_witness()) == number
         self._queued.discard(number)
         return Received(number, is_for_group)
+
+    def _receive_resize(self) -> Received:
+        """Find out how a SIGWINCH was addressed. It ends no process, so it stays pending in the witness instead."""
+        time.sleep(MERGE_S)
+        self._queued.discard(signal.SIGWINCH)
+        is_for_group = self._witness is not None and _is_pending(self._witness.pid, signal.SIGWINCH)
+        if is_for_group and not self._has_queued_signal():  # otherwise that signal still needs this witness
+            self._replace_witness(_start_witness())
+        return Received(signal.SIGWINCH, is_for_group)
+
+    def _has_queued_signal(self) -> bool:
+        return bool(self._queued - {signal.SIGCHLD})
 
     def ignores(self, received: Received) -> bool:
         """Whether the wrapper must not act on a signal. One that was sent to its process alone always counts."""
