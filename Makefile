@@ -103,7 +103,7 @@ test-newest: $(INSTALLED)  ## make test and test-slow with the newest versions t
 	.venv-newest/bin/pytest -o cache_dir=$(CACHE)/pytest $(WORKERS) -m "not tools" $(ARGS)
 
 sim: $(INSTALLED)  ## fresh simulated runs on all cores for SECONDS (600), a sweep of crash points, and their coverage
-	$(BIN)/python -m tests.simulation.soak --seconds $(or $(SECONDS),600) $(ARGS)
+	$(BIN)/python -m tests.simulation.harness.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
 mutants: $(INSTALLED)  ## check that tests detect every planted bug; one of them with ARGS="--only NAME"
 	$(BIN)/python -m tests.simulation.mutants $(ARGS)

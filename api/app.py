@@ -18,6 +18,7 @@ from artemis.api.http.dispatch import Dispatcher
 from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.repeats import Repeater
 from artemis.api.http.sockets import OpenSockets
+from artemis.api.load.processes import Processes
 from artemis.api.metric_totals import MetricTotals
 from artemis.api.metrics import CallbackCollector, HttpMetrics, client_metrics, node_metrics
 from artemis.api.protocols.admin import urls as admin
@@ -36,7 +37,6 @@ from artemis.api.protocols.views import urls as views
 from artemis.api.protocols.watch import urls as watch
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter
-from artemis.api.service.processes import Processes
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 PROTOCOLS: tuple[Callable[[Components], Iterable[BaseRoute]], ...] = (
@@ -80,7 +80,7 @@ def create_app(
     deps = Dependencies(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, authorizer, processes)
     sockets = OpenSockets(deps.resources, settings.sockets_max, deps.layer.guard)
     components = Components(deps, deployment, sockets, Views(deps, skipped or SkippedInstances()))
-    sessions = PushSessions(node, settings.push)
+    sessions = PushSessions(node, settings.push, deps.resources.queue)
     process_metrics = process_metrics or metrics
     _register_collectors(metrics, process_metrics, components, sessions, requests)
     routes = [route for protocol in PROTOCOLS for route in protocol(components)]

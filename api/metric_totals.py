@@ -10,7 +10,7 @@ from typing import NamedTuple
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
-from artemis.api.service.processes import Processes
+from artemis.api.load.processes import Processes
 
 NOT_SUMMED: dict[str, Callable[[float, float], float]] = {
     "artemis_watch_lag_revisions": max,

@@ -30,19 +30,20 @@ from artemis.api.jobs.backups import VERSION, BackupSchedule
 from artemis.api.jobs.checks.job import CheckJob
 from artemis.api.jobs.imports.job import ImportJob
 from artemis.api.jobs.supervisor import ChildState
+from artemis.api.load.limits import ResourceLimit, ResourceLimits
+from artemis.api.load.meter import THRESHOLD_S
 from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.protocols.xds.process import XdsProcess
 from artemis.api.server import stderr
-from artemis.api.server.stalls import THRESHOLD_S
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.discovery.imports import import_status
 from artemis.api.service.discovery.watches import WatchService
-from artemis.api.service.limits import ResourceLimit, ResourceLimits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.reports.lost_services import featured
 from artemis.consensus.status import UNKNOWN_MS, DurationHistogram, NodeStatus
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.settings import TransportCounters
@@ -341,8 +342,11 @@ def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> It
     )
     yield _labelled(build, [((VERSION, python_version()), 1)])
     registry, status = deps.node.registry, deps.node.status()
+    losses = deps.layer.losses.current()
+    # Lazy, because a service may get an instance while the metrics before its own are rendered.
+    empty = (loss.spelling for loss in featured(losses) if not registry.whole_service(loss.key.service_id))
     yield _findings(deployment.findings(deps))
-    yield from _registry(registry, deps.layer.reports.lost_services())
+    yield from _registry(registry, empty)
     yield from _gauges(
         ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.resources.memory.used)
     )
@@ -367,7 +371,7 @@ def client_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSock
     limits = deps.resources.all
     yield _labelled(reached, [((each.setting, of), count) for each in limits for of, count in each.reached.items()])
     waits = "Times the scheduler throttled a client that was over its share."
-    yield from _counters(("artemis_client_waits", waits, deps.resources.waits))
+    yield from _counters(("artemis_client_waits", waits, deps.resources.queue.throttled_steps))
     shed = "New connections that were turned away because the node was overloaded."
     yield from _counters(("artemis_connections_shed", shed, deps.resources.shed))
     text = "Requests and instances denied for a missing permission, or allowed with a warning."

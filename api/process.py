@@ -35,6 +35,8 @@ from artemis.api.jobs.checks.job import CheckJob
 from artemis.api.jobs.imports.job import ImportJob
 from artemis.api.jobs.imports.transport import connector
 from artemis.api.jobs.protection_log import ProtectionLog
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.meter import StallLog
 from artemis.api.metrics import (
     CallbackCollector,
     EventLoopMetrics,
@@ -63,7 +65,6 @@ from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import OWN_FILE, Authorizer, own_token
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, installed
 from artemis.api.service.endpoints import address_of
-from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.workers.pool import WorkerPool
 from artemis.auth.tokens import Token
@@ -304,9 +305,11 @@ def _parts(
         reloader.attach(node, app, workers)
         return app
 
+    stall_log = StallLog(logger)
+
     def on_stall(seconds: float) -> None:
         loop_metrics.observe_stall(seconds)
-        logger.warning("the event loop stalled for %d ms", int(seconds * 1000))
+        stall_log.add(seconds)
 
     return Parts(
         listeners=() if workers else listeners,

@@ -64,6 +64,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     format: int = LOG_FORMAT
     at_ms: int = 0
     """Wall clock of the leader, in milliseconds since 1970. Leases never depend on it. 0 before format 4."""
+    grace_ms: int = 0
+    """How long past its deadline a lease, session or TTL check survives this entry. 0 before format 9."""
 
 
 class _Body(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -72,6 +74,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     clock_ms: int
     proposals: tuple[Proposal, ...]
     at_ms: int = 0
+    grace_ms: int = 0
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -84,11 +87,17 @@ def encode_proposal(proposal: Proposal) -> bytes:
 
 
 def encode_entry(
-    clock_ms: int, encoded_proposals: tuple[bytes, ...] | list[bytes] = (), log_format: int = LOG_FORMAT, at_ms: int = 0
+    clock_ms: int,
+    encoded_proposals: tuple[bytes, ...] | list[bytes] = (),
+    log_format: int = LOG_FORMAT,
+    at_ms: int = 0,
+    grace_ms: int = 0,
 ) -> bytes:
     """Encode an entry from encoded proposals, which the leader orders without decoding them."""
     raws = [msgspec.Raw(data) for data in encoded_proposals]
     body = [clock_ms, raws] if log_format < formats.WALL_CLOCK else [clock_ms, raws, at_ms]
+    if grace_ms and log_format >= formats.EXPIRY_GRACE:
+        body.append(grace_ms)
     return bytes((log_format,)) + _encoder.encode(body)
 
 
@@ -99,6 +108,8 @@ def decode_entry(data: bytes) -> Entry:
         raise DataDamaged(f"entry: its format is {found}, this version reads {OLDEST_LOG_FORMAT} to {LOG_FORMAT}")
     try:
         body = _body_decoder.decode(memoryview(data)[1:])
-        return Entry(body.clock_ms, body.proposals, data[0], body.at_ms)
     except (msgspec.DecodeError, ValueError) as exc:
         raise DataDamaged(f"entry: {exc}") from exc
+    if body.grace_ms and data[0] < formats.EXPIRY_GRACE:
+        raise DataDamaged(f"entry: format {data[0]} has no grace")
+    return Entry(body.clock_ms, body.proposals, data[0], body.at_ms, body.grace_ms)

@@ -101,4 +101,18 @@ RESTORE_GRACE_MIN: Final = 8
 COPIES_REWRITTEN: Final = 8
 """A write of a key that the bridge has copied gets a revision even if the value stays (``keys.model.RECEIPTS``)."""
 
-# Format 9, written by version 0.6.0, adds ``Detach``: a tenure that outlasts the registration of its instance.
+# Format 9, written by version 0.6.0, adds:
+# - ``Detach``: a tenure that outlasts the registration of its instance;
+# - the lost services, and their dismissal;
+# - ``ReportMissed``: the report of an overloaded member names its cause, and what is to be held.
+
+EXPIRY_GRACE: Final = 9
+"""An entry may carry a grace, which delays the expiry of everything that is renewed (``State.expiry_clock_ms``)."""
+LOCKS_NEVER_HELD: Final = 9
+"""For sessions, locks and primaries, a held lease has expired and a held check has failed (``coordination.holds``)."""
+STORED_LOSSES: Final = 9
+"""Unregistering the last instance of a lost service dismisses the loss (``losses``)."""
+ORIGINS: Final = 9
+"""A record keeps the address from which it was registered."""
+PINGS: Final = 9
+"""Members send ``Ping``, ``Pong`` and ``Chosen``. Older versions close a connection that carries one of them."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv6Address
+from functools import lru_cache
+from ipaddress import IPv6Address, ip_address
 
 from artemis.model import Instance, canonical
 
@@ -30,3 +31,12 @@ def canonical_address(address: str) -> str:
     except ValueError:
         return address
     return str(parsed.ipv4_mapped or parsed)  # Python versions disagree on the spelling of mapped addresses
+
+
+@lru_cache(maxsize=1_024)
+def origin_of(address: str | None) -> int | None:
+    """A client's IPv4 address or IPv6 /64 network as a number, or None without an IP address. Since log format 9."""
+    try:
+        return int.from_bytes(ip_address(canonical_address(address or "")).packed[:8])
+    except ValueError:
+        return None

@@ -209,6 +209,8 @@ class Record(msgspec.Struct, gc=False):
     native: NativeRegistration | None = None
     health: InstanceHealth | None = None
     """None without any verdict. A transition replaces the record, so a frozen view has those of its revision."""
+    origin: int | None = None
+    """The client that registered the instance (``machines.origin_of``). None before log format 9."""
 
     source: ClassVar[Source] = "own"
     """Given by the class, because a field would cost every record memory."""

@@ -67,7 +67,10 @@ class Managed(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
 
 
 class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
-    """Outcome of ``Report`` and ``ReportTtl``: positions of the results whose check is gone or has changed."""
+    """Outcome of ``Report`` and ``ReportTtl``: positions of the results whose check is gone or has changed.
+
+    For ``DismissLosses``, the positions of the services without a loss.
+    """
 
     revision: int
     skipped: tuple[int, ...] = ()

@@ -153,6 +153,10 @@ class Part:
         """Whether ``advance`` may have work at this lease time, so that the leader must append an entry."""
         return False
 
+    def may_expire(self, expiry_clock_ms: int) -> bool:
+        """As ``has_work``, for deadlines that clients renew. Those are compared with ``State.expiry_clock_ms``."""
+        return False
+
     def needs_clock(self) -> bool:
         """Whether the leader must keep the lease clock running."""
         return False
@@ -205,6 +209,9 @@ class Part:
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         """Called before an instance is removed."""
 
+    def on_unregister_missing(self, key: InstanceKey) -> None:
+        """Called when a client unregisters an instance that does not exist."""
+
     # Building on imports
 
     def on_import_changed(self, key: InstanceKey, state: State) -> None:
@@ -254,10 +261,14 @@ class State:
         """The lease clock. It never goes back."""
         self.log_format = LOG_FORMAT_0_1
         """Newest format of any applied entry. It decides which rules apply (``formats``)."""
+        self.format_before_entry = self.log_format
+        """The log format before the entry that is being applied."""
         self.restored = False
         """Whether the state comes from a backup and no entry has been applied to it yet."""
         self.at_ms = 0
         """Wall clock of the entry that is being applied."""
+        self.grace_ms = 0
+        """Grace of the last applied entry. Every entry brings its own, so snapshots do not store it."""
         self.address: str | None = None
         """IP address of the client whose command is being executed."""
         self.work = 0
@@ -270,11 +281,23 @@ class State:
         self.hiding_parts = self._overriding("hides")
         self.registering_parts = self._overriding("on_register")
         self.indexing_parts = self._overriding("on_stored")
-        self.observing_parts = self._overriding("on_replace_checked", "on_remove")
+        self.observing_parts = self._overriding("on_replace_checked", "on_remove", "on_unregister_missing")
         self.leasing_parts = self._overriding("renew_lease")
         self.session_parts = self._overriding("on_session_end")
         self.node_parts = self._overriding("on_node_changed")
         self.mirroring_parts = self._overriding("on_import_changed", "needs_import")
+
+    @property
+    def expiry_clock_ms(self) -> int:
+        """The lease time up to which leases, sessions and TTL checks expire. It goes back when the grace grows.
+
+        A client that waits for each response renews late while commits are slow. The grace makes up for that.
+        """
+        return max(0, self.clock_ms - self.grace_ms)
+
+    def enters_format(self, log_format: int) -> bool:
+        """Whether the entry that is being applied is the first to follow the rules of ``log_format``."""
+        return self.format_before_entry < log_format <= self.log_format
 
     def part(self, kind: type[P]) -> P:
         """The part of this class."""

@@ -14,6 +14,7 @@ from artemis.health.part import Health
 from artemis.keys.part import Keys
 from artemis.leases.overload import Overload
 from artemis.leases.part import Leases
+from artemis.losses import Losses
 from artemis.management.part import Management
 from artemis.management.sweep import Sweep
 from artemis.members import Members
@@ -43,5 +44,6 @@ PARTS: tuple[type[Part], ...] = (
     Locks,
     Primaries,
     Ownership,
+    Losses,
 )
 """Parts advance, and have their snapshot sections, in this order. Released parts must keep their order."""

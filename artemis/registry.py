@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from artemis import formats
 from artemis.commands import Entry, Proposal
 from artemis.deduplication import LastProposal
 from artemis.outcomes import Aborted, Outcome, RefusalReason, Refused
@@ -68,7 +69,10 @@ class Registry(RegistryState):
             self.clock_ms = entry.clock_ms
             self._deduplication.expire(self.clock_ms)
         self.at_ms = entry.at_ms
+        self.grace_ms = max(0, entry.grace_ms) if entry.format >= formats.EXPIRY_GRACE else 0
         self.work = 0
+        self._leases.table.hold_changes.clear()
+        self.format_before_entry = self.log_format
         if entry.format > self.log_format:
             if self.log_format < self.tombstones.since_format <= entry.format and self.revision:
                 self.tombstones.complete_since_ms = entry.at_ms

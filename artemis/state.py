@@ -26,9 +26,10 @@ from artemis.deduplication import Deduplication, LastProposal, RequestId
 from artemis.health.part import Health
 from artemis.health.table import Check
 from artemis.keys.part import Keys
-from artemis.leases.overload import Overload
+from artemis.leases.overload import Overload, Reporter
 from artemis.leases.protection import ProtectedScope, ProtectionSettings, ProtectionView
 from artemis.leases.table import LeaseStats, LeaseTerm, term_of
+from artemis.losses import Losses
 from artemis.management.model import Target
 from artemis.management.part import Management
 from artemis.management.sweep import Sweep, candidates
@@ -59,6 +60,7 @@ class RegistryState(State):
         self.locks = self.part(Locks)
         self.primaries = self.part(Primaries)
         self.keys = self.part(Keys)
+        self.losses = self.part(Losses)
         self.overload = self.part(Overload)
         self._catalog = self.part(Catalog)
         self._history = self.part(ChangeHistory)
@@ -67,6 +69,7 @@ class RegistryState(State):
         self._copies = self._catalog.copies
         self._leases = self._catalog.leases
         self._working_parts = self._overriding("has_work")
+        self._expiring_parts = self._overriding("may_expire")
         self._clocked_parts = self._overriding("needs_clock")
         self._work_by_clock: dict[int, bool] = {}
         """Results of ``_has_work`` at the applied index ``_work_index``."""
@@ -244,8 +247,17 @@ class RegistryState(State):
             return "registry"
         if "services" in scopes:
             return "services"
-        # What is held outside a protected scope is held for an overload, which concerns all services.
+        # What is held outside a protected scope is held for an overload, which may concern any service.
         return "registry" if self.held(None) or self.health.census.held.count(None) else None
+
+    @property
+    def overloaded(self) -> list[Reporter]:
+        """The members that are overloaded now, or because of whose reports something is still held."""
+        if self.protected_scope is None:
+            return self.overload.reporters(self, None)
+        # Many missed heartbeats also start protection against mass eviction, which may outlast their own holds.
+        starts_ms = self._leases.protection.starts_ms() + self.health.protection.starts_ms()
+        return self.overload.reporters(self, min([self.expiry_clock_ms, *starts_ms]))
 
     @property
     def lease_protected_scope(self) -> ProtectedScope | None:
@@ -272,7 +284,10 @@ class RegistryState(State):
         return False
 
     def may_end_by(self, clock_ms: int) -> bool:
-        """Whether anything may expire until the lease clock reaches ``clock_ms``. False is certain."""
+        """Whether anything may expire until the lease clock reaches ``clock_ms``.
+
+        False is certain, unless a later entry has a smaller grace than the last one.
+        """
         return self._leases.protection.active or self._has_work(clock_ms)
 
     @property
@@ -286,7 +301,10 @@ class RegistryState(State):
             self._work_index, self._work_by_clock = self.applied_index, {}
         has_work = self._work_by_clock.get(clock_ms)
         if has_work is None:
-            has_work = self._work_by_clock[clock_ms] = any(part.has_work(clock_ms) for part in self._working_parts)
+            expiry_clock_ms = max(0, clock_ms - self.grace_ms)
+            may_expire = any(part.may_expire(expiry_clock_ms) for part in self._expiring_parts)
+            has_work = may_expire or any(part.has_work(clock_ms) for part in self._working_parts)
+            self._work_by_clock[clock_ms] = has_work
         return has_work
 
     # Changes

@@ -6,7 +6,7 @@ answered later. Each figure is the least of several rounds, in microseconds of p
 
 ``--against COMMIT`` measures that commit of this repository too. Each version runs in a process of its own, and their
 rounds alternate, so that both meet the same load on the machine. The ratio is the median over the pairs of rounds. On a
-busy machine the fair scheduler takes preemption for work and throttles the client, which costs more. ``--cpu-clock``
+busy machine the work queue takes preemption for work and throttles the client, which costs more. ``--cpu-clock``
 prevents that in both versions, at the price of a slower clock.
 
 Instructions are free of noise: ``valgrind --tool=callgrind python -m benchmarks handling --only heartbeat --rounds 1``.
@@ -75,11 +75,12 @@ class LaterNode(_Node):
         *,
         request: RequestId | None = None,
         timeout_ms: int,
+        extension_ms_max: int = 0,
         address: str | None = None,
     ) -> asyncio.Future[Outcome]:
         return self._later(self._order(command, request, timeout_ms, address))
 
-    def barrier(self, *, timeout_ms: int) -> asyncio.Future[None]:  # type: ignore[override]
+    def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> asyncio.Future[None]:  # type: ignore[override]
         return self._later(None)
 
     def _later(self, result: Any) -> asyncio.Future[Any]:

@@ -209,6 +209,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /api/sessions/renew": Example({"id": SESSION}),
     "GET /api/sessions/watch": Example(query=f"id={SESSION}&since=1&wait_ms=0"),
     "POST /api/sessions/close": Example({"id": "$"}),  # ``hostile_amplifiers`` closes one that exists
+    "POST /api/lost-services/dismiss": Example({"service_ids": ["$"]}),
     "POST /api/locks/acquire": Example({"name": "$", "session": SESSION, "value": "dg=="}),
     "POST /api/locks/detach": Example({"name": "$", "session": SESSION}),
     "POST /api/locks/release": Example({"name": "$", "session": SESSION}),

@@ -216,6 +216,7 @@ class _Node:
         *,
         request: RequestId | None = None,
         timeout_ms: int,
+        extension_ms_max: int = 0,
         address: str | None = None,
     ) -> Outcome:
         outcome = self._order(command, request, timeout_ms, address)
@@ -223,10 +224,10 @@ class _Node:
             self._probe([check for check in self._probed() if check.verdict == "starting"], *_RESULTS["passing"])
         return outcome
 
-    async def barrier(self, *, timeout_ms: int) -> None:
+    async def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         """Do nothing: every acknowledged write is already applied."""
 
-    async def applied(self, revision: int, *, timeout_ms: int) -> None:
+    async def applied(self, revision: int, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         if self.registry.revision < revision:
             raise Unavailable(f"revision {revision} is not reached", definite=True)
 
@@ -236,7 +237,7 @@ class _Node:
     def members(self) -> MemberList:
         return MemberList((MemberStatus(NODE_ID, votes=True, address=None, connected=True, behind=0),), ())
 
-    async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
+    async def change_members(self, change: ConfigChange, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         raise InvalidInput("id", "a registry in memory has one member")
 
     def serving_status(self) -> ServingStatus:

@@ -108,7 +108,12 @@ groups:
       - alert: ArtemisServiceLost
         expr: max by (job, service, exported_service) (artemis_finding{code="service-lost"})
         for: 1m
-        annotations: {summary: "service {{ or $labels.exported_service $labels.service }} has lost all its instances; see artemis history"}
+        annotations: {summary: "service {{ or $labels.exported_service $labels.service }} has lost all its instances; see artemis history, or end this with artemis dismiss"}
+      - alert: ArtemisLossesDropped
+        expr: max by (job) (artemis_finding{code=~"losses-dropped|more-services-lost"})
+        for: 1m
+        annotations: {summary: "too many services were lost to report them all; see artemis lost"}
+      # This includes slow and stalled disks and links.
       - alert: ArtemisMemberProblem
         expr: max by (job, code, member) (artemis_finding{severity=~"critical|error", member!=""})
         for: 1m

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.environment import Random
 from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, Unavailable
@@ -23,10 +24,10 @@ BUSY = "the cluster is busy with other large writes"
 
 
 class WaitingWrite(NamedTuple):
-    """A large write that has not been proposed yet. ``deadline`` is in monotonic seconds."""
+    """A large write that has not been proposed yet."""
 
     size: int
-    deadline: float
+    deadline: Deadline
     propose: Callable[[], None]
     """Proposes the write. Raises ``ArtemisError`` if it is rejected."""
     fail: Callable[[ArtemisError], None]
@@ -72,12 +73,12 @@ class LargeWriteQueue:
         """When ``advance`` has work even if no proposal completes."""
         if not self._queue:
             return float("inf")
-        deadline = min(write.deadline for write in self._queue)
+        deadline = min(write.deadline.at for write in self._queue)
         return min(deadline, self._rest_until) if now < self._rest_until else deadline
 
     def advance(self, now: float) -> None:
         """Fail the writes whose deadline has passed, and propose those for which there is room."""
-        for write in [write for write in self._queue if write.deadline <= now]:
+        for write in [write for write in self._queue if write.deadline.has_passed(now)]:
             self._take(write).fail(Unavailable(BUSY, definite=True))
         while self._queue and self._has_room(self._queue[0].size, now):
             write = self._take(self._queue[0])

@@ -136,14 +136,10 @@ class StateDigests:
         """Return the last report of a connected peer, however old it is."""
         return self._last_reports[peer][1] if peer in self._last_reports else None
 
-    def peer_slowness(self) -> dict[str, Slowness]:
-        """Return the slowness of each peer that has reported recently. Older versions count as fast."""
-        now = self.clock()
-        return {
-            peer: message.slowness or Slowness()
-            for peer, (at, message) in self._last_reports.items()
-            if now - at < SERVING_SECONDS
-        }
+    def supports(self, peer: str, log_format: int) -> bool:
+        """Whether a connected peer is known to read ``log_format``, and thus the messages that came with it."""
+        report = self.last_report(peer)
+        return report is not None and report.format >= log_format
 
     def peer_loads(self) -> dict[str, MemberLoad | None]:
         """Return the last reported load of each peer that serves, with ``serving_ms`` brought up to date."""

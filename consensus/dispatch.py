@@ -22,6 +22,7 @@ from artemis.consensus.messages import (
     AppendEntries,
     AppendReply,
     ChangeMembers,
+    Chosen,
     Contact,
     Forward,
     Heartbeat,
@@ -30,7 +31,10 @@ from artemis.consensus.messages import (
     JoinReply,
     MembersReply,
     Message,
+    Missed,
     Overloaded,
+    Ping,
+    Pong,
     PreVoteGranted,
     PreVoteRequest,
     ReadIndexReply,
@@ -50,8 +54,10 @@ from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reachability import Reachability
 from artemis.consensus.reads import Reads
+from artemis.consensus.response_times import ResponseTimes
 from artemis.consensus.rollback_detection import RollbackDetector
 from artemis.consensus.snapshotting import SnapshotManager
+from artemis.evidence import Evidence
 
 BEFORE_ADMISSION = (
     Introduction,
@@ -88,6 +94,7 @@ class MessageDispatcher:
     identities: Identities
     joins: Joins
     reachability: Reachability
+    response_times: ResponseTimes
 
     def receive(self, peer: str, message: Message) -> None:
         """Handle one message from an authenticated peer.
@@ -123,6 +130,10 @@ class MessageDispatcher:
                 self.snapshots.on_reply(peer, message)
             case Heartbeat():
                 core.follower.on_heartbeat(peer, message)
+            case Ping():
+                self.response_times.on_ping(peer, message)
+            case Pong():
+                self.response_times.on_pong(peer, message)
             case PreVoteRequest():
                 core.elections.on_prevote_request(peer, message)
             case PreVoteGranted():
@@ -133,6 +144,8 @@ class MessageDispatcher:
                 core.elections.on_vote_granted(peer, message)
             case TimeoutNow():
                 core.elections.on_timeout_now(peer, message.term)
+            case Chosen():
+                self.leadership.succession.chosen_term = message.term
             case TermHint():
                 core.elections.on_term_hint(message.term)
             case SnapshotChunk():
@@ -152,7 +165,9 @@ class MessageDispatcher:
             case MembersReply():
                 self.changes.on_reply(message)
             case Overloaded() if core.role == "leader":
-                self.proposals.report_overload(peer)
+                self.proposals.report_overload(peer, Evidence("unknown", everything=True))
+            case Missed() if core.role == "leader":
+                self.proposals.report_overload(peer, message.evidence)
             case Contact():
                 self.membership.on_contact(peer, message)
             case RejoinIndex():
@@ -164,6 +179,7 @@ class MessageDispatcher:
         self.digests.on_report(peer, report)
         self.reachability.on_report(peer, report.reached)
         if self.identities.of(peer).admitted:
+            self.response_times.on_report(peer, report)
             self.rollback_detector.on_report(peer, report)
 
     def _accepts(self, peer: str, message: Message) -> bool:

@@ -14,6 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from statistics import median_low
 
 from artemis.consensus.environment import Clock, DiskQueue
 from artemis.consensus.messages import Message
@@ -30,6 +31,12 @@ REPAIR_SECONDS = 1.0
 
 RECENT_SYNCS_SECONDS = 15.0
 """How long a sync counts as recent."""
+
+LATEST_SYNCS_SECONDS = 5.0
+"""How soon a disk that has recovered counts as fast again."""
+
+TYPICAL_SAMPLES = 5
+"""A typical duration is the median of this many samples, so that two outliers change nothing."""
 
 HUNG_SECONDS = 5.0
 HUNG_SYNCS = 5
@@ -81,16 +88,27 @@ class Outbox:
 
 
 class RecentSyncs:
-    """The sliding maximum of the sync durations in the last ``RECENT_SYNCS_SECONDS``."""
+    """The maximum and the median of the sync durations in the last ``RECENT_SYNCS_SECONDS``."""
 
     def __init__(self) -> None:
         self._peaks: deque[tuple[float, float]] = deque()  # (end, seconds), each longer than all later ones
+        self._latest = deque([0.0] * TYPICAL_SAMPLES, maxlen=TYPICAL_SAMPLES)
 
     def add(self, now: float, seconds: float) -> None:
         """Record a sync that ended at ``now``."""
         while self._peaks and self._peaks[-1][1] <= seconds:
             self._peaks.pop()
         self._peaks.append((now, seconds))
+        self._latest.append(seconds)
+
+    def longest_latest(self, now: float) -> float:
+        """Like ``longest``, but only of the last ``LATEST_SYNCS_SECONDS`` and the last few syncs."""
+        peak = next((seconds for end, seconds in self._peaks if now - end < LATEST_SYNCS_SECONDS), 0.0)
+        return min(max(peak, *self._latest), self.longest(now))
+
+    def typical(self, now: float) -> float:
+        """Return the median of the latest durations, or 0 if none is recent."""
+        return min(median_low(self._latest), self.longest(now))
 
     def longest(self, now: float) -> float:
         """Return the longest duration, or 0."""
@@ -131,6 +149,16 @@ class Durability:
     def sync_seconds(self) -> float:
         """The longest recent sync, including one that is still running."""
         return max(self.running_seconds, self._recent.longest(self.clock()))
+
+    @property
+    def latest_sync_seconds(self) -> float:
+        """The longest of the latest syncs, including one that is still running."""
+        return max(self.running_seconds, self._recent.longest_latest(self.clock()))
+
+    @property
+    def typical_sync_seconds(self) -> float:
+        """The median of the latest syncs."""
+        return self._recent.typical(self.clock())
 
     def is_sync_late(self) -> bool:
         """Whether the current sync has run for half a heartbeat period, on a disk that neither hangs nor has failed."""

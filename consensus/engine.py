@@ -17,6 +17,7 @@ from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.applier import Applier
 from artemis.consensus.bootstrap import Bootstrap, warn_if_peers_changed
 from artemis.consensus.credentials import Credentials
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.digests import REPORT_SECONDS, StateDigests
 from artemis.consensus.dispatch import MessageDispatcher
 from artemis.consensus.durability import Durability, Outbox
@@ -27,6 +28,7 @@ from artemis.consensus.leadership import Leadership
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import Message
+from artemis.consensus.pace import Pace
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft import syncobj
 from artemis.consensus.raft.core import RaftCore
@@ -34,12 +36,14 @@ from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.reachability import Reachability
 from artemis.consensus.readiness import Readiness
 from artemis.consensus.reads import Reads
+from artemis.consensus.response_times import ResponseTimes
 from artemis.consensus.rollback_detection import RollbackDetector
 from artemis.consensus.settings import Limits, StartPolicy, Timing
 from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.status import REMOVED, Role
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.storage.snapshot_store import SnapshotStore, check_formats
+from artemis.consensus.succession import Succession
 from artemis.consensus.timer import Timer
 from artemis.errors import Unavailable
 from artemis.registry import Registry
@@ -136,6 +140,8 @@ class Engine:
             on_synced=self._on_synced,
             stop=self.fail,
         )
+        self.pace = Pace(self.core, clock)
+        self.timer.allowance = lambda: self.pace.allowance
 
     def _build_state_machine(self, request_base: int) -> None:
         """Build the write path, the read path, and the components that apply and verify entries."""
@@ -147,6 +153,7 @@ class Engine:
             timer=self.timer,
             limits=self._limits,
             rng=self._env.rng,
+            pace=self.pace,
             refuse_if_stopped=self._refuse_if_stopped,
         )
         self.reads = Reads(
@@ -169,7 +176,24 @@ class Engine:
             limits=self._limits,
             on_quarantined=self._on_quarantined,
             reached=self.reachability.reached,
-            own_slowness=lambda: self.readiness.slowness(),
+            own_slowness=lambda: self.response_times.slowness(),
+        )
+        self.response_times: ResponseTimes = ResponseTimes(
+            node_id=self.node_id,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            durability=self.durability,
+            digests=self.digests,
+            stamp_base=request_base,
+        )
+        succession = Succession(
+            core=self.core,
+            clock=self._clock,
+            durability=self.durability,
+            digests=self.digests,
+            response_times=self.response_times,
+            pace=self.pace,
         )
         self.applier = Applier(
             state=self.state,
@@ -190,6 +214,8 @@ class Engine:
             batcher=self.proposals.batcher,
             read_index=self.reads.read_index,
             digests=self.digests,
+            pace=self.pace,
+            succession=succession,
             timing=self._timing,
             limits=self._limits,
         )
@@ -273,6 +299,8 @@ class Engine:
             snapshots=self.snapshots,
             changes=self.changes,
             reachability=self.reachability,
+            response_times=self.response_times,
+            pace=self.pace,
         )
         joins = Joins(
             core=self.core,
@@ -296,6 +324,7 @@ class Engine:
             identities=self.identities,
             joins=joins,
             reachability=self.reachability,
+            response_times=self.response_times,
         )
 
     # -- lifecycle -----------------------------------------------------------------------------------------------------
@@ -306,7 +335,7 @@ class Engine:
         if self.core.alone:
             self.core.elections.campaign_now()
         # Once this first barrier passes, the node has applied everything that was committed before it started.
-        self.reads.barriers.join(float("inf"), self.readiness.on_caught_up)
+        self.reads.barriers.join(Deadline(float("inf")), self.readiness.on_caught_up)
         self._tick()
 
     def close(self) -> None:
@@ -354,7 +383,11 @@ class Engine:
     def _tick(self) -> None:
         """Check deadlines and run periodic work, then request a step even if no message has arrived."""
         stalled = self.timer.after_stall()
-        self._adapt_timeouts()
+        self.response_times.tick()
+        estimate = self.response_times.estimate()
+        self.pace.update(estimate, was_paused=self.timer.stalls.reason(self._clock()) is not None)
+        if estimate.members[self.node_id].slack_ms:
+            self.digests.tick(REPORT_SECONDS)  # version 0.5.0 learns the slack from digests, and needs it in elections
         if stalled:
             # After a stall, read the messages that piled up before treating any timeout as real.
             self.timer.set(self.timer.grace_until)
@@ -369,20 +402,12 @@ class Engine:
         self.rollback_detector.tick()
         if self.core.elections.has_live_leader:
             self.digests.tick()
-        if self.core.role == "leader" and self.journal.syncing:
-            self._guarded(self.leadership.give_way_to_faster_disks, self.durability.running_seconds)
+        if self.core.role == "leader":
+            self._guarded(self.leadership.give_way_if_slow, estimate)
         self.bootstrap.tick()
         if (refusal := self.readiness.start_refusal()) is not None:
             self.fail(refusal)
         self.timer.wake()
-
-    def _adapt_timeouts(self) -> None:
-        """Allow for members that are short of CPU, and tell the others promptly if this node is."""
-        own = self.timer.stalls.slack(self._clock())
-        peers = {peer: report.slack_ms / 1000 for peer, report in self.digests.peer_slowness().items()}
-        self.core.set_slack(own, peers)
-        if own:
-            self.digests.tick(REPORT_SECONDS)  # also without a leader: the election needs the slack too
 
     def _step(self) -> None:
         self._guarded(self._advance)
@@ -505,6 +530,7 @@ class Engine:
         self.outbox.on_disconnected(peer)
         self._guarded(self.core.on_disconnected, peer)
         self.digests.on_disconnected(peer)
+        self.response_times.on_disconnected(peer)
         self.snapshots.on_disconnected(peer)
         self.bootstrap.on_disconnected(peer)
 
@@ -556,7 +582,7 @@ class Engine:
     def _on_slow_entry(self, seconds: float) -> None:
         """Keep the time that an entry took from being mistaken for a failure, of this node or of another."""
         self.timer.after_stall(seconds)
-        self.core.on_slow_entry(seconds)
+        self.pace.on_slow_entry(seconds)
         self.proposals.large_writes.on_slow_entry(seconds, self._clock())
 
     def _on_role(self, role: Role) -> None:

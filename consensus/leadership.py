@@ -5,23 +5,25 @@ Queued proposals, the lease clock and pending ReadIndex requests belong to one t
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from artemis import formats
 from artemis.consensus.applied_state import AppliedState
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.lease_clock import IDLE_STEP_MS, LeaseClock
-from artemis.consensus.messages import Forward, TimeoutNow
+from artemis.consensus.messages import Chosen, Forward, TimeoutNow
+from artemis.consensus.pace import Pace
 from artemis.consensus.proposals import ProposalBatcher
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import ReadIndexQueue
+from artemis.consensus.response_times import Estimate
 from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits, Timing
+from artemis.consensus.succession import Succession
 from artemis.consensus.timer import Timer
-
-log = logging.getLogger("artemis.consensus")
 
 ANNOUNCE_SECONDS = 0.005
 """Minimum interval between messages that only announce the commit index, unless a follower is waiting for it. Under
@@ -31,18 +33,22 @@ PIPELINE_WAIT_SECONDS = 0.05
 """How long proposals wait for the entries in flight. On slow disks, a write would otherwise take three fsyncs: one
 until the pipeline has room, one that has just begun by then, and its own."""
 
-FASTER_DISK_FACTOR = 4
-"""How much faster other disks must be for a leader to give way. The margin keeps jitter from moving the leadership."""
+TRANSFER_TIMEOUT_MS = 500
+"""How long a transfer to a fast member may take."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipTransfer:
-    """A leadership transfer in progress. ``done`` is called when it ends. ``deadline`` is in monotonic seconds."""
+    """A leadership transfer in progress. ``done`` is called when it ends."""
 
-    deadline: float
+    deadline: Deadline
     done: Callable[[], None]
-    successor: str | None = None
-    """The requested successor, or None for any voter that has the whole log."""
+    successors: list[str]
+    """The first of these voters that has the whole log takes over."""
+    anyone_from: float
+    """From this monotonic time any voter will do, because the preferred ones may just have failed."""
+    chosen: bool
+    """True if an operator has named the successor."""
 
 
 @dataclass(eq=False, repr=False)
@@ -58,6 +64,8 @@ class Leadership:
     batcher: ProposalBatcher
     read_index: ReadIndexQueue
     digests: StateDigests
+    pace: Pace
+    succession: Succession
     timing: Timing
     limits: Limits
     _lease_clock: LeaseClock | None = None
@@ -86,6 +94,7 @@ class Leadership:
     def reset(self) -> None:
         """Drop all leader state, at a role change."""
         self._end_transfer()
+        self.succession.reset()
         self.batcher.clear()
         self.read_index.clear()
         self._lease_clock = None
@@ -147,9 +156,11 @@ class Leadership:
     def due_at(self) -> float:
         """When the leader must next act without any incoming message, in monotonic seconds."""
         due = min(self.read_index.due_at(), self._step_at)
+        if self.batcher.in_flight and len(self.batcher):
+            due = min(due, self._last_entry_at + PIPELINE_WAIT_SECONDS)
         if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
             due = min(due, self._quiet_until)
-        return due if self._transfer is None else min(due, self._transfer.deadline)
+        return due if self._transfer is None else min(due, self._transfer.deadline.at)
 
     @property
     def _step_at(self) -> float:
@@ -160,7 +171,7 @@ class Leadership:
             return float("inf")
         if not registry.clock_needed or not registry.may_end_by(registry.clock_ms + IDLE_STEP_MS):
             step_ms = max(step_ms, IDLE_STEP_MS)
-        since = clock.counted_to
+        since = clock.scheduled_from
         if not registry.clock_needed:
             # Only a forwarded write's deadline can expire, so the clock may idle while all followers reply promptly.
             since = max(since, self._began_at, self.core.replication.staleness.heard_until(self.core.peers()))
@@ -175,6 +186,8 @@ class Leadership:
             self._lease_clock = LeaseClock(state.registry.clock_ms, state.clock_moved_at, heard_at, self.clock())
         if self._lease_clock is not None:
             self._lease_clock.on_committed(core.commit_index, self.clock())
+            if self.state.registry.log_format >= formats.EXPIRY_GRACE:
+                self._lease_clock.grace_ms = int(self.pace.grace * 1000)
         if self._transfer is not None:
             self._advance_transfer(self._transfer)
         if self.batcher.gather():
@@ -218,14 +231,14 @@ class Leadership:
         if batcher.in_flight and self._last_entry_bytes > self.limits.entry_bytes + ENTRY_OVERHEAD_BYTES:
             return None  # the commit of an oversized entry must not reach the followers behind another one
         if not batcher.is_due() and not is_overdue:
-            step_due = now >= self._step_at and clock.due_ms(now) > 0
+            step_due = now >= self._step_at and clock.is_committed and clock.due_ms(now) > 0
             rest_due = batcher.in_flight == 0 and (registry.unfinished or self._can_upgrade_format)
             if not step_due and not rest_due:
                 return None
         index = self.core.journal.last_index + 1
         batcher.on_appended(index, now)
         entry_format = max(registry.log_format, self.digests.common_format)
-        entry = batcher.next_entry(clock.stamp(now, index), entry_format, self.wall_ms())
+        entry = batcher.next_entry(clock.stamp(now, index), entry_format, self.wall_ms(), clock.grace_ms)
         self._last_entry_bytes = len(entry)
         self._last_entry_at = now
         return entry
@@ -239,48 +252,43 @@ class Leadership:
 
     # -- leadership transfer -------------------------------------------------------------------------------------------
 
-    def give_way_to_faster_disks(self, sync_seconds: float) -> None:
-        """Step down if a quorum would commit much sooner without this node, whose sync has run for ``sync_seconds``.
+    def give_way_if_slow(self, estimate: Estimate) -> None:
+        """Transfer leadership if another member would commit much faster."""
+        if self._transfer is None and (successor := self.succession.faster_leader(estimate)) is not None:
+            self.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None, successor)
 
-        While every quorum needs this node's disk, or one that is about as slow, another leader would gain nothing.
-        """
-        core = self.core
-        if sync_seconds < core.elections.timeout:
-            return
-        reports = self.digests.peer_slowness()
-        faster = [
-            peer
-            for peer in core.replication.voters_ahead(core.elections.timeout)
-            if peer in reports and reports[peer].sync_ms / 1000 * FASTER_DISK_FACTOR <= sync_seconds
-        ]
-        if len(faster) >= core.quorum:
-            log.warning("this node steps down as leader: its disk is slower than those of %s", ", ".join(faster))
-            # ``transfer_leadership`` would wait for the sync, which may never return.
-            self.outbox.send(faster[0], TimeoutNow(core.term))
-            core.elections.step_down()
+    def transfer_leadership(
+        self, timeout_ms: int, done: Callable[[], None], successor: str | None = None, *, chosen: bool = False
+    ) -> None:
+        """Transfer leadership to ``successor``, or else to the best voter (Raft dissertation 3.10).
 
-    def transfer_leadership(self, timeout_ms: int, done: Callable[[], None], successor: str | None = None) -> None:
-        """Transfer leadership to a voter that has the whole log (Raft dissertation 3.10).
-
-        ``done`` is called when this node is no longer the leader, or after ``timeout_ms``. Writes wait in the meantime
-        and then go to the next leader.
+        ``done`` is called when this node is no longer the leader, or after ``timeout_ms`` plus the time that a slow
+        successor needs. Writes wait in the meantime and then go to the next leader. ``chosen``: an operator asks.
         """
         if self.core.role != "leader" or self.core.alone or self.timer.stopped:
             done()
             return
         if self._transfer is not None:
             self._transfer.done()
-        self._transfer = LeadershipTransfer(self.timer.deadline(timeout_ms), done, successor)
+        successors = self.succession.best_successors() if successor is None else [successor]
+        extra_seconds = self.succession.transfer_seconds(successors)
+        deadline = self.timer.deadline(timeout_ms + int(extra_seconds * 1000))
+        anyone_from = deadline.at - timeout_ms / 2000 if successor is None else float("inf")
+        self._transfer = LeadershipTransfer(deadline, done, successors, anyone_from, chosen)
         self.timer.wake()
 
     def _advance_transfer(self, transfer: LeadershipTransfer) -> None:
         core = self.core
-        followers = [peer for peer in core.peers() if peer in core.voters and transfer.successor in (None, peer)]
-        complete = [peer for peer in followers if core.match_index(peer) == core.journal.last_index]
+        followers = transfer.successors
+        if not followers or self.clock() >= transfer.anyone_from:
+            followers = list(core.peers())
+        complete = [peer for peer in followers if peer in core.voters and core.replication.has_whole_log(peer)]
         if complete and self._successor is None:
             self._successor = min(complete)
+            if transfer.chosen and self.digests.supports(self._successor, formats.PINGS):
+                self.outbox.send(self._successor, Chosen(core.term + 1))
             self.outbox.send(self._successor, TimeoutNow(core.term))
-        if self.clock() >= transfer.deadline:
+        if transfer.deadline.has_passed(self.clock()):
             self._end_transfer()  # no follower took over in time: keep leading
 
     def _end_transfer(self) -> None:

@@ -10,6 +10,10 @@ The rules (times in milliseconds):
 4. Time spent waiting for a commit is made up by the next step, as far as it is below ``STAMP_ERROR_MS``. What exceeds
    it is dropped, and every deadline is longer by that bound, so a renewal that carries a slightly old stamp never
    expires early: it was stamped at most ``STAMP_ERROR_MS`` of counted time too low.
+5. A quorum that is merely slow does accept renewals, so the clock must keep time. Its measured *grace* (``pace``) is
+   added to the limit of rule 1, and rules 2 and 4 apply only once an advance has been uncommitted for that long. Until
+   then every entry is stamped with the current time, and has no error. Expiry is delayed by the grace, so that a client
+   that waits for each slow response is not late with its next renewal. On a healthy cluster the grace is 0.
 
 How often the clock must step follows from the first rule: more often than every ``STEP_MAX_MS``, else it loses time
 (``IDLE_STEP_MS``). While a lease may expire within such a step, the steps are short (``Timing.lease_step_ms``). So a
@@ -35,6 +39,8 @@ b off the clock, one commit.
 
 from __future__ import annotations
 
+from collections import deque
+
 from artemis.leases.table import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
 
 STEP_MAX_MS = 500
@@ -54,13 +60,32 @@ class LeaseClock:
         alone = now - max(applied_at, heard_at)
         self.counted_to = applied_at + max(0.0, alone - STAMP_ERROR_MS / 1000)
         """The monotonic time that the current stamp corresponds to."""
-        self._step_index: int | None = None  # the entry whose advance is not committed yet
+        self.grace_ms = 0
+        """Change this only right after ``on_committed``."""
+        self._steps: deque[tuple[int, float]] = deque()  # the index and time of each uncommitted advance
+        self._committed_at = float("-inf")
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether every advance is committed."""
+        return not self._steps
+
+    @property
+    def scheduled_from(self) -> float:
+        """The time from which the interval until the next step counts.
+
+        A step does not follow a slow commit at once, or a client's next write would always find the disk busy.
+        """
+        return max(self.counted_to, self._committed_at - STAMP_ERROR_MS / 1000)
+
+    def _is_paused(self, now: float) -> bool:
+        return bool(self._steps) and (now - self._steps[0][1]) * 1000 >= self.grace_ms
 
     def due_ms(self, now: float) -> int:
-        """How far an advance at ``now`` would move the stamp; 0 while a step is uncommitted."""
-        if self._step_index is not None:
+        """How far an advance at ``now`` would move the stamp; 0 while a commit is overdue."""
+        if self._is_paused(now):
             return 0
-        return min(STEP_MAX_MS, max(0, int((now - self.counted_to) * 1000)))
+        return min(STEP_MAX_MS + self.grace_ms, max(0, int((now - self.counted_to) * 1000)))
 
     def stamp(self, now: float, index: int) -> int:
         """Return the stamp for the entry at ``index``, advancing the clock if a step is due."""
@@ -68,13 +93,15 @@ class LeaseClock:
         if step_ms > 0:
             self._stamp_ms += step_ms
             # Keep the fraction of a millisecond, else a clock stamped 5,000 times a second loses half its time.
-            full_step = step_ms == STEP_MAX_MS
+            full_step = step_ms == STEP_MAX_MS + self.grace_ms
             self.counted_to = now if full_step else self.counted_to + step_ms / 1000
-            self._step_index = index
+            self._steps.append((index, now))
         return self._stamp_ms
 
     def on_committed(self, index: int, now: float) -> None:
         """Record that entries up to ``index`` are committed. Call this before ``stamp``."""
-        if self._step_index is not None and index >= self._step_index:
-            self._step_index = None
+        if self._is_paused(now):
             self.counted_to = max(self.counted_to, now - STAMP_ERROR_MS / 1000)
+        while self._steps and self._steps[0][0] <= index:
+            self._steps.popleft()
+            self._committed_at = now

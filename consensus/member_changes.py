@@ -16,8 +16,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from artemis.consensus.bootstrap import Bootstrap
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.environment import Clock
-from artemis.consensus.leadership import Leadership
+from artemis.consensus.leadership import TRANSFER_TIMEOUT_MS, Leadership
 from artemis.consensus.members import Address, ConfigChange, Configuration, apply_change, format_address
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import ChangeMembers, MembersReply
@@ -38,7 +39,6 @@ PROMOTION_STALENESS_MAX_US: Final = 1_000_000
 RETRY_SECONDS: Final = 0.2
 PROMOTION_TIMEOUT_MS: Final = 500
 PENDING_MAX: Final = 100
-TRANSFER_TIMEOUT_MS: Final = 500
 
 
 class _RetryLater(Exception):
@@ -48,7 +48,7 @@ class _RetryLater(Exception):
 @dataclass(slots=True)
 class _PendingChange:
     change: ConfigChange
-    deadline: float
+    deadline: Deadline
     done: ChangeCallback
     sent: bool = False
     """True once the request was given to a leader. From then on it may take effect even if the caller gets an error."""
@@ -77,13 +77,14 @@ class MemberChanges:
 
     # -- as the requesting node ----------------------------------------------------------------------------------------
 
-    def submit(self, change: ConfigChange, timeout_ms: int, done: ChangeCallback) -> None:
+    def submit(self, change: ConfigChange, timeout_ms: int, done: ChangeCallback, *, extension_ms_max: int = 0) -> None:
         """Request a membership change. Raises ``Unavailable`` if this node is not serving or too many are pending."""
         self.refuse_if_stopped()
         if len(self._pending) >= PENDING_MAX:
             raise Unavailable("too many membership changes are waiting on this node", definite=True)
         self.last_number += 1
-        self._pending[self.last_number] = _PendingChange(change, self.timer.deadline(timeout_ms), done)
+        deadline = self.timer.deadline(timeout_ms, extension_ms_max)
+        self._pending[self.last_number] = _PendingChange(change, deadline, done)
         self._sent_at = float("-inf")
         self.timer.wake()
 
@@ -93,7 +94,7 @@ class MemberChanges:
         if not self._pending:
             return self._promotion_at
         return min(
-            self._promotion_at, self._sent_at + RETRY_SECONDS, *(each.deadline for each in self._pending.values())
+            self._promotion_at, self._sent_at + RETRY_SECONDS, *(each.deadline.at for each in self._pending.values())
         )
 
     @property
@@ -118,8 +119,10 @@ class MemberChanges:
             self._request_promotion(self.timing.heartbeat_ms if self.bootstrap.rejoined else self.timing.promotion_ms)
         if not self._pending or (now := self.clock()) < self.due_at:
             return
-        self._sent_at = now
         self.expire(now)
+        if now < self._sent_at + RETRY_SECONDS:
+            return
+        self._sent_at = now
         for number, request in list(self._pending.items()):
             if not self.membership.changes_supported:
                 request.reason = (
@@ -136,16 +139,18 @@ class MemberChanges:
     def expire(self, now: float) -> None:
         """Fail the requests whose deadline has passed."""
         for number, request in list(self._pending.items()):
-            if request.deadline <= now:
+            if request.deadline.has_passed(now):
                 del self._pending[number]
                 request.done(Unavailable(request.reason, definite=not request.sent))
 
     def _request_promotion(self, wait_ms: int) -> None:
         """Request promotion to voter once this learner has kept up for ``wait_ms``."""
         now, is_due = self.clock(), self.clock() >= self._promotion_at
-        if is_due or self._promotion_at == float("inf") or self.core.age_us() > PROMOTION_STALENESS_MAX_US:
+        # Two round trips prove the staleness bound: this node's to the leader, and the leader's to a quorum.
+        keeps_up = self.core.age_us() <= PROMOTION_STALENESS_MAX_US + 2 * self.core.elections.slack * 1e6
+        if is_due or self._promotion_at == float("inf") or not keeps_up:
             self._promotion_at = now + wait_ms / 1000
-        if is_due and self.core.age_us() <= PROMOTION_STALENESS_MAX_US and not self._pending:
+        if is_due and keeps_up and not self._pending:
             with suppress(Unavailable):  # a quarantined node must not be promoted, and retries later
                 self.submit(
                     ConfigChange("promote", self.core.node_id), max(wait_ms, PROMOTION_TIMEOUT_MS), lambda _error: None
@@ -251,7 +256,7 @@ class MemberChanges:
         if node_id not in core.voters:
             raise InvalidInput("id", f"{node_id} is a learner; the voters are {', '.join(sorted(core.voters))}")
         if not self.leadership.is_transferring:
-            self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None, node_id)
+            self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None, node_id, chosen=True)
         raise _RetryLater(f"{node_id} has not taken over leadership from {core.node_id} yet")
 
     def _address_of(self, node_id: str) -> Address | None:

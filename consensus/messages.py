@@ -14,6 +14,7 @@ import msgspec
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.members import ConfigChange
 from artemis.errors import DataDamaged
+from artemis.evidence import Evidence
 
 
 class TimeProof(NamedTuple):
@@ -209,12 +210,10 @@ class MemberLoad(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class Slowness(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """How slow a member has recently been, by its own measurement."""
+    """The fields of ``Measurements`` that version 0.5.0 exchanges with its digests."""
 
     sync_ms: int = 0
-    """The longest recent journal sync, including one that is still running (``Durability.sync_seconds``)."""
     slack_ms: int = 0
-    """What the member adds to election timeouts because it keeps stalling. 0 unless it is short of CPU."""
 
 
 class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
@@ -286,6 +285,49 @@ class Overloaded(msgspec.Struct, frozen=True, array_like=True, tag=30):
     """Asks the leader to record that the sender misses heartbeats (``artemis.leases.overload``). Since log format 8."""
 
 
+class Measurements(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """What a member has measured of itself and of its links (``response_times``). Typical values are medians."""
+
+    sync_ms: int = 0
+    """The longest recent journal sync, including one that is still running."""
+    slack_ms: int = 0
+    """What the member's stalls add to election timeouts. 0 unless it is short of CPU."""
+    latest_sync_ms: int = 0
+    """Like ``sync_ms``, but of a shorter period."""
+    typical_sync_ms: int = 0
+    lag_ms: int = 0
+    """A delay that the event loop has reached in two of the last five seconds."""
+    round_trips_ms: dict[str, tuple[int, int]] = {}
+    """The typical and the second longest recent round trip to each responsive peer."""
+    unresponsive: tuple[str, ...] = ()
+
+
+class Ping(msgspec.Struct, frozen=True, array_like=True, tag=31):
+    """Requests a ``Pong``. Sent only to members that support log format 9."""
+
+    stamp: int
+    measurements: Measurements
+
+
+class Pong(msgspec.Struct, frozen=True, array_like=True, tag=32):
+    """The immediate reply to the ``Ping`` with this ``stamp``."""
+
+    stamp: int
+    measurements: Measurements
+
+
+class Chosen(msgspec.Struct, frozen=True, array_like=True, tag=33):
+    """An operator has chosen the receiver to lead ``term``. Sent only to members that support log format 9."""
+
+    term: int
+
+
+class Missed(msgspec.Struct, frozen=True, array_like=True, tag=34):
+    """Asks the leader to hold what the sender may have missed. Replaces ``Overloaded`` in log format 9."""
+
+    evidence: Evidence
+
+
 Message = (
     AppendEntries
     | AppendReply
@@ -314,6 +356,10 @@ Message = (
     | Credentials
     | JoinReply
     | Overloaded
+    | Ping
+    | Pong
+    | Chosen
+    | Missed
 )
 
 DEPTH_MAX = 64

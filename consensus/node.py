@@ -17,6 +17,7 @@ from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
 from artemis.consensus.engine import Engine
 from artemis.consensus.environment import Environment
+from artemis.consensus.leadership import TRANSFER_TIMEOUT_MS
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.messages import MemberLoad
 from artemis.consensus.settings import Limits, StartPolicy, Timing
@@ -29,6 +30,7 @@ from artemis.consensus.transport.tls import LinkTls
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, Unavailable
+from artemis.evidence import Evidence
 from artemis.leases.part import SetProtection
 from artemis.management.edits import SetRetention
 from artemis.members import Announce
@@ -45,6 +47,7 @@ READY_POLL_SECONDS = 0.05
 """How often a starting node checks whether it can make its first announcement."""
 
 ANNOUNCE_TIMEOUT_MS = 2000
+ANNOUNCE_EXTENSION_MS_MAX = 30_000
 
 
 class RegistryNode:
@@ -66,6 +69,7 @@ class RegistryNode:
         *,
         request: RequestId | None = None,
         timeout_ms: int,
+        extension_ms_max: int = 0,
         address: str | None = None,
     ) -> asyncio.Future[Outcome]:
         """Replicate ``command``. The future resolves to its outcome on this node, or fails with ``Unavailable``."""
@@ -80,19 +84,21 @@ class RegistryNode:
             else:
                 future.set_result(result)
 
-        self._engine.proposals.propose(command, request, timeout_ms, resolve, address)
+        self._engine.proposals.propose(
+            command, request, timeout_ms, resolve, address, extension_ms_max=extension_ms_max
+        )
         return future
 
-    def barrier(self, *, timeout_ms: int) -> asyncio.Future[None]:
+    def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> asyncio.Future[None]:
         """Wait until the applied state holds every write acknowledged before this call."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._engine.reads.barrier(timeout_ms, _completion(future))
+        self._engine.reads.barrier(timeout_ms, _completion(future), extension_ms_max=extension_ms_max)
         return future
 
-    def applied(self, revision: int, *, timeout_ms: int) -> asyncio.Future[None]:
+    def applied(self, revision: int, *, timeout_ms: int, extension_ms_max: int = 0) -> asyncio.Future[None]:
         """Wait until the applied revision is at least ``revision``."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._engine.reads.applied(revision, timeout_ms, _completion(future))
+        self._engine.reads.applied(revision, timeout_ms, _completion(future), extension_ms_max=extension_ms_max)
         return future
 
     def status(self) -> NodeStatus:
@@ -112,10 +118,12 @@ class RegistryNode:
         """Return the members in this node's active configuration."""
         return self._engine.changes.describe()
 
-    def change_members(self, change: ConfigChange, *, timeout_ms: int) -> asyncio.Future[None]:
+    def change_members(
+        self, change: ConfigChange, *, timeout_ms: int, extension_ms_max: int = 0
+    ) -> asyncio.Future[None]:
         """Request a membership change, and wait until it is committed."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._engine.changes.submit(change, timeout_ms, _completion(future))
+        self._engine.changes.submit(change, timeout_ms, _completion(future), extension_ms_max=extension_ms_max)
         return future
 
     def on_applied(self, listener: Callable[[int], None]) -> None:
@@ -140,7 +148,9 @@ class RegistryNode:
             if self.status().ready:
                 try:
                     for command in tuple(wanted):
-                        await self.propose(command, timeout_ms=ANNOUNCE_TIMEOUT_MS)
+                        await self.propose(
+                            command, timeout_ms=ANNOUNCE_TIMEOUT_MS, extension_ms_max=ANNOUNCE_EXTENSION_MS_MAX
+                        )
                         wanted.remove(command)
                         if not isinstance(command, Announce):
                             log.warning("this member changed a setting of the cluster: %s", command)
@@ -184,9 +194,6 @@ def _completion(future: asyncio.Future[None]) -> Callable[[ArtemisError | None],
 
 log = logging.getLogger("artemis.consensus")
 
-TRANSFER_TIMEOUT_MS = 500
-"""How long a stopping leader waits for a successor. If none takes over, the other members wait for their election
-timeout, as after a crash."""
 
 VERIFY_FILES_SECONDS = 2.0
 """How often a node checks that its data files still exist. Each journal sync checks its own file."""
@@ -308,9 +315,9 @@ class Node(RegistryNode):
         """Send the result of ``own_load`` to the other members with every state digest."""
         self._engine.digests.own_load = own_load
 
-    def report_overload(self) -> None:
+    def report_overload(self, evidence: Evidence) -> None:
         """Tell the cluster that this node misses heartbeats. Call this every second for as long as it does."""
-        self._engine.proposals.report_overload(self._engine.node_id)
+        self._engine.proposals.report_overload(self._engine.node_id, evidence)
 
     def peer_loads(self) -> dict[str, MemberLoad | None]:
         """Return the load of each other member that serves; None for a version that does not report it."""

@@ -27,17 +27,20 @@ from artemis import formats
 from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.backpressure import LargeWriteQueue, WaitingWrite
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock, Random
 from artemis.consensus.lease_clock import IDLE_STEP_MS
-from artemis.consensus.messages import Forward, Overloaded
+from artemis.consensus.messages import Forward, Missed, Overloaded
+from artemis.consensus.pace import Pace
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits
 from artemis.consensus.status import BEHIND_SECONDS, DurationHistogram
 from artemis.consensus.timer import Timer
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
-from artemis.leases.overload import REPORT_MS, ReportOverload
+from artemis.evidence import Evidence
+from artemis.leases.overload import REPORT_MS, ReportMissed, ReportOverload
 from artemis.outcomes import Outcome, Refused
 from artemis.part import Command
 
@@ -61,11 +64,11 @@ Resolve = Callable[[Outcome | ArtemisError], None]
 
 @dataclass(slots=True)
 class PendingProposal:
-    """A proposal whose outcome is not known yet. ``deadline`` is in monotonic seconds."""
+    """A proposal whose outcome is not known yet."""
 
     seq: int
     data: bytes
-    deadline: float
+    deadline: Deadline
     resolve: Resolve
     catch_up_deadline: float = float("inf")
     """When it fails if this node is still too far behind to send it."""
@@ -103,12 +106,12 @@ class PendingProposals:
         command: Command,
         request: RequestId | None,
         timeout_ms: int,
-        deadline: float,
+        deadline: Deadline,
         resolve: Resolve,
         address: str | None = None,
         defer: Callable[[int], bool] | None = None,
     ) -> None:
-        """Add a proposal. ``deadline`` is ``timeout_ms`` from now, in monotonic seconds. ``address`` is the client's.
+        """Add a proposal. It expires in the log after ``timeout_ms`` of lease time. ``address`` is the client's.
 
         ``defer`` gets its size, and returns True if it has queued the write instead.
 
@@ -141,7 +144,7 @@ class PendingProposals:
         self._next_seq += 1
         self._pending[seq] = PendingProposal(seq, data, deadline, resolve)
         self._pending_bytes += len(data)
-        self._soonest = min(self._soonest, deadline)
+        self._soonest = min(self._soonest, deadline.at)
 
     def take_unsent(self, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
         """Return the proposals not yet sent to ``target``, as (sequence number, bytes) in order, and mark them sent.
@@ -160,7 +163,7 @@ class PendingProposals:
             pending = self._pending.get(seq)
             if pending is None:
                 continue
-            if pending.deadline <= now:
+            if pending.deadline.has_passed(now):
                 self._time_out(pending)
                 continue
             pending.sent = True
@@ -191,10 +194,10 @@ class PendingProposals:
         """Fail the proposals whose deadline has passed. Those not sent yet will never be sent."""
         if now < self._soonest:
             return
-        late = [pending for pending in self._pending.values() if pending.deadline <= now]
-        self._soonest = min((p.deadline for p in self._pending.values() if p.deadline > now), default=float("inf"))
+        late = [pending for pending in self._pending.values() if pending.deadline.has_passed(now)]
         for pending in late:
             self._time_out(pending)
+        self._soonest = min((pending.deadline.at for pending in self._pending.values()), default=float("inf"))
 
     def _time_out(self, pending: PendingProposal) -> None:
         reason = "no quorum confirmed the write in time" if pending.sent else NOT_SENT
@@ -284,10 +287,10 @@ class ProposalBatcher:
                 highest = seq
         self._highest[(origin, incarnation)] = highest
 
-    def next_entry(self, clock_ms: int, log_format: int = LOG_FORMAT, at_ms: int = 0) -> bytes:
+    def next_entry(self, clock_ms: int, log_format: int = LOG_FORMAT, at_ms: int = 0, grace_ms: int = 0) -> bytes:
         """Encode the next entry with as many proposals as ``Limits`` allows. An empty one only advances the clock.
 
-        ``clock_ms`` is the lease clock and ``at_ms`` the wall clock.
+        ``clock_ms`` is the lease clock, ``at_ms`` the wall clock, and ``grace_ms`` the delay of expiry.
         """
         batch: list[bytes] = []
         size = 0
@@ -298,7 +301,7 @@ class ProposalBatcher:
             batch.append(data)
             size += len(data)
         self._last_entry_size = len(batch)
-        return encode_entry(clock_ms, batch, log_format, at_ms)
+        return encode_entry(clock_ms, batch, log_format, at_ms, grace_ms)
 
     def on_appended(self, index: int, now: float) -> None:
         """Record that entry ``index`` was appended to the log."""
@@ -323,6 +326,7 @@ class Proposals:
     timer: Timer
     limits: Limits
     rng: Random
+    pace: Pace
     refuse_if_stopped: Callable[[], None]
     """Raises ``Unavailable`` if this node must not serve requests."""
 
@@ -345,6 +349,8 @@ class Proposals:
         timeout_ms: int,
         resolve: Resolve,
         address: str | None = None,
+        *,
+        extension_ms_max: int = 0,
     ) -> None:
         """Replicate ``command``. ``resolve`` receives the outcome of applying it on this node, or an error.
 
@@ -352,11 +358,10 @@ class Proposals:
         called.
         """
         self.refuse_if_stopped()
-        deadline = self.timer.deadline(timeout_ms)
+        deadline = self.timer.deadline(timeout_ms, extension_ms_max)
 
         def propose_later() -> None:
-            remaining_ms = int((deadline - self.clock()) * 1000)
-            self.pending.add(command, request, remaining_ms, deadline, resolve, address)
+            self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address)
 
         def defer(size: int) -> bool:
             # Renewals are cheap to apply, and leases would expire while they wait.
@@ -365,22 +370,35 @@ class Proposals:
             self.large_writes.add(WaitingWrite(size, deadline, propose_later, resolve))
             return True
 
-        self.pending.add(command, request, timeout_ms, deadline, resolve, address, defer)
+        self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address, defer)
         self.timer.wake()
 
-    def report_overload(self, member: str) -> None:
-        """Try once to record that ``member`` is overloaded.
+    def _lifetime_ms(self, deadline: Deadline) -> int:
+        """Return for how much lease time, counted from this node's applied state, a proposal stays valid."""
+        # Slow commits and links leave the applied state behind the leader's lease clock. Without this margin, a
+        # heartbeat with a short timeout would expire on its way, and its instance would be evicted.
+        behind = self.pace.grace + self.pace.distance
+        return round((deadline.remaining(self.clock()) + behind) * 1000)
+
+    def report_overload(self, member: str, evidence: Evidence) -> None:
+        """Try once to record what ``member`` may have missed.
 
         The leader proposes this for its followers, because one that is far behind cannot propose anything itself.
         """
         leader = self.core.leader_id
-        if leader is None or self.state.registry.log_format < ReportOverload.since_format:
+        registry = self.state.registry
+        if leader is None or registry.log_format < ReportOverload.since_format:
+            return
+        # Log format 8 can only hold everything, which one throttled address must not cause.
+        is_selective = registry.log_format >= ReportMissed.since_format
+        if not is_selective and evidence.cause == "throttled" and len(evidence.origins) < 2:
             return
         if leader != self.core.node_id:
-            self.outbox.send(leader, Overloaded())
-            return
-        with suppress(Unavailable):  # the member repeats its report
-            self.propose(ReportOverload(member), None, REPORT_MS, lambda _outcome: None)
+            self.outbox.send(leader, Missed(evidence) if is_selective else Overloaded())
+        elif subjects := tuple(evidence.subjects(registry)):
+            command = ReportMissed(member, evidence.cause, subjects) if is_selective else ReportOverload(member)
+            with suppress(Unavailable, InvalidInput):  # the member repeats its report
+                self.propose(command, None, REPORT_MS, lambda _outcome: None)
 
     def _large_bytes(self) -> int:
         """The size of this node's pending large proposals, or of an oversized entry that waits to be applied."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import combinations
 
 from msgspec.structs import asdict
 
@@ -13,9 +14,11 @@ from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Durability, Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.member_changes import MemberChanges
-from artemis.consensus.messages import Slowness
+from artemis.consensus.messages import Measurements
+from artemis.consensus.pace import Pace
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reachability import Reachability
+from artemis.consensus.response_times import Estimate, ResponseTimes
 from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.status import (
     BEHIND_SECONDS,
@@ -25,18 +28,27 @@ from artemis.consensus.status import (
     NodeStatus,
     PeerStatus,
     ServingStatus,
+    SlowLink,
 )
 from artemis.consensus.timer import Timer
 
 STUCK_SECONDS = 5.0
 """How long the applied index may stall behind the commit index. Entries normally wait a few milliseconds."""
 
-SLOW_SYNC_MS = 250
+SLOW_MS = 250
+"""From this duration, a sync or a round trip is reported as slow."""
 
 
-def _has_slow_disk(slowness: Slowness) -> bool:
+def _has_slow_disk(slowness: Measurements) -> bool:
     # Stalls that are too short to be detected lengthen the syncs of a member that is short of CPU.
-    return slowness.sync_ms >= (2 * SLOW_SYNC_MS if slowness.slack_ms else SLOW_SYNC_MS)
+    return slowness.sync_ms >= (2 * SLOW_MS if slowness.slack_ms else SLOW_MS)
+
+
+def _slow_links(estimate: Estimate) -> Iterator[SlowLink]:
+    for one, other in combinations(sorted(estimate.members), 2):
+        round_trip_ms = round(estimate.link(one, other) * 1000)
+        if round_trip_ms >= SLOW_MS:
+            yield SlowLink(one, other, round_trip_ms)
 
 
 class ApplyMonitor:
@@ -82,12 +94,13 @@ class Readiness:
     snapshots: SnapshotManager
     changes: MemberChanges
     reachability: Reachability
+    response_times: ResponseTimes
+    pace: Pace
     stopped: str | None = None
     """Why this node has stopped, or None."""
     _apply_monitor: ApplyMonitor = field(default_factory=ApplyMonitor)
     _caught_up: bool = False
     _joined: bool = False
-    _quorum_sync_ms: int = 0
     _status: NodeStatus | None = None
     _status_at: float = float("-inf")
     _serving: ServingStatus | None = None
@@ -112,11 +125,8 @@ class Readiness:
         self._status = self._serving = None
 
     def observe(self, now: float) -> None:
-        """Sample the applied index, the disks, and whether the node has joined. Call several times per second."""
+        """Sample the applied index and whether the node has joined. Call several times per second."""
         self._apply_monitor.observe(now, self.core.commit_index, self.core.applied_index)
-        reports = self.digests.peer_slowness() | {self.core.node_id: self.slowness()}
-        syncs_ms = sorted([report.sync_ms for member, report in reports.items() if member in self.core.voters])
-        self._quorum_sync_ms = max(syncs_ms[: self.core.quorum], default=0)
         if self._caught_up and not self._joined and not self._unreached() and not any(self._reasons()):
             self._joined = True
             self.invalidate()
@@ -147,14 +157,15 @@ class Readiness:
             and self.durability.healthy
             and self.digests.reason() is None
             and not self.changes.awaits_promotion,
-            quorum_sync_ms=self._quorum_sync_ms,
+            allowance_ms=int(self.pace.allowance * 1000),
+            distance_ms=int(self.pace.distance * 1000),
             cluster_id=self.bootstrap.identities.cluster_id.hex(),
         )
 
     def _describe(self) -> NodeStatus:
         core, digests = self.core, self.digests
-        slowness = self.slowness()
-        reports = digests.peer_slowness()
+        estimate = self.response_times.estimate()
+        slowness = estimate.members[core.node_id]
         return NodeStatus(
             **asdict(self._describe_serving()),
             role=core.role,
@@ -164,7 +175,7 @@ class Readiness:
             first_log_index=core.journal.first_index,
             snapshot_index=self.snapshots.index,
             reasons=tuple(self._reasons()),
-            peers=tuple(self._describe_peer(peer, reports.get(peer)) for peer in core.peers()),
+            peers=tuple(self._describe_peer(peer, estimate.members.get(peer)) for peer in core.peers()),
             quarantined=digests.reason() is not None,
             verified_index=digests.verified_index,
             differing=tuple(sorted(digests.differing)),
@@ -175,9 +186,10 @@ class Readiness:
             sync_ms=slowness.sync_ms,
             slow_disk=_has_slow_disk(slowness),
             short_of_cpu=slowness.slack_ms > 0,
+            slow_links=tuple(_slow_links(estimate)),
         )
 
-    def _describe_peer(self, peer: str, slowness: Slowness | None) -> PeerStatus:
+    def _describe_peer(self, peer: str, slowness: Measurements | None) -> PeerStatus:
         report = self.digests.last_report(peer)
         return PeerStatus(
             node_id=peer,
@@ -189,13 +201,6 @@ class Readiness:
             short_of_cpu=slowness is not None and slowness.slack_ms > 0,
             unheard=() if report is None else report.unheard,
             refuses_clients=report is not None and report.load is not None and not report.load.serving_ms,
-        )
-
-    def slowness(self) -> Slowness:
-        """Return how slow this node's disk and event loop have recently been."""
-        return Slowness(
-            sync_ms=int(self.durability.sync_seconds * 1000),
-            slack_ms=int(self.timer.stalls.slack(self.clock()) * 1000),
         )
 
     def _foreign_members(self) -> list[str]:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from artemis.consensus.applied_state import AppliedState
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.messages import ReadIndexRequest, ReadProbe
@@ -129,7 +130,7 @@ class ReadIndexQueue:
 
 @dataclass(slots=True)
 class _Waiter:
-    deadline: float
+    deadline: Deadline
     done: Done
 
 
@@ -160,8 +161,8 @@ class ReadBarriers:
     def idle(self) -> bool:
         return not (self._waiting or self._rounds)
 
-    def join(self, deadline: float, done: Done) -> None:
-        """Add a read that expires at ``deadline`` (monotonic seconds). Raises ``Unavailable`` if too many wait."""
+    def join(self, deadline: Deadline, done: Done) -> None:
+        """Add a read that expires at ``deadline``. Raises ``Unavailable`` if too many wait."""
         if len(self._waiting) >= self._bound:
             raise Unavailable("too many reads are waiting on this node", definite=True)
         self._waiting.append(_Waiter(deadline, done))
@@ -180,7 +181,7 @@ class ReadBarriers:
         if self.idle:
             return float("inf")
         lists = [self._waiting, *(round_.waiters for round_ in self._rounds.values())]
-        expires = min([waiter.deadline for waiters in lists for waiter in waiters], default=float("inf"))
+        expires = min([waiter.deadline.at for waiters in lists for waiter in waiters], default=float("inf"))
         again = min(
             [round_.resend_at for round_ in self._rounds.values() if round_.index is None], default=float("inf")
         )
@@ -211,11 +212,11 @@ class ReadBarriers:
     def expire(self, now: float) -> None:
         """Fail reads whose deadline has passed, and drop rounds without reads."""
         lists = [self._waiting, *(round_.waiters for round_ in self._rounds.values())]
-        late = [waiter for waiters in lists for waiter in waiters if waiter.deadline <= now]
+        late = [waiter for waiters in lists for waiter in waiters if waiter.deadline.has_passed(now)]
         if not late:
             return
         for waiters in lists:
-            waiters[:] = [waiter for waiter in waiters if waiter.deadline > now]
+            waiters[:] = [waiter for waiter in waiters if not waiter.deadline.has_passed(now)]
         for number in [n for n, round_ in self._rounds.items() if not round_.waiters]:
             del self._rounds[number]
         for waiter in late:
@@ -249,10 +250,10 @@ class RevisionWaiters:
 
     def due_at(self) -> float:
         """When the next read expires, in monotonic seconds."""
-        return min([waiter.deadline for _, waiter in self._waiting], default=float("inf"))
+        return min([waiter.deadline.at for _, waiter in self._waiting], default=float("inf"))
 
-    def join(self, revision: int, deadline: float, done: Done) -> None:
-        """Add a read that expires at ``deadline`` (monotonic seconds). Raises ``Unavailable`` if too many wait."""
+    def join(self, revision: int, deadline: Deadline, done: Done) -> None:
+        """Add a read that expires at ``deadline``. Raises ``Unavailable`` if too many wait."""
         if len(self._waiting) >= self._bound:
             raise Unavailable("too many reads are waiting on this node", definite=True)
         self._waiting.append((revision, _Waiter(deadline, done)))
@@ -268,10 +269,10 @@ class RevisionWaiters:
 
     def expire(self, now: float, reason: str = "this node has not reached the requested revision in time") -> None:
         """Fail reads whose deadline has passed."""
-        late = [waiter for _, waiter in self._waiting if waiter.deadline <= now]
+        late = [waiter for _, waiter in self._waiting if waiter.deadline.has_passed(now)]
         if not late:
             return
-        self._waiting = [item for item in self._waiting if item[1].deadline > now]
+        self._waiting = [item for item in self._waiting if not item[1].deadline.has_passed(now)]
         for waiter in late:
             waiter.done(Unavailable(reason, definite=True))
 
@@ -300,22 +301,22 @@ class Reads:
         self.barriers = ReadBarriers(self.limits.waiting_reads, self.base)
         self.revisions = RevisionWaiters(self.limits.waiting_reads)
 
-    def barrier(self, timeout_ms: int, done: Done) -> None:
+    def barrier(self, timeout_ms: int, done: Done, *, extension_ms_max: int = 0) -> None:
         """Call ``done`` once the applied state holds every write that any node acknowledged before this call.
 
         Raises ``Unavailable`` if this node must not serve requests or too many reads wait.
         """
         self.refuse_if_stopped()
-        self.barriers.join(self.timer.deadline(timeout_ms), done)
+        self.barriers.join(self.timer.deadline(timeout_ms, extension_ms_max), done)
         self.timer.wake()
 
-    def applied(self, revision: int, timeout_ms: int, done: Done) -> None:
+    def applied(self, revision: int, timeout_ms: int, done: Done, *, extension_ms_max: int = 0) -> None:
         """Call ``done`` once the applied revision is at least ``revision``, maybe at once. Raises like ``barrier``."""
         self.refuse_if_stopped()
         if self.state.registry.revision >= revision:
             done(None)
         else:
-            self.revisions.join(revision, self.timer.deadline(timeout_ms), done)
+            self.revisions.join(revision, self.timer.deadline(timeout_ms, extension_ms_max), done)
 
     @property
     def due_at(self) -> float:

@@ -38,13 +38,21 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """Whether the peer's state is correct and current. None if the peer has not reported for several seconds."""
     sync_ms: int | None = None
     """``NodeStatus.sync_ms`` in the peer's last report. None without a recent one, and 0 from versions up to 0.4.0.
-    Reports wait for the disk, so a peer whose disk hangs sends none."""
+    A peer whose disk hangs sends none."""
     slow_disk: bool = False
     short_of_cpu: bool = False
     unheard: tuple[str, ...] = ()
     """The members from which the peer had heard nothing for several seconds, by its last report."""
     refuses_clients: bool = False
     """True if the peer's last report says that it cannot serve clients."""
+
+
+class SlowLink(msgspec.Struct, frozen=True):
+    """A pair of members whose round trip is slow, for another reason than their CPU."""
+
+    one: str
+    other: str
+    round_trip_ms: int
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -82,8 +90,10 @@ class ServingStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Upper bound on the staleness of the applied state, proven by round trips. ``UNKNOWN_MS`` without a proof."""
     ready: bool
     """True if the node has caught up with a leader since it started, and nothing has failed since."""
-    quorum_sync_ms: int = 0
-    """The longest recent journal sync within the quorum that has the fastest disks."""
+    allowance_ms: int = 0
+    """The extra time that requests need because the quorum is slow. 0 if it is fast, or does not respond."""
+    distance_ms: int = 0
+    """The part of ``apply_lag_ms`` that slow links explain."""
     cluster_id: str = ""
     """The cluster id in hexadecimal. Empty until the cluster has one."""
 
@@ -121,6 +131,8 @@ class NodeStatus(ServingStatus, frozen=True):
     """True if ``sync_ms`` is 250 or more, and a shortage of CPU does not explain that."""
     short_of_cpu: bool = False
     """True if the event loop has stalled repeatedly in the last 5 s, so that election timeouts are longer."""
+    slow_links: tuple[SlowLink, ...] = ()
+    """The links between any two responsive members whose round trip takes 250 ms or more."""
 
 
 DURATION_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.environment import Clock, Scheduler, TimerHandle
 
 LONG_STALL_SECONDS = 1.0
@@ -107,12 +108,15 @@ class Timer:
         self.grace_until = float("-inf")
         """No deadline is checked before this time."""
         self.stalls = StallDetector()
+        self.allowance: Callable[[], float] = lambda: 0.0
+        """Returns the extra seconds that requests need because the cluster is slow."""
         self.woken = False
         """True if a step is scheduled for this event loop iteration."""
         self.stopped = False
         self._scheduler = scheduler
         self._clock = clock
         self._period = period
+        self._longest_lag = 0.0
         self._step = step
         self._tick = tick
         self._timer: TimerHandle | None = None
@@ -141,6 +145,7 @@ class Timer:
         """
         now = self._clock()
         if now > self._due:
+            self._longest_lag = max(self._longest_lag, now - self._due)
             if now - self._due > STALL_SECONDS:
                 # A stall that the timeouts allow for needs no grace period. A process that runs for only a few
                 # milliseconds at a time would never get to the end of one.
@@ -150,6 +155,12 @@ class Timer:
             self._due = now
         return now < self.grace_until
 
+    def take_longest_lag(self) -> float:
+        """Return the longest delay of a tick since the previous call."""
+        lag = self._longest_lag
+        self._longest_lag = 0.0
+        return lag
+
     def seconds_since_stall(self) -> float:
         """Return how long the process has run without a stall, even if ``after_stall`` has not seen the last one."""
         now = self._clock()
@@ -157,11 +168,14 @@ class Timer:
             return 0.0
         return now - self.stalls.resumed_at
 
-    def deadline(self, timeout_ms: int) -> float:
-        """Return the time ``timeout_ms`` from now, and tick then at the latest."""
-        deadline = self._clock() + timeout_ms / 1000
-        self.set_by(deadline)
-        return deadline
+    def deadline(self, timeout_ms: int, extension_ms_max: int = 0) -> Deadline:
+        """Return the deadline ``timeout_ms`` from now, and tick then at the latest.
+
+        ``allowance`` extends it by up to ``extension_ms_max``.
+        """
+        at = self._clock() + timeout_ms / 1000
+        self.set_by(at)
+        return Deadline(at, extension_ms_max / 1000, self.allowance)
 
     def set(self, deadline: float) -> None:
         """Tick at ``deadline``, or earlier to notice stalls. If it has passed, tick in one period."""
@@ -180,7 +194,8 @@ class Timer:
 
     def set_by(self, deadline: float) -> None:
         """Tick at ``deadline`` at the latest."""
-        if deadline < self._due:
+        # A deadline that has passed would put the tick one period away, which must not postpone it.
+        if deadline < self._due and (deadline > self._clock() or self._clock() + self._period < self._due):
             self.set(deadline)
 
     def tick_early(self) -> None:

@@ -28,7 +28,7 @@ settings.register_profile("ci", derandomize=True, deadline=None, suppress_health
 settings.register_profile("quick", settings.get_profile("ci"), max_examples=10)
 settings.register_profile("written", settings.get_profile("ci"), phases=[Phase.explicit])
 """Only the examples that a test lists (``@example``). Those drawn change with each release of Hypothesis, and with each
-number in the program, so planted bugs must be found without them (``tests/simulation/mutant.py``)."""
+number in the program, so planted bugs must be found without them (``tests/simulation/mutants/mutant.py``)."""
 settings.load_profile("ci")
 
 

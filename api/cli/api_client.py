@@ -158,7 +158,7 @@ def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]
                 raise exc from None
             meta[_CONSISTENCY] = "stale"  # so that this command's next read does not wait for a leader
             age = "of unknown age" if reply.age_ms is None else f"at most {duration(reply.age_ms)} old"
-            hint(f"There is no leader. This is the local state of {reply.node}, {age}.")
+            hint(f"There is no leader, or it is slow. This is the local state of {reply.node}, {age}.")
         content = dict(reply.content)
         after = content.pop("next", None)
         while after:

@@ -178,17 +178,25 @@ def leader() -> None:
 @leader.command("move")
 @click.argument("node_id", metavar="[ID]", default="")
 def transfer_leadership(node_id: str) -> None:
-    """Transfer leadership to the member ID, or to any other connected voter.
+    """Transfer leadership to the member ID, or to the healthiest other voter.
 
     Example: artemis leader move n3
     """
     if not node_id:
-        members = read("status/report")["members"]
-        others = [each["node_id"] for each in members if each["votes"] and each["connected"] and not each["leads"]]
-        if not others:
-            raise CommandError("no other member is connected")
-        node_id = others[0]
+        node_id = healthiest_follower(read("status/report"))
     _change("lead", node_id, "leads")
+
+
+def healthiest_follower(report: Mapping[str, Any]) -> str:
+    """Return the connected voter, other than the leader, that has the fewest problems. Raises ``CommandError``."""
+    others: list[str] = [
+        each["node_id"] for each in report["members"] if each["votes"] and each["connected"] and not each["leads"]
+    ]
+    if not others:
+        raise CommandError("no other member is connected")
+    # Warnings do not count, because a member reports only its own.
+    troubled = [each.get("member") for each in report.get("findings", ()) if each["severity"] != "warning"]
+    return min(others, key=troubled.count)
 
 
 def _change(change: str, node_id: str, outcome: str) -> None:

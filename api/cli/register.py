@@ -11,6 +11,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from artemis import formats
 from artemis.api.cli.api_client import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
 from artemis.api.cli.checks import check_fields, check_options
 from artemis.api.cli.completion import instance_names, service_names
@@ -147,11 +148,15 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
     """Remove an INSTANCE of SERVICE from the registry.
 
     A program that is still running will register again. To keep it out of traffic, use artemis pull-out.
+    For the last instance of a lost service, this ends the finding service-lost.
 
     Example: artemis unregister database db-1
     """
     need_leader()
     rows = read("instances", service=service, instance=instance)["instances"]
+    is_gone = not rows
+    if is_gone:
+        rows = _lost_last(service, instance)
     if not rows:
         fail_not_found(service, instance)
     if region is not None:
@@ -172,7 +177,8 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
     if refused and removed:
         show({"instance_keys": removed, "revision": reply.revision}, lines)
     _raise_if_rejected(reply.content)
-    if renewed_at := max((row["renewed_at"] for row in rows if row["renewed_at"] > row["registered_at"]), default=0):
+    renewals = [row["renewed_at"] for row in rows if not is_gone and row["renewed_at"] > row["registered_at"]]
+    if renewed_at := max(renewals, default=0):
         lines.append(f"It renewed its lease at {time_of(renewed_at)}. If it is still running, it will register again.")
     show({"instance_keys": keys, "revision": reply.revision}, lines)
     with suppress(ArtemisError):  # the instance is removed, so the command has succeeded
@@ -180,6 +186,16 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
         left = sum(row["up"] for row in counts if canonical(row["service_id"]) == canonical(service))
         if not left and any(row.get("available") for row in rows):
             warn(f"This leaves {service} without an available instance.")
+
+
+def _lost_last(service: str, instance: str) -> list[Mapping[str, Any]]:
+    """Return the loss of a service if this was its last instance. Unregistering that instance dismisses the loss."""
+    with connect() as client:
+        log_format = client.request("/api/status/report").content.get("log_format", 0)
+    if log_format < formats.STORED_LOSSES:
+        return []  # some member is too old to list or dismiss losses
+    rows = read("lost-services", text=service, limit=1000)["services"]
+    return [row for row in rows if (row["service_id"], row["instance_id"]) == (canonical(service), canonical(instance))]
 
 
 def _identity(key: Mapping[str, Any]) -> list[str]:

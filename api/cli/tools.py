@@ -19,6 +19,7 @@ from artemis.api.cli.failover import failover
 from artemis.api.cli.history import history, why
 from artemis.api.cli.kv import kv
 from artemis.api.cli.locks import lock, locks, primary
+from artemis.api.cli.losses import dismiss, lost
 from artemis.api.cli.member import leader, member
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
@@ -42,8 +43,22 @@ EXIT_CODES = """Exit codes: 0 success; 1 not healthy or not found; 2 invalid arg
 or no leader; 4 permission denied; 5 unknown outcome, the change may still be applied; 130 interrupted by Ctrl-C."""
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
-    "Inspect": (status, services, instances, machines, find, describe, why, history, checks, watch, wait, listeners),
-    "Register": (run, register, unregister),
+    "Inspect": (
+        status,
+        services,
+        instances,
+        machines,
+        find,
+        describe,
+        why,
+        history,
+        lost,
+        checks,
+        watch,
+        wait,
+        listeners,
+    ),
+    "Register": (run, register, unregister, dismiss),
     "Manage traffic": (traffic, pull_out, bring_back, canary, rule, release),
     "Keep definitions in files": (apply, export),
     "Coordinate": (lock, locks, primary, kv),

@@ -273,8 +273,8 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     rate_limiting: Annotated[bool, "Enforce rate_limits."] = True
     rate_limits: Annotated[RateLimits, f"Maximum number of requests per client in {WINDOW_S} s, by operation."] = {}
     # Below the 2 s within which a node without a quorum must respond.
-    request_timeout_ms: Annotated[Milliseconds, "Default request timeout."] = 1_800
-    request_timeout_ms_max: Annotated[Milliseconds, "Maximum timeout a request may ask for."] = 30_000
+    request_timeout_ms: Annotated[Milliseconds, "Default request timeout. Slow disks or links extend it."] = 1_800
+    request_timeout_ms_max: Annotated[Milliseconds, "Maximum timeout of a request, named or extended."] = 30_000
     body_bytes_max: Annotated[
         int,
         Meta(ge=1, le=1 << 30),

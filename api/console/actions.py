@@ -26,6 +26,7 @@ ACTIONS: Mapping[str, str] = {
     "pull-out": "Pulled out.",
     "bring-back": "Brought back.",
     "unregister": "Unregistered.",
+    "dismiss": "Dismissed.",
     "release": "Released.",
     "canary": "The share was set.",
     "roll-back": "Rolled back. The group stays out of traffic until it gets a share again.",

@@ -59,6 +59,7 @@ class ChangeNotifier:
             # These can change without a new revision.
             len(registry.primaries.elections),
             registry.tokens.digest,
+            registry.losses.checksum,
         )
         return f"{registry.revision}-{hash(repr(summary)) & 0xFFFFFFFF:x}"
 

@@ -13,6 +13,7 @@ from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, buil
 from artemis.api.console.events import HOUR_MS, collapse_events, sparkline
 from artemis.api.console.instance import instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
+from artemis.api.console.losses import lost
 from artemis.api.console.tokens import tokens
 from artemis.health.table import NODES
 from artemis.model import canonical
@@ -236,6 +237,7 @@ PAGES: Mapping[str, Page] = {
     "instance": instance,
     "find": find,
     "machines": machines,
+    "lost": lost,
     "why": why,
     "history": history,
     "checks": checks,

@@ -20,7 +20,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from artemis.api.console import canary, coordination, instance, tokens
+from artemis.api.console import canary, coordination, instance, losses, tokens
 from artemis.api.console.actions import ACTIONS, CAVEATS, perform_action, preview_action
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url
@@ -34,9 +34,9 @@ from artemis.api.http.auth import authorize, grant_of
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
+from artemis.api.load.limits import LimitReached, ResourceLimit
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.guard import Grant
-from artemis.api.service.limits import LimitReached, ResourceLimit
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -58,6 +58,7 @@ JSON_PATHS: Final = frozenset(
         "services",
         "instances",
         "machines",
+        "lost-services",
         "regions",
         "why",
         "history",
@@ -73,7 +74,13 @@ JSON_PATHS: Final = frozenset(
     )
 )
 """The API paths that pages link to. Others may be too large to re-encode at once, or be blocked by a proxy."""
-FORMS: Final[Mapping[str, FormPage]] = {**canary.FORMS, **coordination.FORMS, **instance.FORMS, **tokens.FORMS}
+FORMS: Final[Mapping[str, FormPage]] = {
+    **canary.FORMS,
+    **coordination.FORMS,
+    **instance.FORMS,
+    **losses.FORMS,
+    **tokens.FORMS,
+}
 """The forms that have a template of their own, by path below ``/ui/``. Their messages are in ``ACTIONS``."""
 BY_PREFIX: Final = frozenset(("locks", "revoke", "keys", "edit-key", "delete-key"))
 """The pages that a token for some keys or locks can use without the ``read`` permission."""

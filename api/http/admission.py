@@ -11,8 +11,9 @@ from starlette.exceptions import HTTPException
 from artemis.api.http.auth import authorize
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.routing import ApiRoute
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.server.request_age import CADENCE
 from artemis.api.service.access.guard import Guard
-from artemis.api.service.limits import ResourceLimits
 from artemis.errors import Unavailable
 
 
@@ -49,7 +50,12 @@ class Admission:
                 guard.check_audit()
             except Unavailable as exc:
                 raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from None
-        return operation.rate_limit is None or guard.admits(operation, self._resources.client_of(scope), loop)
+        if operation.rate_limit is None:
+            return True
+        if (cadence := scope.get(CADENCE)) is not None and cadence.is_counted:
+            cadence.is_counted = False
+            return True
+        return guard.admits(operation, self._resources.client_of(scope), loop)
 
 
 def _method_not_allowed(route: ApiRoute, method: str) -> HTTPException:

@@ -28,7 +28,8 @@ from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.requests import HeaderSummary
 from artemis.api.http.routing import ApiRoute, ProtectedRoute, SocketRoute, route_tree, walk
 from artemis.api.http.sockets import OpenSockets
-from artemis.api.service.limits import LimitReached, ResourceLimits
+from artemis.api.load.limits import LimitReached, ResourceLimits
+from artemis.api.load.queue import Kind
 
 _PERCENT = ord("%")
 """An integer, because searching bytes for bytes first raises and clears a ``TypeError``."""
@@ -77,12 +78,18 @@ class Application(Starlette):
         }
         self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
         self._fast_sockets = self._socket_routes if settings.fast_path else {}
-        self._heartbeat_routes = [
-            (path.removesuffix(route.path_format), route)
-            for path, route in declared
-            if not isinstance(route, ProtectedRoute) and route.operation.is_heartbeat
-        ]
-        """The routes of heartbeats, each with the path of the mounts above it."""
+        self._kinds: dict[tuple[str, str], Kind] = {}
+        """By method and path, for routes without path parameters."""
+        self._renewing_routes: dict[str, list[tuple[str, ApiRoute | SocketRoute]]] = {}
+        """By method, the other routes of heartbeats and registrations, each with the path of the mounts above it."""
+        for path, route in declared:
+            if isinstance(route, ProtectedRoute):
+                continue
+            for method in route.methods if isinstance(route, ApiRoute) else ("GET",):
+                if "{" not in path:
+                    self._kinds[method, path] = route.operation.kind
+                elif route.operation.kind != "request":
+                    self._renewing_routes.setdefault(method, []).append((path.removesuffix(route.path_format), route))
         sockets.open |= {route.operation.name: 0 for route in self._socket_routes.values()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -128,14 +135,16 @@ class Application(Starlette):
         """Whether a WebSocket is served at ``path``, which is given as it was sent."""
         return normalized_path(path) in self._socket_routes
 
-    def is_heartbeat(self, method: str, path: str) -> bool:
-        """Whether a request, or the WebSocket that it opens, keeps instances alive."""
-        return any(
-            path.startswith(prefix)
-            and route.path_regex.match(path[len(prefix) :])
-            and method in (route.methods if isinstance(route, ApiRoute) else ("GET",))
-            for prefix, route in self._heartbeat_routes
-        )
+    def kind_of(self, method: str, path: str) -> Kind:
+        """The kind of work that a request is, or the WebSocket that it opens."""
+        if (kind := self._kinds.get((method, path))) is not None:
+            return kind
+        if (normalized := normalized_path(path)) != path:
+            return self.kind_of(method, normalized)
+        for prefix, route in self._renewing_routes.get(method, ()):
+            if path.startswith(prefix) and route.path_regex.match(path[len(prefix) :]):
+                return route.operation.kind
+        return "request"
 
     def use(self, settings: HttpSettings) -> None:
         """Apply reloaded settings. Only those that decide who may use the API take effect without a restart."""

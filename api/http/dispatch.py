@@ -27,16 +27,16 @@ from artemis.api.http.repeats import Repeater
 from artemis.api.http.requests import REQUEST_ID, ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, ApiResponse, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
+from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.server.connection_limiter import RETRY_AFTER
 from artemis.api.server.extensions import CONNECTION
 from artemis.api.server.statuses import serves_consul_locks, status_at
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.access.guard import Grant, Guard
-from artemis.api.service.limits import LimitReached, ResourceLimits
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.work import RequestWork, WorkStopped
-from artemis.errors import ArtemisError, Unavailable
+from artemis.errors import ArtemisError
 
 INTERNAL_ERROR = "internal-error"
 _RETRY_AFTER: Headers = [(b"retry-after", RETRY_AFTER.encode())]
@@ -63,7 +63,6 @@ class Dispatcher:
         self._repeater = repeater
         self._guard = guard
         self._admission = Admission(guard, resources)
-        self._resources = resources
         self._now_ms = now_ms
         self._observe = observe
         self._headers = ResponseHeaders(node)
@@ -145,8 +144,6 @@ class Dispatcher:
         self, route: ApiRoute, request: ApiRequest, error: ArtemisError | Refusal, *, is_admitted: bool
     ) -> ApiResponse:
         """The response, in the route's protocol, to a request that the registry or the rate limit has refused."""
-        if route.operation.is_heartbeat and isinstance(error, Unavailable) and request.call is not None:
-            self._resources.pressure.on_heartbeat_failed(request.call.deadline.timeout_ms)
         response = route.on_refusal(request, error)
         if not is_admitted:
             response.raw_headers += _RETRY_AFTER

@@ -31,14 +31,10 @@ from artemis.api.http.requests import (
 from artemis.api.server.request_age import CADENCE, ELAPSED
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.discovery.consistency import ReadOptions
-from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown, whole_number
 from artemis.api.service.validation import INT64_MAX
 
 REQUEST_ID_CHARACTERS_MAX = 128
-
-WRITE_TIMEOUT_SYNCS = 3
-"""The default timeout of a write allows for this many fsyncs: the one that is running, its own, and one to spare."""
 
 _QUERY_NAMES = {
     "consistency": CONSISTENCY,
@@ -57,7 +53,7 @@ class WriteOptions(NamedTuple):
     """Options of a write."""
 
     request_id: str | None
-    timeout_ms: int
+    deadline: Deadline
     expected_revision: int | None = None
     """Expected revision of the only instance (``If-Match``). 0: must not exist (``If-None-Match: *``)."""
 
@@ -65,7 +61,7 @@ class WriteOptions(NamedTuple):
 def call_context(request: ApiRequest, options: WriteOptions) -> CallContext:
     """The principal, deadline and request id of a write, for the service layer."""
     scope = request.scope
-    deadline = Deadline(options.timeout_ms, scope.get(ELAPSED))
+    deadline = Deadline(options.deadline.timeout_ms, scope.get(ELAPSED), options.deadline.extension_ms_max)
     call = CallContext(deadline, scope.get(PRINCIPAL), request.address, options.request_id)
     if (cadence := scope.get(CADENCE)) is not None:
         call.idle_s = cadence.idle_s
@@ -77,16 +73,16 @@ def call_context(request: ApiRequest, options: WriteOptions) -> CallContext:
 class OptionReader:
     """Parses the options of requests, with the defaults and limits of one node's settings."""
 
-    def __init__(self, settings: HttpSettings, node: ReplicatedRegistry) -> None:
-        self._node = node
+    def __init__(self, settings: HttpSettings) -> None:
         self._timeout_ms_max = settings.request_timeout_ms_max
-        self._timeout_ms = settings.request_timeout_ms
+        self.default_deadline = Deadline.default(settings.request_timeout_ms, settings.request_timeout_ms_max)
+        """The deadline of a request that names no timeout."""
         self._by_level: dict[bytes, ReadOptions] = {
-            level.encode(): ReadOptions(level, 0, None, settings.request_timeout_ms) for level in CONSISTENCIES
+            level.encode(): ReadOptions(level, 0, None, self.default_deadline) for level in CONSISTENCIES
         }
         falls_back = settings.reads_default == "linearizable" and settings.reads_without_quorum == "stale"
         self._read_default = self._by_level[settings.reads_default.encode()]._replace(may_fall_back=falls_back)
-        self._write_default = WriteOptions(None, settings.request_timeout_ms)
+        self._write_default = WriteOptions(None, self.default_deadline)
 
     def read(
         self, request: ApiRequest, *, names_revision: bool = False, default: Consistency | None = None
@@ -130,14 +126,14 @@ class OptionReader:
             consistency,
             min_revision or 0,
             _integer(given, MAX_STALE_MS, 0, INT64_MAX),
-            self._timeout(given),
+            self._deadline(given),
             unnamed.may_fall_back and CONSISTENCY not in given,
             _boolean(given, INSTANCE_REVISIONS),
         )
 
-    def timeout_ms(self, request: ApiRequest) -> int:
+    def named_timeout_ms(self, request: ApiRequest) -> int | None:
         """Parse only the timeout, for protocols that have no other option. Raises ``HTTPException`` (400)."""
-        return self._timeout(_given(request))
+        return _integer(_given(request), TIMEOUT_MS, 1, self._timeout_ms_max)
 
     def write(self, request: ApiRequest) -> WriteOptions:
         """Parse the options of a write. Raises ``HTTPException`` (400)."""
@@ -146,11 +142,6 @@ class OptionReader:
             options = self._parse_write(request)
         elif (options := request.summary.write) is None:
             options = request.summary.write = self._parse_write(request)
-        # On slow disks the default timeout would fail every write, although a quorum is about to commit it.
-        status = self._node.serving_status()
-        needed_ms = WRITE_TIMEOUT_SYNCS * status.quorum_sync_ms
-        if needed_ms > self._timeout_ms and status.ready and status.known_leader and TIMEOUT_MS not in _given(request):
-            return options._replace(timeout_ms=min(needed_ms, self._timeout_ms_max))
         return options
 
     def _parse_write(self, request: ApiRequest) -> WriteOptions:
@@ -160,7 +151,7 @@ class OptionReader:
         ):
             return self._write_default
         given = _given(request)
-        return WriteOptions(_request_id(given), self._timeout(given), _expected_revision(headers))
+        return WriteOptions(_request_id(given), self._deadline(given), _expected_revision(headers))
 
     @staticmethod
     def _consistency(given: dict[bytes, str], default: Consistency) -> Consistency:
@@ -172,9 +163,9 @@ class OptionReader:
                 return level
         raise bad_request(f"{CONSISTENCY.decode()}: must be one of {', '.join(CONSISTENCIES)}, not {shown(value)}")
 
-    def _timeout(self, given: dict[bytes, str]) -> int:
+    def _deadline(self, given: dict[bytes, str]) -> Deadline:
         timeout_ms = _integer(given, TIMEOUT_MS, 1, self._timeout_ms_max)
-        return self._timeout_ms if timeout_ms is None else timeout_ms
+        return self.default_deadline if timeout_ms is None else Deadline(timeout_ms)
 
 
 def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> dict[str, str]:

@@ -11,36 +11,49 @@ A repeat that is refused, or whose lease is gone, has changed nothing, and is pa
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 
+from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.admission import Admission
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, ResponseHeaders, header_lines
 from artemis.api.http.routing import ApiRoute
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.queue import ITEMS_PER_STEP, Account
 from artemis.api.server.cadence import WaitingConnection
 from artemis.api.server.extensions import CONNECTION
 from artemis.api.server.request_age import CADENCE
 from artemis.api.service.access.guard import Guard
-from artemis.api.service.limits import ResourceLimits
+from artemis.api.service.context import Deadline
 from artemis.api.service.pacing import patience_s
 from artemis.api.service.registration.batching import Batch
+from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import BATCH_LEASES_MAX, RenewalBatcher, RenewedLeases, all_renewed
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError
+from artemis.evidence import Renewal
 from artemis.outcomes import Renewed
-
-ANSWERED_PER_ITERATION = 8
-"""Responses that are written in one event-loop iteration, so that a change does not wait for all of them."""
 
 
 class RepeatedHeartbeat:
     """The heartbeat that one connection is expected to send again."""
 
-    __slots__ = ("_repeater", "arrived_at", "body", "connection", "first", "leases", "request", "route", "timeout_ms")
+    __slots__ = (
+        "_repeater",
+        "arrived_at",
+        "body",
+        "connection",
+        "deadline",
+        "first",
+        "leases",
+        "request",
+        "route",
+        "waited_s",
+    )
 
     def __init__(
         self, repeater: Repeater, route: ApiRoute, request: ApiRequest, body: bytes, leases: RenewedLeases
@@ -49,7 +62,8 @@ class RepeatedHeartbeat:
         self._repeater = repeater
         self.route = route
         self.request = request
-        self.timeout_ms = request.call.deadline.timeout_ms
+        self.deadline = replace(request.call.deadline, elapsed=None)
+        """Counts from ``arrived_at``."""
         self.leases = leases
         self.body = body
         """The body of the response to a success."""
@@ -57,6 +71,8 @@ class RepeatedHeartbeat:
         """None unless the heartbeat waits."""
         self.arrived_at = 0.0
         """When the waiting heartbeat arrived, on the clock of the event loop."""
+        self.waited_s = 0.0
+        """Its age when it joined a batch."""
         self.first = 0
         """The position of its first lease in the batch that it has joined."""
 
@@ -66,13 +82,14 @@ class RepeatedHeartbeat:
         self.arrived_at = now
         # The previous renewal was committed just before the connection became idle.
         expires_in_ms = self.leases.ttl_ms - int(idle_s * 1000)
-        self._repeater.wait(self, patience_s(idle_s, self.timeout_ms, expires_in_ms))
+        self._repeater.wait(self, patience_s(idle_s, self.deadline.timeout_ms, expires_in_ms))
 
     def take_connection(self) -> WaitingConnection:
         """End the wait. The caller owes the connection a response."""
         connection = self.connection
         assert connection is not None
         self.connection = None
+        self._repeater.unanswered.pop(self, None)
         return connection
 
 
@@ -92,10 +109,13 @@ class Repeater:
         self._renewals = renewals
         self._authorizer = guard.authorizer
         self._admission = Admission(guard, resources)
-        self._resources = resources
+        self._missed = MissedRenewals(node, resources)
+        self._account = Account(resources.queue, "renewal")
         self._observe = observe
         self._headers = ResponseHeaders(node)
         self._waiting: list[RepeatedHeartbeat] = []
+        self.unanswered: dict[RepeatedHeartbeat, None] = {}
+        """The oldest first."""
         self._loop: asyncio.AbstractEventLoop
         self.is_behind: Callable[[], bool] = lambda: False
         """Whether another process of this node may know newer tokens."""
@@ -111,9 +131,20 @@ class Repeater:
 
     def wait(self, heartbeat: RepeatedHeartbeat, patience: float) -> None:
         """Add a heartbeat to the next proposal. A long list is proposed at once, which bounds the work for it."""
+        if self._account.queue.cpu_share.is_scarce and self._is_beyond_capacity(heartbeat):
+            heartbeat.take_connection().shed_repeat()
+            return
+        self.unanswered[heartbeat] = None
         self._waiting.append(heartbeat)
         is_full = len(self._waiting) >= BATCH_LEASES_MAX
         self._renewals.pacer.defer(self._join, 0.0 if is_full else patience, self._loop)
+
+    def _is_beyond_capacity(self, heartbeat: RepeatedHeartbeat) -> bool:
+        """Whether to give up a heartbeat so that the others succeed. Together, all would be just too late."""
+        if heartbeat.deadline.extension_ms_max or len(self.unanswered) <= self._account.queue.clients_max:
+            return False  # a client that names no timeout may wait for much longer
+        backlog_s = heartbeat.arrived_at - next(iter(self.unanswered)).arrived_at
+        return 1000 * backlog_s > heartbeat.deadline.timeout_ms * 2 / 3
 
     def _join(self) -> None:
         """Add the waiting heartbeats to the proposal that the pacer is about to make."""
@@ -122,17 +153,20 @@ class Repeater:
         now = self._loop.time()
         # A batch ends at its earliest deadline. After a stall, an old heartbeat must not fail the new ones, so they are
         # grouped by their timeout and by how many thirds of it have passed.
-        groups = defaultdict[tuple[int, int], list[RepeatedHeartbeat]](list)
+        groups = defaultdict[tuple[Deadline, int], list[RepeatedHeartbeat]](list)
+        lacks_cpu = self._account.queue.cpu_share.is_scarce
         for heartbeat in waiting:
-            if self._admits(heartbeat):
-                age_ms = 1000 * (now - heartbeat.arrived_at)
-                groups[heartbeat.timeout_ms, int(3 * age_ms / heartbeat.timeout_ms)].append(heartbeat)
-            else:
+            if not self._admits(heartbeat):
                 heartbeat.take_connection().serve_repeat()
-        for group in groups.values():
-            oldest = group[0]
-            remaining_ms = max(0, oldest.timeout_ms - int(1000 * (now - oldest.arrived_at)))
-            self._join_batches(group, remaining_ms)
+                continue
+            timeout_s = heartbeat.deadline.timeout_ms / 1000
+            heartbeat.waited_s = now - heartbeat.arrived_at
+            if lacks_cpu and heartbeat.waited_s < timeout_s:
+                heartbeat.waited_s = 0.0  # as for any heartbeat, a wait for the CPU does not count against its timeout
+            groups[heartbeat.deadline, int(3 * heartbeat.waited_s / timeout_s)].append(heartbeat)
+        for (deadline, _), group in groups.items():
+            waited_ms = int(1000 * group[0].waited_s)
+            self._join_batches(group, replace(deadline, timeout_ms=deadline.timeout_ms - waited_ms))
 
     def _admits(self, heartbeat: RepeatedHeartbeat) -> bool:
         """Whether a repeat can do without its handler. If not, the handler finds the reason again, and responds."""
@@ -146,43 +180,45 @@ class Repeater:
         except HTTPException:
             return False
 
-    def _join_batches(self, heartbeats: list[RepeatedHeartbeat], timeout_ms: int) -> None:
+    def _join_batches(self, heartbeats: list[RepeatedHeartbeat], left: Deadline) -> None:
         """Add heartbeats to as many batches as they need, and have each batch respond to its own."""
         batch = None
         members: list[RepeatedHeartbeat] = []
         for heartbeat in heartbeats:
             if batch is None or len(batch.items) >= BATCH_LEASES_MAX:
-                batch = self._renewals.open_batch(timeout_ms, self._loop)
+                batch = self._renewals.open_batch(left, self._loop)
                 members = []
                 batch.finished(self._loop).add_done_callback(partial(self._on_finished, batch, members))
             heartbeat.first = batch.add(heartbeat.leases.ids)
             members.append(heartbeat)
 
     def _on_finished(self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat], _future: object) -> None:
-        self._respond(batch, deque(heartbeats), {})
+        responses: dict[bytes, ApiResponse] = {}
+        for start in range(0, len(heartbeats), ITEMS_PER_STEP):
+            self._account.run_later(
+                partial(self._respond, batch, heartbeats[start : start + ITEMS_PER_STEP], responses)
+            )
 
     def _respond(
-        self, batch: Batch[int, Renewed], unanswered: deque[RepeatedHeartbeat], responses: dict[bytes, ApiResponse]
+        self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat], responses: dict[bytes, ApiResponse]
     ) -> None:
-        """Respond to some heartbeats of a finished batch, and to the others in the next event-loop iterations.
+        """Respond to some heartbeats of a finished batch.
 
         ``responses``: those built so far, by the body of a success, which identifies the dialect.
         """
-        heartbeats = [unanswered.popleft() for _ in range(min(len(unanswered), ANSWERED_PER_ITERATION))]
-        if unanswered:
-            self._loop.call_soon(self._respond, batch, unanswered, responses)
         try:
             outcome = batch.result()
         except ArtemisError as exc:
             # Shared like a success: on an overloaded node, failing must not cost more than serving.
             for heartbeat in heartbeats:
-                self._resources.pressure.on_heartbeat_failed(heartbeat.timeout_ms)
+                self._record_failure(heartbeat)
                 if heartbeat.body not in responses:
                     responses[heartbeat.body] = self._completed(heartbeat.route.on_refusal(heartbeat.request, exc))
                 self._send(heartbeat, responses[heartbeat.body])
             return
         for heartbeat in heartbeats:
             if not all_renewed(outcome, heartbeat.first, len(heartbeat.leases.ids)):
+                heartbeat.request.scope[CADENCE].is_counted = True
                 heartbeat.take_connection().serve_repeat()
                 continue
             if heartbeat.body not in responses:
@@ -190,6 +226,11 @@ class Repeater:
                 success = ApiResponse(heartbeat.body, "success", status, outcome.revision, "linearizable")
                 responses[heartbeat.body] = self._completed(success)
             self._send(heartbeat, responses[heartbeat.body])
+
+    def _record_failure(self, heartbeat: RepeatedHeartbeat) -> None:
+        assert heartbeat.request.call is not None
+        records = filter(None, map(self._node.registry.with_lease_id, heartbeat.leases.ids))
+        self._missed.record(heartbeat.request.call, [Renewal(record.key) for record in records], heartbeat.waited_s)
 
     def _completed(self, response: ApiResponse) -> ApiResponse:
         """Encode all headers of ``response`` into its ``node_headers``."""

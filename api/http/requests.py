@@ -18,10 +18,10 @@ from artemis.api.http.cache import cached_header_test
 from artemis.api.http.errors import bad_request, too_large
 from artemis.api.http.json_bounds import VALUES_PER_ITEM, BoundedJson, bounded
 from artemis.api.http.origins import BROWSER_HEADERS
+from artemis.api.load.limits import ResourceLimits
 from artemis.api.server.header_cache import CachedHeaders
 from artemis.api.service.access.auth import Principal
 from artemis.api.service.context import CallContext
-from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.text import shown
 from artemis.api.service.work import HOLD_STEP_BYTES, hold, pause
 

@@ -17,8 +17,8 @@ from starlette.types import Receive, Scope, Send
 from artemis.api.config.settings import Consistency
 from artemis.api.http.compression import VARY, compress_stream
 from artemis.api.http.streaming import Piece, in_chunks
+from artemis.api.load.limits import LimitReached
 from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE
-from artemis.api.service.limits import LimitReached
 from artemis.api.service.registration.renewals import RenewedLeases
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.work import WorkStopped

@@ -18,8 +18,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.sockets import SocketHandler
+from artemis.api.load.limits import ResourceLimits
 from artemis.api.service.access.rate_limits import LIMITED
-from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.operations import Operation
 from artemis.errors import ArtemisError
 

@@ -15,17 +15,17 @@ from urllib.parse import quote
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from artemis.api.jobs.overload import OverloadReporter
 from artemis.api.jobs.rebalancing import Peer, plan_move
-from artemis.api.jobs.slowness import CpuUsage, SlowMembers
+from artemis.api.jobs.slowness import SlowMembers
 from artemis.api.jobs.supervisor import ChildState
+from artemis.api.load.limits import MoveRequest, ProcessLoad, ResourceLimits
+from artemis.api.load.verdict import CAUSES, CpuUsage, OverloadReporter
 from artemis.api.service.discovery.consistency import is_current
-from artemis.api.service.limits import MoveRequest, ProcessLoad, ResourceLimits
-from artemis.api.service.overload import CAUSES
-from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.reports.health import HealthFinding, Severity
 from artemis.api.service.text import CAPACITY_WARNING
 from artemis.consensus.messages import MemberLoad
 from artemis.consensus.node import Node
+from artemis.leases.overload import Reporter
 
 INTERVAL_S = 1.0
 WARN_FROM = 0.9
@@ -124,7 +124,7 @@ class CapacityJob:
         self._has_expired_certificate = has_expired_certificate
         self._cpu = CpuUsage()
         self._slow_members = SlowMembers()
-        self.findings: list[HealthFinding] = []
+        self._findings: list[HealthFinding] = []
         """What the last step has found."""
         self.overload = OverloadReporter(node)
         node.report_load(self._own_load)
@@ -157,7 +157,7 @@ class CapacityJob:
         survivors = len(voters.intersection(loads))
         if self._node_id not in voters or survivors <= len(voters) // 2:
             survivors = 0
-        self.findings = list(self._find(survivors))
+        self._findings = list(self._find(survivors))
 
         # A learner is often meant for particular clients, so voters and learners are balanced separately.
         announced = self._node.registry.members
@@ -169,15 +169,22 @@ class CapacityJob:
         connections = self._limits.get("connections_max", (0, 0))[0]
         self._request = plan_move(connections, sum(process.pending for process in processes), peers, self._rng)
 
+    @property
+    def findings(self) -> list[HealthFinding]:
+        """The findings of the last step, and one for each member that is overloaded or has caused a current hold."""
+        reporters = self._node.registry.overloaded
+        if self.overload.cause is not None:  # a node that lags has not applied its own report
+            reporters.append(Reporter(self._node_id, self.overload.cause))
+        overloads = []
+        for member in sorted({each.member for each in reporters}):
+            cause = next(each for each in CAUSES if (member, each) in reporters)
+            severity: Severity = "warning" if cause == "throttled" else "error"
+            text = f"it is or was overloaded, and missed heartbeats: {CAUSES[cause]}"
+            overloads.append(HealthFinding("overloaded", severity, text, member))
+        return overloads + self._findings
+
     def _find(self, survivors: int) -> Iterator[HealthFinding]:
         yield from self._slow_members.findings
-        causes = dict.fromkeys(self._node.registry.overload.members, "its log has the cause")
-        if self.overload.cause is not None:
-            causes[self._node_id] = CAUSES[self.overload.cause]
-        else:
-            causes.pop(self._node_id, None)
-        for member, cause in causes.items():
-            yield HealthFinding("overloaded", "error", f"it is overloaded and misses heartbeats: {cause}", member)
         for each in worst(self._projections):
             if each.ratio > WARN_FROM:
                 yield HealthFinding("capacity", "warning", each.warning())
@@ -197,7 +204,12 @@ class CapacityJob:
         yield ratios
         text = "Client connections that were closed so that their clients move to a less loaded member."
         yield CounterMetricFamily("artemis_connections_rebalanced", text, self._moved)
-        yield from self.overload.metrics()
+        text = "1 while this node misses heartbeats because it is slow. Their leases and TTL checks are then held."
+        overloaded = GaugeMetricFamily("artemis_overloaded", text, labels=("cause",))
+        current = "load" if self.overload.cause == "throttled" else self.overload.cause
+        for cause in ("cpu", "load", "lag"):
+            overloaded.add_metric((cause,), cause == current)
+        yield overloaded
 
     def _sample(self, processes: Sequence[ProcessLoad]) -> None:
         sample = {}

@@ -15,7 +15,7 @@ from math import ceil
 from random import Random
 from typing import NamedTuple
 
-from artemis.api.service.limits import MoveRequest
+from artemis.api.load.limits import MoveRequest
 from artemis.consensus.messages import MemberLoad
 
 WARM_UP_S = 10

@@ -1,20 +1,12 @@
-"""Accepts connections in batches, and admits them at the rate that the node can serve.
+"""Accepts connections in batches, and leaves it to the work queue when each is admitted.
 
-A storm, such as a mass redeploy or the loss of a member, is a storm of new connections. Accepting one is cheap, but
-serving its first request costs as much as ten heartbeats. So the acceptor empties the kernel's backlog, and admits one
-connection at a time. Between admissions, the event loop serves the other members and the clients that are already
-connected, so new connections get the time that those leave.
+A mass redeploy, or the loss of a member, is a storm of new connections. Accepting one is cheap, but serving its first
+request costs as much as ten heartbeats. One that has waited for ``OVERDUE_S`` is shed: it gets HTTP 503 with
+``Retry-After``, without being parsed, or is closed if it uses TLS.
 
-Three of four admissions take the newest connection. In order of arrival, each would be served just as its client gives
-up, and no work would succeed. A connection that has waited for ``SHED_SECONDS`` is shed: it gets HTTP 503 with
-``Retry-After``, without being parsed, or is closed if it uses TLS. Probes and heartbeats without TLS go first.
-
-A client that floods the node would always have the newest connection. So the further connections of a client that has
-``WAITING_PER_CLIENT`` waiting are *surplus*. They have a queue of their own, which gets every other admission.
-
-With very little CPU, even shedding can take all of it. The acceptor then applies *backpressure*: it shortens the
-kernel's backlog, and accepts only when no connection waits. The kernel ignores further attempts, at no cost to this
-process. That is the last resort, because it cannot tell a probe or a flood from other connections.
+With little CPU, even shedding can take all of it. So when more clients wait than can be admitted in time, the acceptor
+applies *backpressure*: it shortens the kernel's backlog, and accepts only when no connection waits. The kernel ignores
+further attempts, at no cost to this process. But it cannot tell a probe or a flood from other connections.
 """
 
 from __future__ import annotations
@@ -23,71 +15,40 @@ import asyncio
 import logging
 import socket
 import sys
-from collections import Counter, deque
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
-from http import HTTPStatus
+from functools import partial
 from typing import Final, NamedTuple
 
-from artemis.api.server.backlog import ITERATION_SECONDS, SHED_SECONDS, pop_fresh
+from artemis.api.load.queue import CONNECTION_S, MAY_RENEW, OVERDUE_S, Account, Kind
 from artemis.api.server.config import ServerConfig
-from artemis.api.server.connection_limiter import ALWAYS_SERVED, RETRY_AFTER
-from artemis.api.server.statuses import status_at
-from artemis.api.service.limits import Client
+from artemis.api.server.connection_limiter import Peer, shed_response
 
 logger = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 128
 """Connections that are accepted or shed at once: a few milliseconds of work."""
-WORK_PER_ADMISSION_S: Final = 0.005
-"""A connection is admitted at least after this much work of the loop, so busy clients cannot keep new ones out."""
 WAITING_MIN: Final = 8
 """This many connections may always wait, so that probes get in at ``connections_max``."""
 WAITING_MAX: Final = 4_096
 """Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
-WAITING_PER_CLIENT: Final = 16
 KERNEL_BACKLOG: Final = 2048
-SHED_PER_ADMISSION_MAX: Final = 8
-"""Accepting and shedding this many connections costs about as much as serving one."""
 SILENT_SECONDS: Final = 1
 """How long Linux holds back a connection that has sent nothing. Silent connections cost little, so hundreds would be
 admitted in a moment. Their requests could then fill one iteration for longer than an election timeout."""
-ERROR_PAUSE_SECONDS: Final = 0.1
-
-_OVERLOADED: Final = b"this node is overloaded with new connections; retry later"
-_OVERLOADED_RESPONSE: Final = (
-    b"content-type: text/plain; charset=utf-8\r\ncontent-length: %d\r\n"
-    b"retry-after: %b\r\nconnection: close\r\nx-artemis-outcome: not-applied\r\n\r\n%b"
-) % (len(_OVERLOADED), RETRY_AFTER.encode(), _OVERLOADED)
-"""Without its status line."""
+REVIEW_S: Final = 0.1
+"""The interval at which overdue connections are shed, and a paused listener is tried again."""
 
 
 class WaitingConnection(NamedTuple):
-    """An accepted connection. Times are those of ``RequestAgeTracker.now``."""
+    """An accepted connection that is not admitted yet."""
 
-    socket: socket.socket
     accepted_at: float
-    made_after: float
-    client: Client
-
-
-class AdmissionQueue:
-    """Connections that wait for admission. In both parts the oldest is first."""
-
-    def __init__(self) -> None:
-        self.urgent = deque[WaitingConnection]()
-        self.ordinary = deque[WaitingConnection]()
-        self._admitted = 0
-
-    def __len__(self) -> int:
-        return len(self.urgent) + len(self.ordinary)
-
-    def pop_to_admit(self) -> WaitingConnection:
-        self._admitted += 1
-        return pop_fresh(self.urgent or self.ordinary, self._admitted)
-
-    def pop_to_shed(self) -> WaitingConnection:
-        return (self.ordinary or self.urgent).popleft()
+    account: Account
+    may_renew: bool
+    withdraw: Callable[[], None]
+    """Removes its admission from the work queue."""
 
 
 class Acceptor:
@@ -102,17 +63,15 @@ class Acceptor:
         self._connect = connect
         self._tls = tls
         self._loop = asyncio.get_running_loop()
-        self._regular, self._surplus = AdmissionQueue(), AdmissionQueue()
-        self._is_turn_of_surplus = False
-        self._admissions_due = 0.0
-        self._excess_shed = 0
-        """The connections that were shed beyond ``SHED_PER_ADMISSION_MAX`` since the queues were last empty."""
+        self._queue = config.resources.queue
+        self._waiting = OrderedDict[socket.socket, WaitingConnection]()
+        """The oldest first."""
+        self._waiting_of = Counter[Account]()
         self._has_backpressure = False
         self._emptied_at = 0.0
-        self._waiting_of = Counter[Client]()
         self._opening = set[asyncio.Task[object]]()
-        self._next_iteration: asyncio.Handle | None = None
-        self._pause: asyncio.TimerHandle | None = None
+        self._is_listening = False
+        self._timer: asyncio.TimerHandle | None = None
         listener.setblocking(False)
         if sys.platform == "linux":
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_SECONDS)
@@ -124,11 +83,10 @@ class Acceptor:
             return
         self._loop.remove_reader(self._listener.fileno())
         self._listener.close()
-        for handle in (self._next_iteration, self._pause):
-            if handle is not None:
-                handle.cancel()
-        while queue := self._regular or self._surplus:
-            self._shed(queue.pop_to_shed())
+        if self._timer is not None:
+            self._timer.cancel()
+        for connection in list(self._waiting):
+            self._shed(connection)
 
     async def wait_opened(self) -> None:
         """Return when every admitted connection has its protocol."""
@@ -136,13 +94,16 @@ class Acceptor:
             await asyncio.wait(self._opening)
 
     def _listen(self) -> None:
-        self._pause = None
-        self._loop.add_reader(self._listener.fileno(), self._accept)
+        if self._listener.fileno() < 0:
+            return
+        if not self._is_listening:
+            self._is_listening = True
+            self._loop.add_reader(self._listener.fileno(), self._accept)
         self._accept()
 
     def _pause_listening(self) -> None:
+        self._is_listening = False
         self._loop.remove_reader(self._listener.fileno())
-        self._pause = self._loop.call_later(ERROR_PAUSE_SECONDS, self._listen)
 
     def _accept(self) -> None:
         tracker, limiter = self._config.age_tracker, self._config.limiter
@@ -150,16 +111,26 @@ class Acceptor:
             # This worker is out of file descriptors, but the node has room: another worker takes the connection.
             tracker.backlogged.discard(self)
             self._pause_listening()
-            return
+        elif self._has_backpressure and self._waiting:
+            tracker.backlogged.add(self)
+            self._pause_listening()
+        else:
+            self._accept_batch()
+        # Another worker may empty the kernel's backlog, and the poll would not report that.
+        if self._timer is None and (self._waiting or self in tracker.backlogged or not self._is_listening):
+            self._timer = self._loop.call_later(REVIEW_S, self._review)
+
+    def _accept_batch(self) -> None:
+        tracker = self._config.age_tracker
         tracker.backlogged.add(self)
-        if self._has_backpressure and self._waiting_of:
-            self._loop.remove_reader(self._listener.fileno())
-            return
         now = tracker.now()
         made_after = tracker.accepted_to
         if self._has_backpressure:  # the backlog refills so soon that the tracker hardly ever finds it empty
             made_after = max(made_after, min(self._emptied_at, tracker.read_to))
-        for _ in range(min(self._room(), BATCH_SIZE)):
+        if len(self._waiting) > WAITING_MAX - BATCH_SIZE:
+            self._shed_flood()
+        clients = set()
+        for _ in range(min(self._room(), self._batch_size())):
             try:
                 connection, peer = self._listener.accept()
             except BlockingIOError:
@@ -172,128 +143,116 @@ class Acceptor:
                 logger.warning("cannot accept a connection: %s", exc.strerror)
                 self._pause_listening()
                 break
-            self._add(WaitingConnection(connection, now, made_after, self._config.scheduler.resources.client_at(peer)))
-        if self._has_backpressure:
-            self._review_backpressure()
-        if self._next_iteration is None:
-            self._admit()
+            clients.add(self._add(connection, peer, now, made_after).owner)
+        self._update_backpressure(len(clients))
 
-    def _review_backpressure(self) -> None:
-        """Continue only while clients refill the kernel's backlog in the time that the previous ones took."""
-        # A flooding address counts once, and an exempt one for each of its connections.
-        clients = [*self._waiting_of, *[None] * self._waiting_of[None]]
-        if len(clients) < WAITING_MIN // 2:
+    def _update_backpressure(self, new_clients: int) -> None:
+        """Clients count rather than connections, so that a flood from one address cannot lock others out."""
+        share = self._queue.cpu_share
+        if not self._has_backpressure:
+            admissible = WAITING_MIN if share.is_scarce else max(BATCH_SIZE, self._queue.clients_max)
+            if len(self._waiting_of) > admissible:
+                self._has_backpressure = True
+                # A connection waits in the kernel until those before it are admitted, and must not be stale by then.
+                self._listener.listen(2 if share.is_scarce else WAITING_MIN)
+        elif new_clients < 2:  # the backlog has not refilled while the previous ones waited
             self._has_backpressure = False
             self._listener.listen(KERNEL_BACKLOG)
-            return
-        for client in clients:  # they stand for those that the kernel has turned away, which are unknown
-            self._config.scheduler.resources.pressure.on_turned_away(client)
+        else:
+            for _ in range(new_clients):  # they stand for those that the kernel has turned away, which are unknown
+                self._config.resources.pressure.on_turned_away(None)
+
+    def _batch_size(self) -> int:
+        return max(2 * WAITING_MIN, int(BATCH_SIZE * self._queue.cpu_share.value))
 
     def _room(self) -> int:
         """How many more connections may wait."""
-        waiting = len(self._regular) + len(self._surplus)
         limiter = self._config.limiter
-        room = min(WAITING_MAX - waiting, limiter.free_connections, limiter.free_files)
-        return max(room, WAITING_MIN - waiting)
+        room = min(WAITING_MAX - len(self._waiting), limiter.free_connections, limiter.free_files)
+        return max(room, WAITING_MIN - len(self._waiting))
 
-    def _add(self, connection: WaitingConnection) -> None:
-        is_urgent = True  # on a quiet node it is admitted at once, and not worth inspecting
-        if self._waiting_of or self._config.scheduler.backlog.is_congested:
-            method, path = self._peek_request(connection.socket)
-            is_urgent = path in ALWAYS_SERVED or self._config.is_heartbeat(method, path)
-            if path in ALWAYS_SERVED and not self._waiting_of:
-                self._admissions_due += 1  # on a port of their own, probes never wait for the backlog
+    def _add(self, connection: socket.socket, peer: Peer, now: float, made_after: float) -> Account:
+        """Admit a connection, or queue its admission."""
+        accounts = self._config.accounts_at(peer)
+        account = accounts["connection"]
+        if not self._queue.is_congested:
+            self._open(connection, made_after)
+            return account
+        kind = self._peek(connection)
+        if kind == "probe" and not self._waiting:  # as on a port of its own; a flood must not get this priority
+            account = accounts["probe"]
+        elif kind in ("probe", "renewal"):
+            account = accounts["urgent-connection"]
+        withdraw = account.start_later(partial(self._admit, connection, made_after))
+        self._waiting[connection] = WaitingConnection(now, account, kind in MAY_RENEW, withdraw)
+        self._waiting_of[account] += 1
         self._config.limiter.waiting += 1
-        self._waiting_of[connection.client] += 1
-        is_surplus = connection.client is not None and self._waiting_of[connection.client] > WAITING_PER_CLIENT
-        queue = self._surplus if is_surplus else self._regular
-        part = queue.urgent if is_urgent else queue.ordinary
-        part.append(connection)
-        if self._surplus and len(self._regular) + len(self._surplus) > WAITING_MAX - BATCH_SIZE:
-            # Make room for the next batch, or a flood would keep others in the kernel's backlog.
-            self._shed(self._surplus.pop_to_shed())
+        return account
 
-    def _remove(self, connection: WaitingConnection) -> None:
+    def _remove(self, connection: socket.socket) -> WaitingConnection:
+        waiting = self._waiting.pop(connection)
         self._config.limiter.waiting -= 1
-        self._waiting_of[connection.client] -= 1
-        if not self._waiting_of[connection.client]:
-            del self._waiting_of[connection.client]
+        self._waiting_of[waiting.account] -= 1
+        if not self._waiting_of[waiting.account]:
+            del self._waiting_of[waiting.account]
+        return waiting
 
-    def _admit(self, worked_before_s: float | None = None) -> None:
-        """``worked_before_s``: the loop's CPU time at the previous iteration, if connections were waiting then."""
-        scheduler = self._config.scheduler
-        worked_s = scheduler.worked()
-        if worked_before_s is None:
-            self._excess_shed = 0
-        else:
-            # While requests are late, a new client would only displace another, at the cost of a reconnection.
-            interval_s = ITERATION_SECONDS if scheduler.backlog.is_late else WORK_PER_ADMISSION_S
-            self._admissions_due += min(worked_s - worked_before_s, ITERATION_SECONDS) / interval_s
-        if not scheduler.backlog.is_congested:
-            # A connection needs about four iterations to get to its handler. They are short unless there is other work.
-            self._admissions_due += 1 if worked_before_s is None else 1 / 4
-        while self._admissions_due >= 1:
-            self._admissions_due -= 1
-            preferred = self._surplus if self._is_turn_of_surplus else self._regular
-            self._is_turn_of_surplus = not self._is_turn_of_surplus
-            if queue := preferred or self._regular or self._surplus:
-                self._open(queue.pop_to_admit())
-                self._excess_shed = max(-WAITING_MAX, self._excess_shed - SHED_PER_ADMISSION_MAX)
-        self._shed_overdue(self._regular)
-        self._shed_overdue(self._surplus)
-        if self._excess_shed >= 4 * BATCH_SIZE and not self._has_backpressure:
-            self._has_backpressure = True
-            self._listener.listen(WAITING_MIN)
-        is_waiting = bool(self._waiting_of)
-        self._next_iteration = self._loop.call_soon(self._admit, worked_s) if is_waiting else None
-        is_backlogged = self._has_backpressure or self in self._config.age_tracker.backlogged
-        if not is_waiting and self._pause is None and is_backlogged:
-            self._listen()  # another worker may have emptied the backlog, and the poll would not report that
-
-    def _shed_overdue(self, queue: AdmissionQueue) -> None:
-        accepted_by = self._config.age_tracker.now() - SHED_SECONDS
-        for part in (queue.urgent, queue.ordinary):
-            for _ in range(BATCH_SIZE):
-                if not part or part[0].accepted_at > accepted_by:
-                    break
-                connection = part.popleft()
-                if queue is self._regular:
-                    self._excess_shed += 1
-                    self._config.scheduler.resources.pressure.on_turned_away(connection.client)
-                self._shed(connection)
-
-    def _peek_request(self, connection: socket.socket) -> tuple[str, str]:
-        """The method and the path of the first request. Both are empty if they cannot be read."""
-        if self._tls:
-            return "", ""
+    def _peek(self, connection: socket.socket) -> Kind:
+        """The kind of the first work that a connection brings."""
         try:
-            line = connection.recv(1024, socket.MSG_PEEK | socket.MSG_DONTWAIT).decode("latin-1")
+            data = connection.recv(1024, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except OSError:
-            return "", ""
-        method, _, rest = line.partition(" ")
-        path = rest.partition(" ")[0].partition("?")[0]
-        return method, path
+            return "request"
+        return "handshake" if self._tls and data else self._config.kind_of_unparsed(data)
 
-    def _open(self, connection: WaitingConnection) -> None:
+    def _admit(self, connection: socket.socket, made_after: float) -> None:
         self._remove(connection)
-        task = self._loop.create_task(self._serve(connection))
+        self._open(connection, made_after)
+        self._shed_overdue()
+        if not self._waiting and (self._has_backpressure or self in self._config.age_tracker.backlogged):
+            self._loop.call_soon(self._listen)
+
+    def _open(self, connection: socket.socket, made_after: float) -> None:
+        self._queue.spend(CONNECTION_S)
+        task = self._loop.create_task(self._serve(connection, made_after))
         self._opening.add(task)
         task.add_done_callback(self._opening.discard)
 
-    async def _serve(self, connection: WaitingConnection) -> None:
+    async def _serve(self, connection: socket.socket, made_after: float) -> None:
         try:
-            await self._loop.connect_accepted_socket(lambda: self._connect(connection.made_after), connection.socket)
+            await self._loop.connect_accepted_socket(lambda: self._connect(made_after), connection)
         except OSError:  # the client has already reset it
-            connection.socket.close()
+            connection.close()
 
-    def _shed(self, waiting: WaitingConnection) -> None:
-        self._remove(waiting)
-        self._config.scheduler.resources.shed += 1
-        self._config.scheduler.resources.pressure.unserved_connections += 1
-        with waiting.socket as connection, suppress(OSError):
+    def _review(self) -> None:
+        self._timer = None
+        self._shed_overdue()
+        self._listen()
+
+    def _shed_overdue(self) -> None:
+        now = self._config.age_tracker.now()
+        for _ in range(min(len(self._waiting), self._batch_size())):
+            connection, waiting = next(iter(self._waiting.items()))
+            if now - waiting.accepted_at < OVERDUE_S:
+                break
+            self._shed(connection)
+
+    def _shed_flood(self) -> None:
+        """Make room at the cost of the client with most connections, which would keep others in the kernel."""
+        ((largest, _),) = self._waiting_of.most_common(1)
+        connections = [connection for connection, each in self._waiting.items() if each.account is largest]
+        for connection in connections[:BATCH_SIZE]:
+            self._shed(connection)
+
+    def _shed(self, connection: socket.socket) -> None:
+        waiting = self._remove(connection)
+        waiting.withdraw()
+        self._config.resources.shed += 1
+        if waiting.may_renew:
+            self._config.resources.pressure.on_turned_away(waiting.account.client)
+        with connection, suppress(OSError):
             if not self._tls:
                 # Closing with unread bytes would reset the connection, and discard the response.
                 target = connection.recv(64 * 1024, socket.MSG_DONTWAIT)[:64].partition(b" ")[2]
-                status = HTTPStatus(status_at(target.decode("latin-1"), HTTPStatus.SERVICE_UNAVAILABLE))
-                line = b"HTTP/1.1 %d %b\r\n" % (status, status.phrase.encode())
-                connection.send(line + _OVERLOADED_RESPONSE, socket.MSG_DONTWAIT)
+                reason = "this node is overloaded with new connections; retry later"
+                connection.send(shed_response(target.decode("latin-1"), reason), socket.MSG_DONTWAIT)

@@ -6,11 +6,11 @@ from typing import Protocol, runtime_checkable
 
 import uvicorn
 
-from artemis.api.server.connection_limiter import ConnectionLimiter
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.queue import Accounts, Kind
+from artemis.api.server.connection_limiter import ALWAYS_SERVED, ConnectionLimiter, Peer
 from artemis.api.server.header_cache import ParsedHeaderCache
 from artemis.api.server.request_age import RequestAgeTracker
-from artemis.api.server.scheduler import FairScheduler
-from artemis.api.service.limits import ResourceLimits
 
 
 @runtime_checkable
@@ -22,8 +22,8 @@ class NodeApplication(Protocol):
     def has_socket(self, path: str) -> bool:
         """Whether a WebSocket is served at ``path``, which is given as it was sent."""
 
-    def is_heartbeat(self, method: str, path: str) -> bool:
-        """Whether a request, or the WebSocket that it opens, keeps instances alive."""
+    def kind_of(self, method: str, path: str) -> Kind:
+        """The kind of work that a request is, or the WebSocket that it opens."""
 
     def drain(self) -> None:
         """Complete requests that wait for an event, because the server is about to close."""
@@ -36,9 +36,20 @@ class ServerConfig(uvicorn.Config):
     """The application if it has the hooks. ``isinstance`` with a protocol is too slow for each request."""
     age_tracker: RequestAgeTracker
     limiter: ConnectionLimiter
-    scheduler: FairScheduler
+    resources: ResourceLimits
     header_cache: ParsedHeaderCache
 
-    def is_heartbeat(self, method: str, path: str) -> bool:
-        """Whether a request, or the WebSocket that it opens, keeps instances alive."""
-        return self.node_app is not None and self.node_app.is_heartbeat(method, path)
+    def accounts_at(self, peer: Peer) -> Accounts:
+        """The accounts of the client at the other end of a connection."""
+        return self.resources.queue.accounts(self.resources.client_at(peer))
+
+    def kind_of(self, method: str, path: str) -> Kind:
+        """The kind of work that a request is, or the WebSocket that it opens."""
+        if path in ALWAYS_SERVED:
+            return "probe"
+        return "request" if self.node_app is None else self.node_app.kind_of(method, path)
+
+    def kind_of_unparsed(self, data: bytes) -> Kind:
+        """The kind of the request that begins with ``data``."""
+        method, _, rest = data[:1024].decode("latin-1").partition(" ")
+        return self.kind_of(method, rest.partition(" ")[0].partition("?")[0])

@@ -24,9 +24,10 @@ from typing import Final, NamedTuple
 from starlette.responses import PlainTextResponse
 
 from artemis.api.config.machine import RESERVED_FILES
+from artemis.api.load.limits import LimitReached, ResourceLimit, ResourceLimits
+from artemis.api.load.queue import Client
 from artemis.api.server.mover import ConnectionMover
 from artemis.api.server.statuses import status_at
-from artemis.api.service.limits import Client, LimitReached, ResourceLimit, ResourceLimits
 
 REFUSED_MAX: Final = 100
 """More would use up the file descriptors that the journal and the connections between members need."""
@@ -44,6 +45,16 @@ def refusal_response(reason: str, path: str) -> PlainTextResponse:
     """The response to every request on a refused connection."""
     headers = {"connection": "close", "retry-after": RETRY_AFTER, "x-artemis-outcome": "not-applied"}
     return PlainTextResponse(reason, status_at(path, HTTPStatus.SERVICE_UNAVAILABLE), headers)
+
+
+def shed_response(path: str, reason: str) -> bytes:
+    """The response to a request that is shed without being parsed."""
+    status = HTTPStatus(status_at(path, HTTPStatus.SERVICE_UNAVAILABLE))
+    text = reason.encode()
+    return (
+        b"HTTP/1.1 %d %b\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length: %d\r\n"
+        b"retry-after: %b\r\nconnection: close\r\nx-artemis-outcome: not-applied\r\n\r\n%b"
+    ) % (status, status.phrase.encode(), len(text), RETRY_AFTER.encode(), text)
 
 
 class Allocation(NamedTuple):
@@ -96,8 +107,6 @@ class ConnectionLimiter:
             self._served[transport] = self._silent[transport] = allocation
             self._mover.add(transport)
             return None
-        if self._connections.used >= self._connections.capacity:
-            self._resources.pressure.on_turned_away(allocation.client)
         self._refused[transport] = None
         if len(self._refused) > REFUSED_MAX:
             self._abort(next(iter(self._refused)))

@@ -31,16 +31,16 @@ from urllib.parse import unquote
 import httptools
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
-from artemis.api.server.backlog import BRIEF_SECONDS, SHED_SECONDS
+from artemis.api.load.limits import CLIENT
+from artemis.api.load.queue import CONNECTION_S, LATE_S, MAY_RENEW, OVERDUE_S, Account, Turn
 from artemis.api.server.cadence import REPEAT_IDLE_S_MIN, Cadence
 from artemis.api.server.config import ServerConfig
-from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
+from artemis.api.server.connection_limiter import refusal_response, shed_response
 from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE, ClientConnection
 from artemis.api.server.header_cache import HEAD_END
 from artemis.api.server.http_cycle import BoundedFlowControl, RequestCycle
 from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED
 from artemis.api.server.runner import RequestRunner
-from artemis.api.service.limits import CLIENT
 from artemis.consensus.tls.connection import TlsConnection
 from artemis.consensus.transport.tls import names_of
 
@@ -50,7 +50,7 @@ HEAD_BYTES_MAX: Final = 32 * 1024
 PART_BYTES_MIN: Final = 256
 """The least that is fed to the parser at once. It may contain up to 14 requests."""
 SMALL_BYTES: Final = 1024
-"""Data up to this size is parsed even for a throttled client, because it may be a probe."""
+"""Data up to this size is parsed at once, which costs less than queueing it."""
 PARTS_PER_ITERATION: Final = 64
 """Parts parsed in one event-loop iteration. A part ends with a head, or after ``HEAD_BYTES_MAX``."""
 CHUNKS_PER_ITERATION: Final = 5_000
@@ -58,6 +58,7 @@ CHUNKS_PER_ITERATION: Final = 5_000
 BUFFER_BYTES_MAX: Final = 64 * 1024
 """Reading from a client pauses while more of its bytes than this wait to be parsed."""
 
+OVERLOADED: Final = "this node is overloaded; retry later"
 _HEAD_TOO_LARGE: Final = b"the URL and headers must have at most %d bytes together" % HEAD_BYTES_MAX
 _HEAD_TOO_LARGE_RESPONSE: Final = (
     b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length: %d\r\n"
@@ -99,20 +100,25 @@ class HttpProtocol(HttpToolsProtocol):
     """The result of ``RequestAgeTracker.start`` at the first byte of the request."""
     _buffered_elapsed: Callable[[], float] | None = None
     """The age of the bytes being parsed, if they have waited."""
+    _is_handshake_delayed = False
     _eof = False
-    _parse_scheduled = False
+    _withdraw_parse: Callable[[], None] | None = None
+    """Set while parsing waits in the work queue."""
+    _turn: Turn | None = None
+    """Set while a request waits to start."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._age_tracker = self.config.age_tracker
         self._limiter = self.config.limiter
         self._header_cache = self.config.header_cache
-        self._backlog = self.config.scheduler.backlog
-        self._account = self.config.scheduler.account(self.client)
+        self.accounts = self.config.accounts_at(self.client)
+        self._account = self.accounts["request"]
+        """That of the latest request."""
         if isinstance(transport, TlsConnection):
             # Encrypting a large response can cost far more than its handler, which may only read a cache.
             transport.schedule_chunk = self._account.run_later
-        self._runner = RequestRunner(self.loop, self.tasks, self._account)
+        self._runner = RequestRunner(self.loop, self.tasks)
         self._cadence = Cadence()
         self._opened_at = self._age_tracker.now()
         self._connection_scope: dict[str, Any] = {}
@@ -130,6 +136,16 @@ class HttpProtocol(HttpToolsProtocol):
             # Reset while it waited for admission. Its request is still readable, but its address is gone.
             transport.abort()
 
+    def queue_handshake(self, begin: Callable[[], None]) -> Callable[[], None]:
+        """Queue the TLS handshake, which takes one to five milliseconds. Returns a function that withdraws it."""
+
+        def start() -> None:
+            self._is_handshake_delayed = self._account.queue.cpu_share.is_scarce
+            begin()
+
+        self._is_handshake_delayed = True
+        return self.accounts["handshake"].start_later(start)
+
     def data_received(self, data: bytes) -> None:
         """Serve a request in the cheapest way that fits: as a repeat, from a cached head, or through the parser."""
         if self._idle_deadline is not None:
@@ -139,7 +155,10 @@ class HttpProtocol(HttpToolsProtocol):
             self._idle_deadline = None
             if data == self._cadence.request and self._start_repeat(now):
                 return
-        if self._buffer or self._repeated_at is not None or (len(data) > SMALL_BYTES and self._account.is_throttled):
+        is_large = len(data) > SMALL_BYTES
+        if is_large and self._between_requests and not self._buffer:
+            self._account = self.accounts[self.config.kind_of_unparsed(data)]
+        if self._buffer or self._repeated_at is not None or (is_large and self._account.must_wait):
             self._add_to_buffer(data, 0)
         elif not self._serve_cached(data):  # too short to be worth charging; the handler is charged
             self._account.run(self._parse, data, 0)
@@ -163,6 +182,12 @@ class HttpProtocol(HttpToolsProtocol):
 
     def answer_repeat(self, status: int, head: bytes, body: bytes) -> None:
         """Implements ``cadence.WaitingConnection``."""
+        if self._eof:  # the client has most likely given up
+            self.accounts["close"].run_later(partial(self._send_repeat, status, head, body))
+        else:
+            self._send_repeat(status, head, body)
+
+    def _send_repeat(self, status: int, head: bytes, body: bytes) -> None:
         self._repeated_at = None
         if self.transport.is_closing():
             return
@@ -172,8 +197,24 @@ class HttpProtocol(HttpToolsProtocol):
         parts += (head, b"connection: close\r\n\r\n" if self._closes_after_repeat else b"\r\n", body)
         self.transport.write(b"".join(parts))
         if self._closes_after_repeat:
-            self.transport.close()
+            self._close()
         self.on_response_complete()
+
+    def shed_repeat(self) -> None:
+        """Implements ``cadence.WaitingConnection``."""
+        self.config.resources.pressure.on_turned_away(self.accounts.client)
+        self.transport.pause_reading()  # even noticing that the client gives up would cost half as much as serving it
+        self.accounts["close"].run_later(self._refuse_repeat)
+
+    def _refuse_repeat(self) -> None:
+        self._repeated_at = None
+        if not self.transport.is_closing():
+            self.transport.write(shed_response(self.scope["path"], OVERLOADED))
+            self._close()
+
+    def _close(self) -> None:
+        self._account.queue.spend(CONNECTION_S / 3)  # the event loop does the work later
+        self.transport.close()
 
     def serve_repeat(self) -> None:
         """Implements ``cadence.WaitingConnection``."""
@@ -273,12 +314,11 @@ class HttpProtocol(HttpToolsProtocol):
 
     def _schedule_parse(self) -> None:
         """Continue with the buffer, unless a response is due first."""
-        if self._buffer and not self._parse_scheduled and not self.is_responding:
-            self._parse_scheduled = True
-            self._account.run_later(self._parse_buffered)
+        if self._buffer and self._withdraw_parse is None and not self.is_responding:
+            self._withdraw_parse = self._account.start_later(self._parse_buffered)
 
     def _parse_buffered(self) -> None:
-        self._parse_scheduled = False
+        self._withdraw_parse = None
         if self.transport.is_closing():
             return
         data, start, self._buffered_elapsed = self._buffer.popleft()
@@ -292,8 +332,8 @@ class HttpProtocol(HttpToolsProtocol):
         self._buffered_elapsed = None
         if self in self.connections:
             self._schedule_parse()
-            if self._eof and not self.eof_received():
-                self.transport.close()
+            if self._eof:
+                self._close_unless_owing()
 
     def _feed(self, data: bytes) -> None:
         """Feed the parser, as uvicorn's ``data_received`` does, but parse an ignored upgrade again."""
@@ -339,8 +379,19 @@ class HttpProtocol(HttpToolsProtocol):
         self.parser = None  # type: ignore[assignment]
 
     def eof_received(self) -> bool:  # type: ignore[override]
-        """Keep the connection open while the client is owed a response."""
+        """Return whether the connection stays open for now. On a busy process, closing it waits for its turn."""
         self._eof = True
+        if not self._account.queue.is_behind:
+            return self._owes_response()
+        self.accounts["close"].run_later(self._close_unless_owing)
+        return True
+
+    def _close_unless_owing(self) -> None:
+        if not self._owes_response():
+            self._close()
+
+    def _owes_response(self) -> bool:
+        """After an EOF: whether a response is still due. The connection then closes after it."""
         if self._buffer:
             return True
         if self._repeated_at is not None:
@@ -370,7 +421,7 @@ class HttpProtocol(HttpToolsProtocol):
             self._connection_scope["extensions"] = {WHOLE_RESPONSE: {}}
             self._connection_scope[CONNECTION] = self._connection
             self._connection_scope[CADENCE] = self._cadence
-            self._connection_scope[CLIENT] = self.config.scheduler.resources.client_at(self.client)
+            self._connection_scope[CLIENT] = self.accounts.client
             if names := names_of(self.transport):
                 self._connection_scope[CERTIFICATE] = sorted(names)
         self.scope.update(self._connection_scope)
@@ -431,31 +482,39 @@ class HttpProtocol(HttpToolsProtocol):
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
         scope: Any = cycle.scope
-        if scope["path"] in ALWAYS_SERVED:
-            self._runner.start_apart(cycle.run_asgi(app), self.config.scheduler.account(self.client, probes=True))
-            return
-        if self._refusal is not None:
-            app = refusal_response(self._refusal, scope["path"])
-        if self._backlog.is_congested and not self._account.is_heavy:  # heavy clients have their own queues
-            self._backlog.add_request(scope[CLIENT], partial(self._start_after_wait, cycle, app))
-        else:
-            self._runner.start(cycle.run_asgi(app))
+        account = self._account = self.accounts[self.config.kind_of(scope["method"], scope["path"])]
+        self._runner.start(self._serve(cycle, app, account))
 
-    def _start_after_wait(self, cycle: RequestResponseCycle, app: Any, waited_s: float) -> None:
+    async def _serve(self, cycle: RequestResponseCycle, app: Any, account: Account) -> None:
+        """Run the application when it is the request's turn, or refuse the request."""
         scope: Any = cycle.scope
-        is_overdue = waited_s >= SHED_SECONDS
-        if is_overdue:
-            self.config.scheduler.resources.pressure.on_turned_away(scope[CLIENT])
-        if self._eof or self.transport.is_closing():
-            if is_overdue:  # the client has most likely given up; one that has only half-closed learns the outcome
-                app = refusal_response("this node is overloaded; retry later", scope["path"])
-        elif (
-            waited_s >= BRIEF_SECONDS and ELAPSED in scope and self.config.is_heartbeat(scope["method"], scope["path"])
-        ):
-            # Its client still waits, so it is alive. A refusal would cost as much as the renewal, and bring a retry.
-            elapsed = scope[ELAPSED]
-            scope[ELAPSED] = lambda: elapsed() - waited_s
-        self._runner.start(cycle.run_asgi(app))
+        refusal = self._refusal
+        if account.must_wait:
+            queued_at = account.queue.clock()
+            if self in self.connections:
+                self._turn = account.turn(is_new=True)
+                await self._turn
+                self._turn = None
+            if self not in self.connections:  # reset or aborted
+                if account.kind in MAY_RENEW and account.queue.clock() - queued_at >= LATE_S:
+                    self.config.resources.pressure.on_turned_away(account.client)
+                return
+            waited_s = account.queue.clock() - queued_at
+            if self._eof or self.transport.is_closing():
+                if waited_s >= OVERDUE_S:  # the client has most likely given up; otherwise it learns the outcome
+                    refusal = OVERLOADED
+            elif waited_s >= LATE_S and account.kind == "renewal" and ELAPSED in scope:
+                # Its client still waits, so it is alive. A refusal would cost as much, and bring a retry.
+                elapsed = scope[ELAPSED]
+                scope[ELAPSED] = lambda: elapsed() - waited_s
+        if refusal is not None and account.kind != "probe":
+            app = refusal_response(refusal, scope["path"])
+            if account.kind in MAY_RENEW:
+                self.config.resources.pressure.on_turned_away(account.client)
+            if self._eof:
+                account = self.accounts["close"]
+                await account.turn()
+        await account.metered(cycle.run_asgi(app))
 
     @property
     def idle(self) -> bool:
@@ -511,8 +570,17 @@ class HttpProtocol(HttpToolsProtocol):
         super().connection_lost(exc)
         self._unset_keepalive_if_required()
         self._limiter.remove(self.transport)
-        if self.cycle is None:
-            self.config.scheduler.resources.pressure.unserved_connections += 1
+        if self.cycle is None and self._is_handshake_delayed:  # behind TLS, this is all that a missed heartbeat shows
+            waited_s = self._age_tracker.now() - min(self.made_after, self._opened_at)
+            if waited_s >= LATE_S:
+                self.config.resources.pressure.on_turned_away(self.accounts.client)
+        # No limit counts this connection any more, so its work must not stay in the queue.
+        if self._withdraw_parse is not None:
+            self._withdraw_parse()
+            self._withdraw_parse = None
+        if self._turn is not None:
+            self._turn.withdraw()
+        self._buffer.clear()
         self._runner.close()
         # Requests that never started refer to this object: a reference cycle until the next full garbage collection.
         self.pipeline.clear()

@@ -29,18 +29,17 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import uvicorn
 from starlette.types import ASGIApp
 
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.meter import StallMonitor
 from artemis.api.server.acceptor import KERNEL_BACKLOG, Acceptor
 from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ConnectionLimiter
-from artemis.api.server.handshakes import TLS_REQUIRED, Handshakes
 from artemis.api.server.header_cache import ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.request_age import RequestAgeTracker
-from artemis.api.server.scheduler import FairScheduler
 from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_SECONDS, PONG_SECONDS, SocketProtocol
-from artemis.api.server.stalls import StallMonitor
-from artemis.api.service.limits import ResourceLimits
+from artemis.api.server.statuses import TLS_REQUIRED
 from artemis.consensus.status import REMOVED
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.tls.connection import TlsConnection
@@ -124,26 +123,24 @@ class _Server(uvicorn.Server):
         await super().startup([])
         if self._backlog_empty_at is not None:
             self._config.age_tracker.rewind(self._backlog_empty_at())
-        handshakes = Handshakes()
         for listener in self._listeners:
-            connect = partial(self._connect, listener.certificates, handshakes)
+            connect = partial(self._connect, listener.certificates)
             self._acceptors.append(
                 Acceptor(listener.socket, self._config, connect, tls=listener.certificates is not None)
             )
 
-    def _connect(
-        self, certificates: Certificates | None, handshakes: Handshakes, made_after: float
-    ) -> asyncio.Protocol:
+    def _connect(self, certificates: Certificates | None, made_after: float) -> asyncio.Protocol:
         http = HttpProtocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
         if certificates is None:
             http.made_after = made_after  # with TLS, a client cannot send its request before the handshake
             return http
 
-        def later(begin: Callable[[], None]) -> Callable[[], None]:
-            return handshakes.add(self._config.scheduler.account(http.client), begin)
-
         return TlsConnection(
-            certificates.current.server, http, certificates.client_failed, later=later, plain_response=TLS_REQUIRED
+            certificates.current.server,
+            http,
+            certificates.client_failed,
+            later=http.queue_handshake,
+            plain_response=TLS_REQUIRED,
         )
 
     async def main_loop(self) -> None:
@@ -238,7 +235,7 @@ async def serve(parts: Parts[N]) -> int:
         parts.on_lag(late_s, worked_s)
         if resources is not None:
             resources.pressure.on_lag(late_s, worked_s)
-            resources.cpu_share.on_lag(late_s, worked_s)
+            resources.queue.cpu_share.on_lag(late_s, worked_s)
 
     stalls = StallMonitor(parts.on_stall, on_lag=on_lag)
     stalls.start(loop)
@@ -333,7 +330,7 @@ def uvicorn_config(
 ) -> ServerConfig:
     """The uvicorn configuration of every node. The simulator uses it too.
 
-    ``clock`` and ``worked``: see ``FairScheduler``.
+    ``clock`` and ``worked``: see ``WorkQueue``.
     """
     config = ServerConfig(
         app,
@@ -359,6 +356,8 @@ def uvicorn_config(
     config.node_app = app if isinstance(app, NodeApplication) else None
     resources = ResourceLimits() if config.node_app is None else config.node_app.resources
     config.limiter = ConnectionLimiter(resources, connections_max)
-    config.scheduler = FairScheduler(resources, clock, worked)
+    config.resources = resources
+    resources.queue.clock = clock
+    resources.queue.worked = worked
     config.header_cache = ParsedHeaderCache()
     return config

@@ -14,7 +14,7 @@ from asyncio import Transport
 from collections.abc import Callable
 from typing import Protocol, cast
 
-from artemis.api.service.limits import MoveRequest, ResourceLimit
+from artemis.api.load.limits import MoveRequest, ResourceLimit
 
 
 class Movable(Protocol):

@@ -9,36 +9,29 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from artemis.api.server.scheduler import ClientAccount
-
 Work = Coroutine[Any, Any, None]
 
 
 class RequestRunner:
     """Keeps at most one idle task, from the first request of a connection until ``close``."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, tasks: set[asyncio.Task[None]], account: ClientAccount) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, tasks: set[asyncio.Task[None]]) -> None:
         """``tasks``: those that the server waits for, and then cancels, when it shuts down."""
         self._loop = loop
         self._tasks = tasks
-        self._account = account
         self._idle: asyncio.Future[Work | None] | None = None
         """The future on which the idle task waits for its next request."""
         self._closed = False
 
     def start(self, work: Work) -> None:
-        """Run ``work``, charged to the connection's client."""
+        """Run ``work`` in the next event-loop iteration."""
         idle, self._idle = self._idle, None
         if idle is None or idle.cancelled():
-            self.start_apart(self._serve(work), self._account)
+            task = self._loop.create_task(self._serve(work))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
         else:
             idle.set_result(work)
-
-    def start_apart(self, work: Work, account: ClientAccount) -> None:
-        """Run ``work`` in a task of its own, charged to ``account``."""
-        task = self._loop.create_task(account.run_coroutine(work))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     def close(self) -> None:
         """End the idle task. A request in progress continues."""

@@ -11,7 +11,7 @@ it is aborted after ``CLOSE_SECONDS``.
 pauses while it does not read.
 
 *Bounded parsing.* One read may contain 100,000 frames of six bytes: seconds of work, during which no other client and
-no member is heard. So each event-loop iteration parses ``BYTES_PER_ITERATION`` and gives the handler one message.
+no member is heard. So a step parses ``BYTES_PER_STEP``, and the handler gets one message per event-loop iteration.
 
 The scope has the ASGI extension ``SOCKET``, through which ``api/http/sockets.py`` reaches the protocol object.
 """
@@ -48,8 +48,8 @@ KERNEL_BUFFER_BYTES = 128 * 1024
 """The kernel's send buffer. By default it grows to megabytes for each stalled client."""
 RECEIVE_BUFFER_BYTES = 64 * 1024
 """The kernel's receive buffer. It also limits a single read."""
-BYTES_PER_ITERATION = 4 * 1024
-"""Bytes of one socket parsed in one iteration: at most 680 frames, a few milliseconds."""
+BYTES_PER_STEP = 4 * 1024
+"""Bytes of one socket parsed in one step: at most 680 frames, a few milliseconds."""
 REASON_BYTES_MAX = 123
 """The longest reason that fits into a close frame."""
 
@@ -95,7 +95,8 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._account = self.config.scheduler.account(self.client)
+        self._accounts = self.config.accounts_at(self.client)
+        self._account = self._accounts["request"]
         self.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES, low=0)
         plain = transport.get_extra_info("socket")
         if plain is not None:
@@ -103,12 +104,14 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
 
     def data_received(self, data: bytes) -> None:
+        if not self.handshake_initiated and not self._unparsed:
+            self._account = self._accounts[self.config.kind_of_unparsed(data)]
         if not self._unparsed and self.queue.empty():
             self._age_token = self._age_tracker.start(self._opened_at)
         if (
             not self._unparsed
-            and len(data) <= BYTES_PER_ITERATION
-            and not self._account.is_throttled
+            and len(data) <= BYTES_PER_STEP
+            and not self._account.must_wait
             and not self._is_handshake_pending
         ):
             self._account.run(self._parse, data)
@@ -124,7 +127,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self.transport.pause_reading()
             if not self._parse_scheduled and self._may_read:
                 self._parse_scheduled = True
-                self._account.run_later(self._parse_some)
+                self._account.start_later(self._parse_some)
         elif self._may_read:
             self.transport.resume_reading()
         else:
@@ -145,7 +148,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def _parse_some(self) -> None:
         self._parse_scheduled = False
         if self._may_read:
-            part, self._unparsed = self._unparsed[:BYTES_PER_ITERATION], self._unparsed[BYTES_PER_ITERATION:]
+            part, self._unparsed = self._unparsed[:BYTES_PER_STEP], self._unparsed[BYTES_PER_STEP:]
             self._parse(part)
             self._continue_reading()
 
@@ -211,6 +214,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._unparsed = b""
+        self._account.queue.discard(self._account, self._parse_some)
         if self._pong is not None and not self._pong.done():
             self._pong.set_exception(WebSocketDisconnect(CloseCode.ABNORMAL_CLOSURE))
         if self._abort_timer is not None:
@@ -302,7 +306,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     @property
     def is_ready(self) -> bool:
         """Whether a frame may be sent at once: the client reads, and is not throttled."""
-        return self.writable.is_set() and not self._account.is_throttled
+        return self.writable.is_set() and not self._account.must_wait
 
     def push_frame(self, frame: bytes) -> bool:
         """Send a whole frame from outside the handler's task, if ``is_ready``. False if the socket is not open."""

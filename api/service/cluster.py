@@ -75,7 +75,8 @@ class ClusterService:
 
     async def change_members(self, call: CallContext, change: ConfigChange) -> None:
         """Commit a membership change, which is idempotent. Raises ``InvalidInput`` or ``Unavailable``."""
-        await self._node.change_members(change, timeout_ms=call.deadline.remaining_ms())
+        left = call.deadline.remaining(self._node)
+        await self._node.change_members(change, timeout_ms=left.timeout_ms, extension_ms_max=left.extension_ms_max)
 
     def frozen_state(self) -> FrozenState:
         """A copy of the whole state, for a backup. Call ``prepare_backup`` first."""

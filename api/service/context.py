@@ -2,33 +2,75 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
 from artemis.api.service.access.auth import Principal
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
 
 
 class Deadline(Struct, frozen=True, gc=False):
-    """A timeout that counts from the arrival of a request, so that time spent in queues counts too."""
+    """A timeout that counts from the arrival of a request, so that time spent in queues counts too.
+
+    A default timeout is extended by the allowance that the cluster measures while its disks or links are slow. The
+    allowance is read at each check and never stored. So it covers the request during which the cluster becomes slow,
+    and a cached deadline cannot be outdated.
+    """
 
     timeout_ms: int
+    """The timeout on a healthy cluster."""
     elapsed: Callable[[], float] | None = None
     """Returns the age of the request in seconds. None if that is unknown: each step then gets the whole timeout."""
+    extension_ms_max: int = 0
+    """How much of the allowance applies. 0 for a request that names its timeout."""
 
-    def remaining_ms(self) -> int:
-        """The time that is left. Raises ``Unavailable`` (definite) if the deadline has passed."""
-        if self.elapsed is None:
+    @classmethod
+    def default(cls, timeout_ms: int, timeout_ms_max: int, elapsed: Callable[[], float] | None = None) -> Deadline:
+        """The deadline of a request that names no timeout. A slow cluster extends it up to ``timeout_ms_max``."""
+        return cls(timeout_ms, elapsed, max(0, timeout_ms_max - timeout_ms))
+
+    def extended_ms(self, node: ReplicatedRegistry) -> int:
+        """The timeout, including the current allowance."""
+        if not self.extension_ms_max:
             return self.timeout_ms
+        return self.timeout_ms + min(node.serving_status().allowance_ms, self.extension_ms_max)
+
+    def remaining(self, node: ReplicatedRegistry) -> Deadline:
+        """Return this deadline, counted from now. Raises ``Unavailable`` (definite) if it has passed.
+
+        Its ``timeout_ms`` is zero or negative if only the allowance is left.
+        """
+        if self.elapsed is None:
+            return self
         waited_ms = int(self.elapsed() * 1000)
-        if waited_ms >= self.timeout_ms:
+        if waited_ms >= self.timeout_ms and waited_ms >= (extended_ms := self.extended_ms(node)):
             raise Unavailable(
                 f"the request may be {waited_ms} ms old, because this node was stalled or busy; its timeout is "
-                f"{self.timeout_ms} ms",
+                f"{extended_ms} ms",
                 definite=True,
             )
-        return self.timeout_ms - waited_ms
+        return Deadline(self.timeout_ms - waited_ms, None, self.extension_ms_max)
+
+    def remaining_ms(self, node: ReplicatedRegistry) -> int:
+        """The time that is left with the current allowance. Raises ``Unavailable`` (definite) if there is none."""
+        return self.remaining(node).extended_ms(node)
+
+    def started(self) -> Deadline:
+        """This deadline for a loop that checks it repeatedly. If the request's age is unknown, it counts from now."""
+        if self.elapsed is not None:
+            return self
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        return Deadline(self.timeout_ms, lambda: clock() - started_at, self.extension_ms_max)
+
+
+def read_barrier(node: ReplicatedRegistry, deadline: Deadline) -> Awaitable[None]:
+    """Wait for ``node.barrier`` until ``deadline``. Raises ``Unavailable`` (definite)."""
+    left = deadline.remaining(node)
+    return node.barrier(timeout_ms=left.timeout_ms, extension_ms_max=left.extension_ms_max)
 
 
 class CallContext(Struct):

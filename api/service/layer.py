@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.processes import Processes
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.guard import Guard
 from artemis.api.service.access.rate_limits import RateLimits
@@ -29,17 +31,17 @@ from artemis.api.service.discovery.routing import Router
 from artemis.api.service.discovery.service import DiscoveryService
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.eureka.service import EurekaService
-from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.mirror import MirrorService
 from artemis.api.service.placement import Placement
-from artemis.api.service.processes import Processes
 from artemis.api.service.regions.export import ExportService
 from artemis.api.service.regions.failover import FailoverService
 from artemis.api.service.regions.service import RegionService
 from artemis.api.service.registration.checks import CheckService
+from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.inventory import InventoryService
+from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.reports.service import ReportService
 from artemis.api.service.tokens import TokenService
 from artemis.api.service.traffic.rules import RuleService
@@ -76,8 +78,9 @@ class ServiceLayer:
         self.consistency = ReadConsistency(node)
         self.feed = ChangeFeed(node, resources)
         self.validator = validator = WriteValidator(node, settings, placement, self.authorizer)
-        self.registration = RegistrationService(node, settings, validator, self.consistency)
-        self.checks = CheckService(node, validator, self.consistency)
+        missed = MissedRenewals(node, resources)
+        self.registration = RegistrationService(node, settings, validator, self.consistency, missed)
+        self.checks = CheckService(node, validator, self.consistency, missed)
         self.imports = ImportReads(node, self.clock)
         self.catalog = CatalogReads(node)
         self.router = Router(filters)
@@ -89,12 +92,13 @@ class ServiceLayer:
         self.inventory = InventoryService(node, self.clock)
         self.mirror = MirrorService(node, self.registration, self.inventory, self.router, validator, self.authorizer)
         self.reports = ReportService(node, self.router, self.clock)
+        self.losses = LossService(node, self.authorizer, self.clock)
         self.tokens = TokenService(node, self.clock)
         self.regions = RegionService(node, settings)
         self.exports = ExportService(node, settings, self.feed, processes.usage("exports"))
         self.failover = FailoverService(node, self.authorizer)
         self.cluster = ClusterService(node, settings, self.consistency)
-        self.wakeups = wakeups = Wakeups(node, resources.cpu_share)
+        self.wakeups = wakeups = Wakeups(node, resources.queue)
         renewals = self.registration.renewals
         self.sessions = SessionService(node, settings, self.authorizer, renewals, self.watches, wakeups)
         self.locks = LockService(node, settings, self.authorizer, self.sessions, wakeups)

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from artemis.api.service.access.auth import Authorizer
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.limits import check_name
 from artemis.api.service.discovery.routing import Router, RoutingTable, State
 from artemis.api.service.errors import PermissionDenied
@@ -128,7 +128,7 @@ class MirrorService:
 
         async def attempt() -> tuple[list[ChangeResult] | None, int]:
             # A conflict proposes nothing that the state could verify, so it must come from a current state.
-            await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+            await read_barrier(self._node, call.deadline)
             registry = self._node.registry
             if fence is not None and registry.failed_condition(Transaction((fence,), ())) is not None:
                 call.describe = lambda: {"failed": paths, "applied": "not-applied"}

@@ -10,6 +10,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from artemis.api.config.rate_limits import DEFAULT_LIMITS
+from artemis.api.load.queue import Kind
 from artemis.auth.tokens import PREFIX_PERMISSIONS, PrefixPermission, TokenPermission
 
 _NOT_AUDITED = (None, "read", "export")
@@ -45,6 +46,13 @@ class Operation(Struct, frozen=True, kw_only=True):
             raise ValueError(f"the rate limit {self.rate_limit} of the operation {self.name} has no default")
         if self.writes and self.is_audited and not self.audit_subject:
             raise ValueError(f"the operation {self.name} writes, so it needs an audit_subject")
+
+    @property
+    def kind(self) -> Kind:
+        """Its priority in the work queue."""
+        if self.is_heartbeat:
+            return "renewal"
+        return "registration" if self.rate_limit == "register" else "request"
 
     @property
     def is_audited(self) -> bool:
@@ -190,6 +198,16 @@ EXPLAIN = Operation(name="why", permission="read", openapi="explain")
 LIST_SERVICES = Operation(name="list-services", permission="read", openapi="listServiceCounts")
 LIST_INSTANCES = Operation(name="list-instances", permission="read", openapi="listInstances")
 LIST_MACHINES = Operation(name="list-machines", permission="read", openapi="listMachines")
+LIST_LOST_SERVICES = Operation(name="list-lost-services", permission="read", openapi="listLostServices")
+DISMISS_LOSSES = Operation(
+    name="dismiss-losses",
+    permission="operate",
+    per_service=True,
+    writes=True,
+    rate_limit="manage",
+    audit_subject=("services",),
+    openapi="dismissLosses",
+)
 
 # Regions
 

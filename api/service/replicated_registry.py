@@ -16,9 +16,16 @@ from artemis.outcomes import Outcome
 from artemis.part import Command
 from artemis.registry import Registry
 
+JOB_EXTENSION_MS_MAX = 30_000
+"""By how much a slow cluster may extend the timeout of a write that a node makes on its own."""
+
 
 class ReplicatedRegistry(Protocol):
-    """One node's view of the registry, with methods to propose a change and to wait for a current state."""
+    """One node's view of the registry, with methods to propose a change and to wait for a current state.
+
+    Each method waits for ``timeout_ms``, plus the current ``ServingStatus.allowance_ms`` up to ``extension_ms_max``.
+    With an extension, ``timeout_ms`` may be zero or negative.
+    """
 
     @property
     def registry(self) -> Registry:
@@ -33,6 +40,7 @@ class ReplicatedRegistry(Protocol):
         *,
         request: RequestId | None = None,
         timeout_ms: int,
+        extension_ms_max: int = 0,
         address: str | None = None,
     ) -> Awaitable[Outcome]:
         """Commit a command, and return the outcome of applying it on this node.
@@ -42,13 +50,13 @@ class ReplicatedRegistry(Protocol):
         Raises ``Unavailable``. The error is definite only if the proposal has not left this node.
         """
 
-    def barrier(self, *, timeout_ms: int) -> Awaitable[None]:
+    def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> Awaitable[None]:
         """Return when the applied state contains every write acknowledged anywhere before this call.
 
         Raises ``Unavailable`` (definite) if the leader or its quorum cannot be reached in time.
         """
 
-    def applied(self, revision: int, *, timeout_ms: int) -> Awaitable[None]:
+    def applied(self, revision: int, *, timeout_ms: int, extension_ms_max: int = 0) -> Awaitable[None]:
         """Return when ``revision`` is applied. Raises ``Unavailable`` (definite) if the time is up first."""
 
     def status(self) -> NodeStatus:
@@ -63,7 +71,7 @@ class ReplicatedRegistry(Protocol):
         """The members of the cluster, as this node knows them."""
         ...
 
-    def change_members(self, change: ConfigChange, *, timeout_ms: int) -> Awaitable[None]:
+    def change_members(self, change: ConfigChange, *, timeout_ms: int, extension_ms_max: int = 0) -> Awaitable[None]:
         """Return when the change is committed. It is idempotent, so it may be retried.
 
         Raises ``InvalidInput`` if it cannot be made, or ``Unavailable``.

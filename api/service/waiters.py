@@ -7,15 +7,15 @@ five thousand at once would block the event loop for longer than a heartbeat int
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Hashable
+from functools import partial
+from itertools import islice
 from typing import Generic, TypeVar
 
-from artemis.api.service.overload import CpuShare
+from artemis.api.load.queue import ITEMS_PER_STEP, Account, WorkQueue
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
-WAKE_BATCH_SIZE = 16
-"""Waiters that are woken per event-loop iteration: a few milliseconds of work. Fewer under a CPU limit."""
 TIMER_SECONDS = 0.001
 """Precision of the event loop's timers."""
 
@@ -24,29 +24,22 @@ Waiter = TypeVar("Waiter", bound=Hashable)
 
 
 class WaiterIndex(Generic[Topic, Waiter]):
-    """Waiters by topic, and the queue of those that are about to be woken. Its owner defines what a topic is."""
+    """Waiters by topic. Its owner defines what a topic is."""
 
-    def __init__(
-        self,
-        node: ReplicatedRegistry,
-        cpu_share: CpuShare,
-        match: Callable[[int], None],
-        wake: Callable[[Waiter], None],
-    ) -> None:
+    def __init__(self, node: ReplicatedRegistry, queue: WorkQueue, match: Callable[[int], None]) -> None:
         """``match(revision)`` finds the topics that have changed after a revision. It calls ``take`` for each, and
-        ``wake_soon`` for their waiters. ``wake`` then runs for each waiter."""
+        ``wake_soon`` for their waiters."""
         self._node = node
-        self._cpu_share = cpu_share
+        self._account = Account(queue, "change")
         self._match = match
-        self._wake = wake
         self.by_topic: dict[Topic, dict[Waiter, None]] = {}
         """The waiters of each topic that has any, the oldest first. Read only."""
         self.revision = node.registry.revision
         """All changes up to this revision have been matched."""
         self.loop: asyncio.AbstractEventLoop
         """The event loop of the waiters, which the owner sets. Entries may be applied while no loop is running."""
-        self._to_wake: deque[Waiter] = deque()
-        self._scheduled: asyncio.Handle | None = None
+        self._to_wake = OrderedDict[Callable[[], None], None]()
+        self._is_scheduled = False
 
     def add(self, topic: Topic, waiter: Waiter) -> None:
         """Add a waiter that has seen every change up to ``revision``."""
@@ -72,26 +65,64 @@ class WaiterIndex(Generic[Topic, Waiter]):
             self._match(before)
 
     def match_soon(self) -> None:
-        """Match new changes in the next event-loop iteration, outside the code that applies the log."""
+        """Match new changes later, outside the code that applies the log."""
         if self._node.registry.revision != self.revision:
             self._schedule()
 
-    def wake_soon(self, waiter: Waiter) -> None:
-        """Queue a waiter for one of the next batches."""
-        self._to_wake.append(waiter)
+    def wake_soon(self, wake: Callable[[], None]) -> None:
+        """Queue the method that wakes a waiter."""
+        self._to_wake[wake] = None
         self._schedule()
 
     def _schedule(self) -> None:
-        if self._scheduled is None:
-            self._scheduled = self.loop.call_soon(self._wake_batch)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.loop.call_soon(self._account.run_or_queue, self._wake_batch)
 
     def _wake_batch(self) -> None:
-        self.match_now()
+        # A change costs several bookmarks. With scarce CPU, a whole batch would delay Raft.
+        size = ITEMS_PER_STEP // 4 if self._account.queue.cpu_share.is_scarce else ITEMS_PER_STEP
         try:
-            for _ in range(min(len(self._to_wake), self._cpu_share.scale(WAKE_BATCH_SIZE))):
-                self._wake(self._to_wake.popleft())
+            self.match_now()
+            for _ in range(min(len(self._to_wake), size)):
+                wake, _ = self._to_wake.popitem(last=False)
+                wake()
         finally:
             # The next batch runs after the tasks that this one has woken.
-            self._scheduled = None
+            self._is_scheduled = False
             if self._to_wake:
                 self._schedule()
+
+
+class SharedTimers:
+    """Callbacks for the same time share one timer, and run in few steps of the work queue."""
+
+    def __init__(self, account: Account) -> None:
+        self._account = account
+        self._timers: dict[float, tuple[asyncio.TimerHandle, dict[Callable[[], None], None]]] = {}
+
+    def call_at(self, when: float, callback: Callable[[], None], loop: asyncio.AbstractEventLoop) -> None:
+        if when not in self._timers:
+            self._timers[when] = loop.call_at(when, self._account.run_or_queue, partial(self._run_some, when)), {}
+        _, callbacks = self._timers[when]
+        callbacks[callback] = None
+
+    def cancel(self, when: float, callback: Callable[[], None]) -> None:
+        if when in self._timers:
+            timer, callbacks = self._timers[when]
+            callbacks.pop(callback, None)
+            if not callbacks:
+                timer.cancel()
+                del self._timers[when]
+
+    def _run_some(self, when: float) -> None:
+        if when not in self._timers:
+            return
+        _, callbacks = self._timers[when]
+        try:
+            for callback in list(islice(callbacks, ITEMS_PER_STEP)):
+                self.cancel(when, callback)
+                callback()
+        finally:
+            if callbacks:
+                self._account.run_later(partial(self._run_some, when))

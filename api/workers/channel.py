@@ -24,6 +24,8 @@ logger = logging.getLogger(__name__)
 UNSENT_BYTES_MAX = 64 * 1024 * 1024
 """With more for a peer that does not read, the channel is closed. From half of it on, calls are refused."""
 READ_BUFFER_BYTES = 1024 * 1024
+RECHECK_SECONDS = 0.1
+"""How often a call that has outlasted its timeout checks whether that is still extended."""
 
 _ErrorKind = Literal["definite", "indefinite", "input", "config"]
 
@@ -74,7 +76,8 @@ class Channel:
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
         self._pending: dict[int, asyncio.Future[_Reply | None]] = {}
-        """The open calls. They get None if the channel closes."""
+        """The open calls. They get None if they time out or the channel closes."""
+        self._timers: dict[int, asyncio.TimerHandle] = {}
         self._outbox: list[_Call | _Reply] = []
         self._outbox_bytes = 0
         self.is_paused = False
@@ -91,25 +94,35 @@ class Channel:
         timeout_s: float,
         *,
         writes: bool = False,
+        is_extended: Callable[[], bool] = lambda: False,
     ) -> Any:
-        """Call a procedure. Without a reply in time it fails with ``Unavailable``, indefinite if it ``writes``."""
+        """Call a procedure. Without a reply in time it fails with ``Unavailable``, indefinite if it ``writes``.
+
+        After ``timeout_s``, it keeps waiting for as long as ``is_extended``.
+        """
         if self.closed.is_set() or self._unsent_bytes > UNSENT_BYTES_MAX // 2:
             raise Unavailable(f"{self._peer} does not respond", definite=True)
         number = next(self._numbers)
         self._pending[number] = future = self._loop.create_future()
+        self._timers[number] = self._loop.call_later(timeout_s, self._on_timeout, number, is_extended)
         try:
             self._queue(_Call(number, name, raw := Raw(_encode(args))), len(raw))
-            async with asyncio.timeout(timeout_s):
-                reply = await future
-        except TimeoutError:
-            raise Unavailable(f"{self._peer} does not respond", definite=not writes) from None
+            reply = await future
         finally:
             del self._pending[number]
+            self._timers.pop(number).cancel()
         if reply is None:
-            raise Unavailable(f"{self._peer} has ended", definite=not writes)
+            problem = "has ended" if self.closed.is_set() else "does not respond"
+            raise Unavailable(f"{self._peer} {problem}", definite=not writes)
         if reply.error is not None:
             raise _ERRORS[reply.error](*msgpack.decode(reply.result))
         return result.decode(reply.result)
+
+    def _on_timeout(self, number: int, is_extended: Callable[[], bool]) -> None:
+        if is_extended():
+            self._timers[number] = self._loop.call_later(RECHECK_SECONDS, self._on_timeout, number, is_extended)
+        else:
+            self._resolve(number, None)
 
     def notify(self, name: str, *args: object) -> None:
         """Call a procedure without a reply. The peer completes it before it processes the next message."""

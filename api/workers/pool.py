@@ -14,12 +14,13 @@ from typing import Any
 from artemis import snapshot
 from artemis.api.config.settings import Config
 from artemis.api.jobs.supervisor import ChildProcess
+from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
 from artemis.api.server.lifecycle import ListeningSocket, StartError
 from artemis.api.server.request_age import CLOCK
 from artemis.api.service.access.audit import AuditLog
-from artemis.api.service.processes import CALL_SECONDS, Args, Processes, T, Usage
+from artemis.api.service.context import Deadline
 from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
 from artemis.api.workers.messages import Position, Settings, Setup, Tick
 from artemis.api.workers.shared_memory import (
@@ -58,26 +59,37 @@ class NodeCalls:
         self._on_members_changed = on_members_changed
 
     def propose(
-        self, command: AnyCommand, request: RequestId | None, address: str | None, deadline: float
+        self,
+        command: AnyCommand,
+        request: RequestId | None,
+        address: str | None,
+        deadline: float,
+        extension_ms_max: int,
     ) -> Awaitable[Outcome]:
-        return self._node.propose(command, request=request, timeout_ms=_remaining_ms(deadline), address=address)
+        timeout_ms = self._timeout_ms(deadline, extension_ms_max)
+        return self._node.propose(
+            command, request=request, timeout_ms=timeout_ms, extension_ms_max=extension_ms_max, address=address
+        )
 
-    def barrier(self, deadline: float) -> Awaitable[None]:
-        return self._node.barrier(timeout_ms=_remaining_ms(deadline))
+    def barrier(self, deadline: float, extension_ms_max: int) -> Awaitable[None]:
+        timeout_ms = self._timeout_ms(deadline, extension_ms_max)
+        return self._node.barrier(timeout_ms=timeout_ms, extension_ms_max=extension_ms_max)
 
-    def applied(self, revision: int, deadline: float) -> Awaitable[None]:
-        return self._node.applied(revision, timeout_ms=_remaining_ms(deadline))
+    def applied(self, revision: int, deadline: float, extension_ms_max: int) -> Awaitable[None]:
+        timeout_ms = self._timeout_ms(deadline, extension_ms_max)
+        return self._node.applied(revision, timeout_ms=timeout_ms, extension_ms_max=extension_ms_max)
 
-    async def change_members(self, change: ConfigChange, deadline: float) -> None:
-        await self._node.change_members(change, timeout_ms=_remaining_ms(deadline))
+    async def change_members(self, change: ConfigChange, deadline: float, extension_ms_max: int) -> None:
+        timeout_ms = self._timeout_ms(deadline, extension_ms_max)
+        await self._node.change_members(change, timeout_ms=timeout_ms, extension_ms_max=extension_ms_max)
         self._on_members_changed()
 
-
-def _remaining_ms(deadline: float) -> int:
-    remaining_ms = math.ceil((deadline - CLOCK()) * 1000)
-    if remaining_ms <= 0:
-        raise Unavailable("the deadline passed before the consensus process got the request", definite=True)
-    return remaining_ms
+    def _timeout_ms(self, deadline: float, extension_ms_max: int) -> int:
+        """The time until ``deadline``. Raises ``Unavailable`` if its extension has passed too."""
+        timeout_ms = math.ceil((deadline - CLOCK()) * 1000)
+        if timeout_ms <= 0 and Deadline(timeout_ms, None, extension_ms_max).extended_ms(self._node) <= 0:
+            raise Unavailable("the deadline passed before the consensus process got the request", definite=True)
+        return timeout_ms
 
 
 class WorkerPool(Processes):

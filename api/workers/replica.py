@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from artemis import snapshot
 from artemis.api.server.request_age import CLOCK
+from artemis.api.service.context import Deadline
 from artemis.api.workers.channel import Channel, decoder
 from artemis.api.workers.messages import Position, Tick
 from artemis.api.workers.shared_memory import ALIVE_MS, REACHED_TICK, SEQUENCE, SharedMemory
@@ -48,7 +49,7 @@ class Replica:
         self._state = AppliedState(Registry(), 0.0)
         self._chunks: list[bytes] = []
         self._status_until = 0.0
-        self._barriers: dict[int, asyncio.Task[str | None]] = {}
+        self._barriers: dict[Deadline, asyncio.Task[str | None]] = {}
         """The barriers that are not sent yet, by their timeout. All callers of an event-loop iteration share one."""
         self._listeners: list[Callable[[int], None]] = []
         self.updated = asyncio.Event()
@@ -124,7 +125,7 @@ class Replica:
             if silent_s > SILENT_SECONDS:
                 is_complete = self._sequence == self._memory.cells[SEQUENCE]
                 ready = status.ready and is_complete and silent_s <= BEHIND_SECONDS
-                self._status = replace(self._status, known_leader=False, ready=ready, reasons=(SILENT,))
+                self._status = replace(self._status, known_leader=False, allowance_ms=0, ready=ready, reasons=(SILENT,))
         return self._status
 
     def propose(
@@ -133,42 +134,53 @@ class Replica:
         *,
         request: RequestId | None = None,
         timeout_ms: int,
+        extension_ms_max: int = 0,
         address: str | None = None,
     ) -> Awaitable[Outcome]:
         if self._silent_s() > BEHIND_SECONDS:  # the client can then safely try another node
             raise Unavailable(SILENT, definite=True)
-        return self._call("propose", (command, request, address), _OUTCOME, timeout_ms, writes=True)
+        left = Deadline(timeout_ms, None, extension_ms_max)
+        return self._call("propose", (command, request, address), _OUTCOME, left, writes=True)
 
-    async def barrier(self, *, timeout_ms: int) -> None:
-        if timeout_ms not in self._barriers:
-            self._barriers[timeout_ms] = asyncio.create_task(self._send_barrier(timeout_ms))
-        if (failure := await asyncio.shield(self._barriers[timeout_ms])) is not None:
+    async def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
+        left = Deadline(timeout_ms, None, extension_ms_max)
+        if left not in self._barriers:
+            self._barriers[left] = asyncio.create_task(self._send_barrier(left))
+        if (failure := await asyncio.shield(self._barriers[left])) is not None:
             raise Unavailable(failure, definite=True)
 
-    async def _send_barrier(self, timeout_ms: int) -> str | None:
-        del self._barriers[timeout_ms]
+    async def _send_barrier(self, left: Deadline) -> str | None:
+        del self._barriers[left]
         try:
-            await self._call("barrier", (), _NOTHING, timeout_ms)
+            await self._call("barrier", (), _NOTHING, left)
         except Unavailable as exc:
             return exc.message
         return None
 
-    async def applied(self, revision: int, *, timeout_ms: int) -> None:
+    async def applied(self, revision: int, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         if self.registry.revision < revision:
-            await self._call("applied", (revision,), _NOTHING, timeout_ms)
+            await self._call("applied", (revision,), _NOTHING, Deadline(timeout_ms, None, extension_ms_max))
 
     def members(self) -> MemberList:
         return self._tick.members
 
-    async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
-        await self._call("change_members", (change,), _NOTHING, timeout_ms, writes=True)
+    async def change_members(self, change: ConfigChange, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
+        await self._call(
+            "change_members", (change,), _NOTHING, Deadline(timeout_ms, None, extension_ms_max), writes=True
+        )
 
     def on_applied(self, listener: Callable[[int], None]) -> None:
         self._listeners.append(listener)
 
     def _call(
-        self, name: str, args: tuple[object, ...], result: Decoder[Any], timeout_ms: int, *, writes: bool = False
+        self, name: str, args: tuple[object, ...], result: Decoder[Any], left: Deadline, *, writes: bool = False
     ) -> Awaitable[Any]:
         """The call carries a deadline, because it may wait in the channel while either process is stopped."""
-        timeout_s = timeout_ms / 1000
-        return self._channel.call(name, (*args, CLOCK() + timeout_s), result, timeout_s + REPLY_SECONDS, writes=writes)
+        started_at = CLOCK()
+        timeout_s = left.timeout_ms / 1000
+
+        def is_extended() -> bool:
+            return CLOCK() < started_at + left.extended_ms(self) / 1000 + REPLY_SECONDS
+
+        args = (*args, started_at + timeout_s, left.extension_ms_max)
+        return self._channel.call(name, args, result, timeout_s + REPLY_SECONDS, writes=writes, is_extended=is_extended)

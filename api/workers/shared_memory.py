@@ -9,7 +9,7 @@ from __future__ import annotations
 import mmap
 import os
 
-from artemis.api.service.processes import Usage
+from artemis.api.load.processes import Usage
 from artemis.api.workers.anonymous_file import create_anonymous_file
 
 TABLES_MAX = 64

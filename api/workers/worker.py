@@ -20,6 +20,8 @@ from prometheus_client import CollectorRegistry
 
 from artemis.api.app import create_app
 from artemis.api.http.application import Application
+from artemis.api.load.meter import StallLog
+from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage
 from artemis.api.metrics import CallbackCollector, EventLoopMetrics, handshake_metrics, stderr_metrics
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
@@ -29,7 +31,6 @@ from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_START, ListeningSocket
 from artemis.api.service.access.audit import refusal
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.discovery.filters import installed
-from artemis.api.service.processes import CALL_SECONDS, Args, Processes, T, Usage
 from artemis.api.workers.anonymous_file import create_anonymous_file
 from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
 from artemis.api.workers.messages import Settings, Setup, Tick
@@ -60,6 +61,7 @@ class Worker(Processes):
         self._certificates: Certificates | None = None
         self._app: Application | None = None
         self._loop_metrics = EventLoopMetrics()
+        self._stall_log = StallLog(logger, f"the event loop of {self.name}")
         self._stopping = asyncio.Event()
         own = (self.set_up, self.configure, self.on_tick, self.ping, self.stop)
         for function in (replica.on_chunk, replica.on_entry, replica.on_position, *own):
@@ -190,7 +192,7 @@ class Worker(Processes):
 
     def _on_stall(self, seconds: float) -> None:
         self._loop_metrics.observe_stall(seconds)
-        logger.warning("the event loop of %s stalled for %d ms", self.name, int(seconds * 1000))
+        self._stall_log.add(seconds)
 
 
 class _ForwardedAudit:

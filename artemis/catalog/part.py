@@ -21,7 +21,7 @@ from artemis.changes import ChangeHistory, InstanceChangeType
 from artemis.errors import DataDamaged
 from artemis.leases.part import Leases
 from artemis.leases.queues import LeaseLists
-from artemis.machines import machine_of
+from artemis.machines import machine_of, origin_of
 from artemis.model import (
     DEADLINE_MS_MAX,
     Cause,
@@ -219,8 +219,9 @@ class Catalog(Part):
             ttl_ms, granted_ms, deadline_ms = 0, state.clock_ms, DEADLINE_MS_MAX
         else:
             ttl_ms, granted_ms, deadline_ms = table.times(ttl_ms, state.clock_ms)
+        origin = origin_of(state.address) if state.log_format >= formats.ORIGINS else None
         record = Record(
-            encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, native, health
+            encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, native, health, origin
         )
         table.add(record)
         self._index_machine(instance, lease_id)
@@ -439,6 +440,9 @@ class Catalog(Part):
                 conflicts.append(_conflict(position, record))
             elif record is not None:
                 self.remove(record, "unregistered", state)
+            else:
+                for part in state.observing_parts:
+                    part.on_unregister_missing(key)
         return Unregistered(state.revision, tuple(existed), tuple(conflicts))
 
     # Transactions

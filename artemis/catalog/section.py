@@ -41,7 +41,9 @@ class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     health: InstanceHealth | None = None
     """Since format 6, like ``native``. Both are left out if both are None and there is no ``source``."""
     source: Source = "own"
-    """Since format 6. Left out if ``own``."""
+    """Since format 6. Left out if ``own`` and there is no ``origin``."""
+    origin: int | None = None
+    """Since format 9. Left out if None."""
 
 
 def rows(
@@ -69,7 +71,9 @@ def rows(
                 held_until_ms.get(record.lease_id),
             )
             health = None if record.health is None else record.health.stored()
-            if record.source != "own":
+            if record.origin is not None:
+                yield *fields, record.lease_id in hidden, record.native, health, record.source, record.origin
+            elif record.source != "own":
                 yield *fields, record.lease_id in hidden, record.native, health, record.source
             elif record.native is not None or health is not None:
                 yield *fields, record.lease_id in hidden, record.native, health
@@ -80,7 +84,7 @@ def rows(
 def read(reader: SectionReader, count: int, index: ServiceIndex) -> Iterator[tuple[Record, Instance, int | None]]:
     """Read ``count`` services into ``index``. Yields each record, its instance, and until when its lease is held."""
     # Equal values share one object, as they did before the snapshot.
-    place_of, time_of = dict[InstanceKey, InstanceKey]().setdefault, dict[int, int]().setdefault
+    place_of, shared = dict[InstanceKey, InstanceKey]().setdefault, dict[int, int]().setdefault
     for _ in range(count):
         service_id, revision, record_count = reader.row(tuple[str, int, int])
         service_key, hidden = canonical(service_id), set[int]()
@@ -99,11 +103,12 @@ def read(reader: SectionReader, count: int, index: ServiceIndex) -> Iterator[tup
                 key.instance_id,
                 row.lease_id,
                 row.revision,
-                time_of(row.ttl_ms, row.ttl_ms),
-                time_of(row.granted_ms, row.granted_ms),
-                time_of(row.deadline_ms, row.deadline_ms),
+                shared(row.ttl_ms, row.ttl_ms),
+                shared(row.granted_ms, row.granted_ms),
+                shared(row.deadline_ms, row.deadline_ms),
                 row.native,
                 row.health,
+                None if row.origin is None else shared(row.origin, row.origin),
             )
             service.add(record)
             if row.hidden:

@@ -60,7 +60,7 @@ class Tombstones(Part):
         self.size_bytes = 0
         self.losses: dict[str, Loss] = {}
         """The services whose latest removal was a loss, the oldest first. It is derived from the tombstones, and the
-        same on every node for the services that have no instances."""
+        same on every node for the services that have no instances. From format 9, ``artemis.losses`` replaces it."""
 
     def on_register(self, key: InstanceKey) -> None:
         self.losses.pop(key.service_id, None)

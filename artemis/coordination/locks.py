@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from artemis import formats
 from artemis.catalog.part import Catalog
 from artemis.changes import ChangeHistory
+from artemis.coordination import holds
 from artemis.coordination.commands import Acquire, Detach, HoldsLock, Release, Revoke
 from artemis.coordination.model import (
     SESSION_CLAIMS_MAX,
@@ -100,14 +101,18 @@ class Locks(Part):
     def waiter_count(self) -> int:
         return len(self._claims) - len(self._by_token)
 
-    def is_eligible(self, claim: Claim) -> bool:
+    def is_eligible(self, claim: Claim, state: State) -> bool:
         """Whether the instance of a claim, if it has one, allows it to hold the lock."""
         if claim.instance is None:
             return True
-        record = self._catalog.find_own(claim.instance)
-        if record is None:
-            return False
-        return not self._catalog.is_pulled_out(record) if claim.standby else self._catalog.is_available(record)
+        if not claim.standby:
+            return holds.is_alive(claim.instance, state)
+        record = holds.find_unexpired(claim.instance, state)
+        return record is not None and not self._catalog.is_pulled_out(record)
+
+    def eligible_waiters(self, lock: Lock, state: State) -> Iterator[Claim]:
+        """The waiters that could be granted a lock now, the next one first."""
+        return (claim for claim in lock.waiters.values() if self.is_eligible(claim, state))
 
     def holds(self, condition: HoldsLock, state: State) -> bool:
         claim = self._by_token.get(condition.token)
@@ -181,7 +186,7 @@ class Locks(Part):
         # A release earlier in this entry may have freed the lock. Those who waited for it come first.
         lock = self.by_name.get(command.lock)
         is_free = lock is None or (self._serve_waiters(lock, state) and len(lock.holders) < lock.limit)
-        if is_free and not self.blocked_until_ms and self.is_eligible(claim):
+        if is_free and not self.blocked_until_ms and self.is_eligible(claim, state):
             self._grant(claim, state)
         elif command.queue:
             self._store(claim)
@@ -254,7 +259,8 @@ class Locks(Part):
                 self._ending = LeaseQueue()
             return
         self._end_revoked(state)
-        for service_id in state.part(ChangeHistory).changed_in_entry(self._of_service, state):
+        changed = state.part(ChangeHistory).changed_in_entry(self._of_service, state)
+        for service_id in changed + holds.changed_services(self._of_service, state):
             self._to_review |= dict.fromkeys(sorted(self._of_service[service_id]))
         if self.blocked_until_ms:
             return
@@ -282,9 +288,9 @@ class Locks(Part):
         """Grant and revoke a lock as its claims and their instances require. Returns False if that is not finished."""
         is_finished = self._serve_waiters(lock, state)
         for claim in [claim for claim in lock.holders.values() if claim.instance is not None and not claim.revoked]:
-            if not self.is_eligible(claim):
+            if not self.is_eligible(claim, state):
                 self.revoke(claim, "unavailable", state)
-            elif claim.standby and self.is_eligible(started := replace(claim, standby=False)):
+            elif claim.standby and self.is_eligible(started := replace(claim, standby=False), state):
                 self._store(started)
         return is_finished
 
@@ -293,9 +299,9 @@ class Locks(Part):
         if self.blocked_until_ms:
             return False
         free = lock.limit - len(lock.holders)
-        for claim in list(islice(filter(self.is_eligible, lock.waiters.values()), free)):
+        for claim in list(islice(self.eligible_waiters(lock, state), free)):
             # An overdue session is about to expire, unless its renewal is still to come in this entry.
-            if self._sessions.by_id[claim.session_id].deadline_ms <= state.clock_ms:
+            if self._sessions.by_id[claim.session_id].deadline_ms <= state.expiry_clock_ms:
                 return False
             self._grant(claim, state)
         return True

@@ -21,6 +21,7 @@ from artemis import formats
 from artemis.catalog.part import Catalog
 from artemis.catalog.roles import PRIMARY_TAG, Election, Metadata
 from artemis.changes import ChangeHistory
+from artemis.coordination import holds
 from artemis.coordination.commands import MovePrimary, SetElection
 from artemis.coordination.locks import Locks
 from artemis.coordination.model import PRIMARY_PREFIX, elected_service, primary_lock
@@ -56,48 +57,47 @@ class Primaries(Part):
         """By service: the instances with a held lease and with a held check, after the last entry. Not replicated,
         because it only avoids reviews that would change nothing."""
 
-    def candidates(self, service_id: str, log_format: int) -> Iterator[InstanceKey]:
+    def candidates(self, service_id: str, state: State) -> Iterator[InstanceKey]:
         """The instances that could replace the primary of a service now, the next one first."""
         election = self.elections.get(service_id)
         if election is not None and election.kind == "cluster":
-            yield from (key for key in self._available(service_id, log_format) if key != election.primary)
+            yield from (key for key in self._available(service_id, state) if key != election.primary)
         elif (lock := self._locks.by_name.get(primary_lock(service_id))) is not None:
-            yield from (
-                claim.instance for claim in filter(self._locks.is_eligible, lock.waiters.values()) if claim.instance
-            )
+            yield from (claim.instance for claim in self._locks.eligible_waiters(lock, state) if claim.instance)
 
     def as_registered(self, record: Record) -> Instance:
         """The instance of a record with the metadata that its client sent, for a write that changes a part of it."""
         return self._roles.as_registered(record)
 
-    def _available(self, service_id: str, log_format: int) -> Iterator[InstanceKey]:
+    def _available(self, service_id: str, state: State) -> Iterator[InstanceKey]:
         """The available instances of a service, the longest-registered first, and last those that protection holds."""
         held = []
         for record in self._catalog.index.service(service_id) or ():
             if record.source == "own" and self._catalog.is_available(record):
-                if self._is_held(record, log_format):
+                if self._is_held(record, state):
                     held.append(record.key)
                 else:
                     yield record.key
         yield from held
 
-    def _is_held(self, record: Record | None, log_format: int) -> bool:
+    def _is_held(self, record: Record | None, state: State) -> bool:
         if record is None:
             return False
         if record.lease_id in self._catalog.leases.table.held.until_ms_by_id:
             return True
-        return (
-            log_format >= formats.HELD_PRIMARY_REPLACED and record.lease_id in self._census.held_records.until_ms_by_id
-        )
+        if state.log_format >= formats.LOCKS_NEVER_HELD:
+            return holds.has_held_check(record, state)
+        is_held = record.lease_id in self._census.held_records.until_ms_by_id
+        return is_held and state.log_format >= formats.HELD_PRIMARY_REPLACED
 
-    def _may_be_chosen(self, key: InstanceKey | None, log_format: int) -> bool:
+    def _may_be_chosen(self, key: InstanceKey | None, state: State) -> bool:
         """Whether an instance may become or stay the primary that the cluster chooses."""
         if key is None or not self._is_available(key):
             return False
-        if log_format < formats.HELD_PRIMARY_REPLACED or not self._is_held(self._catalog.find_own(key), log_format):
+        if state.log_format < formats.HELD_PRIMARY_REPLACED or not self._is_held(self._catalog.find_own(key), state):
             return True
-        best = next(self._available(key.service_id, log_format))
-        return self._is_held(self._catalog.find_own(best), log_format)
+        best = next(self._available(key.service_id, state))
+        return self._is_held(self._catalog.find_own(best), state)
 
     def _is_available(self, key: InstanceKey | None) -> bool:
         record = None if key is None else self._catalog.find_own(key)
@@ -144,22 +144,26 @@ class Primaries(Part):
             current = None if holder is None or holder.revoked else holder.instance
         if current is not None and current.instance_id == command.to:
             return Coordinated(state.revision, False)
-        candidates = self.candidates(service_id, state.log_format)
+        candidates = self.candidates(service_id, state)
         target = next((key for key in candidates if command.to in (None, key.instance_id)), None)
-        if target is None or (lock is None and not self._may_be_chosen(target, state.log_format)):
+        if target is None or (lock is None and not self._may_be_chosen(target, state)):
             return Refused(state.revision, "conflict")
 
         if lock is None:
             self._choose(service_id, target, state)
             return Coordinated(state.revision, True)
-        waiters = filter(self._locks.is_eligible, lock.waiters.values())
+        waiters = self._locks.eligible_waiters(lock, state)
         self._locks.move_to_front(next(claim for claim in waiters if claim.instance == target))
         if holder is not None:
             self._locks.revoke(holder, "moved", state)
         return Coordinated(state.revision, True)
 
     def advance(self, state: State) -> None:
-        changed = self._with_changed_holds() if state.log_format >= formats.HELD_PRIMARY_REPLACED else []
+        changed: list[str] = []
+        if state.log_format >= formats.LOCKS_NEVER_HELD:
+            changed = holds.changed_services(self.elections, state)
+        elif state.log_format >= formats.HELD_PRIMARY_REPLACED:
+            changed = self._with_changed_holds()
         if state.revision == state.revision_before_entry and not changed:
             return
         changed += state.part(ChangeHistory).changed_in_entry(self.elections, state)
@@ -174,7 +178,7 @@ class Primaries(Part):
                 self._review(service_id, state)
 
     def _with_changed_holds(self) -> list[str]:
-        """Services with a chosen primary whose held instances have changed. That draws no revision."""
+        """Services with a chosen primary whose held instances have changed. Only for format 8."""
         leases = self._catalog.leases.table.held
         checks = self._census.held_records
         before = self._held_ids
@@ -188,15 +192,15 @@ class Primaries(Part):
     def _review(self, service_id: str, state: State) -> None:
         election = self.elections.get(service_id)
         if election is not None and election.kind == "cluster":
-            if not self._may_be_chosen(election.primary, state.log_format):
-                self._choose(service_id, next(self._available(service_id, state.log_format), None), state)
+            if not self._may_be_chosen(election.primary, state):
+                self._choose(service_id, next(self._available(service_id, state), None), state)
             return
         lock = self._locks.by_name.get(primary_lock(service_id))
         if lock is None:
             self._change(service_id, None, state)
             return
         holder = next(iter(lock.holders.values()), None)
-        if holder is None or holder.revoked or not self._is_available(holder.instance):
+        if holder is None or holder.revoked or not holds.is_alive(holder.instance, state):
             self._change(service_id, Election("lock"), state)
         else:
             self._change(service_id, Election("lock", holder.instance, holder.token, holder.since_at_ms), state)

@@ -104,8 +104,8 @@ class Sessions(Part):
     def advance(self, state: State) -> None:
         self._end_broken(state)
         work_max = state.work + EXPIRY_WORK_MAX
-        while state.work < work_max and self._wheel.may_be_due(state.clock_ms):
-            due = self._wheel.take_due(state.clock_ms, 1)
+        while state.work < work_max and self._wheel.may_be_due(state.expiry_clock_ms):
+            due = self._wheel.take_due(state.expiry_clock_ms, 1)
             if not due:
                 return
             state.work += 1
@@ -125,7 +125,10 @@ class Sessions(Part):
                 return
 
     def has_work(self, clock_ms: int) -> bool:
-        return self._wheel.may_be_due(clock_ms) or bool(self._ties.to_review)
+        return bool(self._ties.to_review)
+
+    def may_expire(self, expiry_clock_ms: int) -> bool:
+        return self._wheel.may_be_due(expiry_clock_ms)
 
     def needs_clock(self) -> bool:
         return bool(self._wheel.by_id)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from artemis.catalog.part import Catalog
+from artemis import formats
 from artemis.changes import ChangeHistory, InstanceChange
+from artemis.coordination import holds
 from artemis.coordination.model import CheckTie, Session
-from artemis.leases.overload import Overload
 from artemis.model import CheckStatus, InstanceKey, canonical
 from artemis.nodes.part import Nodes
 from artemis.nodes.registrations import STATUS_OF, decode
@@ -26,7 +26,7 @@ def status_of(tie: CheckTie, state: State) -> str | None:
         if check is None:
             return None
         return check.current if check.status is None else _status_for_session(check.status, state)
-    record, check_id = state.part(Catalog).find_own(tie.instance), canonical(tie.check_id)
+    record, check_id = holds.find_unexpired(tie.instance, state), canonical(tie.check_id)
     registration = None if record is None else decode(record.native)
     if record is None or registration is None:
         return None
@@ -37,8 +37,7 @@ def status_of(tie: CheckTie, state: State) -> str | None:
 
 
 def _status_for_session(status: CheckStatus, state: State) -> str:
-    # An expired TTL check may be held, which keeps its instance listed. It must not extend a lock.
-    if status.reason == "expired" and state.log_format >= Overload.since_format:
+    if holds.counts_as_failed(status, state):
         return "critical"
     return STATUS_OF[status.verdict]
 
@@ -86,8 +85,13 @@ class Ties:
 
     def note_instances(self, state: State) -> None:
         """Queue the sessions whose instances have changed in the current entry."""
+        if state.enters_format(formats.LOCKS_NEVER_HELD):  # holds may have begun under the former rules
+            self._queue(set[str]().union(*self._by_instance.values(), *self._by_checked_node.values()))
         if not self._by_instance:
             return
+        for key in holds.changed_instances(state):
+            if key in self._by_instance:
+                self._queue(self._by_instance[key])
         changes = state.part(ChangeHistory).ring.since(state.revision_before_entry)
         if isinstance(changes, Compacted):
             self._queue(set[str]().union(*self._by_instance.values()))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from artemis.health.definitions import SILENCE_REASONS
 from artemis.health.table import Check
 from artemis.leases.table import HeldLeases
@@ -13,14 +11,6 @@ from artemis.model import HIDING_VERDICTS, Record
 def is_silence(reason: str | None) -> bool:
     """Whether a failure may be the fault of the registry's network: nothing responded, or no report came."""
     return reason in SILENCE_REASONS or reason == "expired"
-
-
-class ExpiredInstances(NamedTuple):
-    """The instances of one service that are hidden by an expired TTL check."""
-
-    number: int
-    at_ms: int
-    """Wall clock of the latest expiry."""
 
 
 class Census:
@@ -35,8 +25,8 @@ class Census:
         """Number of instances with a check."""
         self.silent = 0
         """Number of instances with a check that is held, or failing because of silence."""
-        self.expired: dict[str, ExpiredInstances] = {}
-        """By service id. Only findings read it."""
+        self.expired: dict[str, int] = {}
+        """By service id: the number of instances that an expired TTL check hides."""
         self._healthy: dict[str, int] = {}
         self._healthy_sum = 0
 
@@ -61,24 +51,21 @@ class Census:
             return
         is_silent = False
         is_held = False
-        expired_at_ms = None
+        is_expired = False
         for check in health.checks:
             if check.reason is not None and is_silence(check.reason):
                 is_silent = True
                 if check.reason == "expired" and check.verdict in HIDING_VERDICTS:
-                    expired_at_ms = check.at_ms
+                    is_expired = True
             if check.verdict == "held":
                 is_held = True
         self._add(record.service_id, is_silent, health.failing, sign)
         if is_held and sign > 0:
             self.held_records.add(record.lease_id, record.service_id, 0)
-        if expired_at_ms is not None:
-            self._count_expired(record.service_id, expired_at_ms, sign)
-
-    def _count_expired(self, service_id: str, at_ms: int, sign: int) -> None:
-        before = self.expired.pop(service_id, ExpiredInstances(0, 0))
-        if before.number + sign:
-            self.expired[service_id] = ExpiredInstances(before.number + sign, max(before.at_ms, at_ms))
+        if is_expired:
+            count = self.expired.pop(record.service_id, 0) + sign
+            if count:
+                self.expired[record.service_id] = count
 
     def _add(self, service_id: str, is_silent: bool, is_failing: bool, sign: int) -> None:
         self.checked += sign

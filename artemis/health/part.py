@@ -85,7 +85,7 @@ class Health(Part):
         return tuple([check.definition for check in self.checks_of(record)])
 
     def probers(self, clock_ms: int) -> list[str]:
-        """The members that probe at this lease time, sorted."""
+        """The members that probe at this time, sorted. Pass the expiry clock: slow commits delay reports too."""
         return sorted(member for member, at_ms in self._reported_ms.items() if clock_ms < at_ms + PROBER_TTL_MS)
 
     @property
@@ -116,7 +116,10 @@ class Health(Part):
             self._verdicts.advance(state)
 
     def has_work(self, clock_ms: int) -> bool:
-        return self.needs_clock() and self._verdicts.has_work(clock_ms)
+        return self.protection.review_due(clock_ms)
+
+    def may_expire(self, expiry_clock_ms: int) -> bool:
+        return self.needs_clock() and self._verdicts.may_expire(expiry_clock_ms)
 
     def needs_clock(self) -> bool:
         return bool(self.table.by_id) or self._verdicts.protection.active
@@ -145,7 +148,7 @@ class Health(Part):
         self._verdicts.apply_ttl(check, result, state)
 
     def _report(self, command: Report, state: State) -> Reported:
-        self._reported_ms = {member: self._reported_ms[member] for member in self.probers(state.clock_ms)}
+        self._reported_ms = {member: self._reported_ms[member] for member in self.probers(state.expiry_clock_ms)}
         self._reported_ms[command.member] = state.clock_ms
         skipped: list[int] = []
         for position, result in enumerate(command.results):

@@ -160,9 +160,8 @@ class Verdicts:
 
     # Time
 
-    def has_work(self, clock_ms: int) -> bool:
-        held = self.census.held
-        return self.timers.may_be_due(clock_ms) or held.may_be_due(clock_ms) or self.protection.review_due(clock_ms)
+    def may_expire(self, expiry_clock_ms: int) -> bool:
+        return self.timers.may_be_due(expiry_clock_ms) or self.census.held.may_be_due(expiry_clock_ms)
 
     def advance(self, state: State) -> None:
         """End holds, expire TTL checks, and remove the instances whose TTL check has failed for long enough."""
@@ -171,9 +170,9 @@ class Verdicts:
         for service_id in self.protection.review(clock_ms):
             held.release(service_id, clock_ms)
         for _ in range(min(TRANSITIONS_MAX, state.limits.evictions_max)):
-            if ended := held.due(clock_ms, 1):
+            if ended := held.due(state.expiry_clock_ms, 1):
                 self._on_hold_ended(self.table.by_id[ended[0]], state)
-            elif (check_id := self.timers.take(clock_ms)) is not None:
+            elif (check_id := self.timers.take(state.expiry_clock_ms)) is not None:
                 self._on_timer(self.table.by_id[check_id], state)
             else:
                 return
@@ -181,7 +180,7 @@ class Verdicts:
 
     def _on_hold_ended(self, check: Check, state: State) -> None:
         until_ms = self._overload_until_ms(check, check.since_ms, state)
-        if until_ms > state.clock_ms:
+        if until_ms > state.expiry_clock_ms:
             self.census.held.add(check.id, check.key.service_id, until_ms)
         else:
             self._transition(check, replace(check.status, verdict="failing", at_ms=state.at_ms), state)
@@ -192,8 +191,8 @@ class Verdicts:
             return
         # As with leases, instances that never report must not be able to start protection.
         verdict = self._verdict_of_silence(check, state) if check.reported else "failing"
-        until_ms = self._overload_until_ms(check, state.clock_ms, state)
-        if verdict == "failing" and until_ms > state.clock_ms and check.verdict not in HIDING_VERDICTS:
+        until_ms = self._overload_until_ms(check, state.expiry_clock_ms, state)
+        if verdict == "failing" and until_ms > state.expiry_clock_ms and check.verdict not in HIDING_VERDICTS:
             self._transition(check, _status(check, "held", state, "expired"), state)
             self.census.held.add(check.id, check.key.service_id, until_ms)
         else:
@@ -202,7 +201,7 @@ class Verdicts:
     def _on_removal_due(self, check: Check, state: State) -> None:
         due_ms = check.since_ms + (check.definition.remove_after_ms or 0)
         until_ms = self._overload_until_ms(check, due_ms, state)
-        if until_ms > state.clock_ms:
+        if until_ms > state.expiry_clock_ms:
             self.timers.set(check.id, until_ms)  # the report of its recovery may have been missed
         elif is_silence(check.status.reason) and self.removal_suspended:
             if state.clock_ms < DEADLINE_MS_MAX - REMOVAL_RETRY_MS:
@@ -216,7 +215,9 @@ class Verdicts:
         """Until when an overloaded member may be the reason why a TTL check has no report."""
         if check.definition.is_probed:
             return 0
-        return state.part(Overload).hold_until_ms(deadline_ms, check.definition.ttl_ms or 0, self.protection.settings)
+        origin = self._record(check).origin if check.node_name is None else None
+        ttl_ms = check.definition.ttl_ms or 0
+        return state.part(Overload).hold(("check", check.id), origin, deadline_ms, ttl_ms, self.protection.settings)
 
     def _verdict_of_silence(self, check: Check, state: State) -> Verdict:
         """``failing`` within the allowance of protection, else ``held``. Hidden instances have nothing to protect."""
@@ -257,7 +258,7 @@ class Verdicts:
         self.restart_timer(check, state)
         self.census.held.discard(check.id, check.key.service_id)
         if status.verdict == "held":
-            until_ms = min(state.clock_ms + self.protection.settings.hold_ms, DEADLINE_MS_MAX)
+            until_ms = min(state.expiry_clock_ms + self.protection.settings.hold_ms, DEADLINE_MS_MAX)
             self.census.held.add(check.id, check.key.service_id, until_ms)
         if check.node_name is not None:
             self.census.count_node_check(former, -1)

@@ -40,8 +40,8 @@ class Leases(Part, Generic[L]):
                 self.table.held.release(service_id, state.clock_ms)
         return Configured(state.revision)
 
-    def has_work(self, clock_ms: int) -> bool:
-        return self.table.may_be_due(clock_ms)
+    def may_expire(self, expiry_clock_ms: int) -> bool:
+        return self.table.may_be_due(expiry_clock_ms)
 
     def needs_clock(self) -> bool:
         return len(self.table) > 0 or self.protection.active
@@ -49,12 +49,14 @@ class Leases(Part, Generic[L]):
     def expire(self, state: State) -> list[L]:
         """Hold the due leases that are protected, and return the leases that expire now. The owner must drop those."""
         table, protection, clock_ms = self.table, self.protection, state.clock_ms
-        if not protection.active and not table.may_be_due(clock_ms):
+        # A held lease can still be renewed, so the end of a hold gets the grace too.
+        expiry_clock_ms = state.expiry_clock_ms
+        if not protection.active and not table.may_be_due(expiry_clock_ms):
             return []
         for service_id in protection.review(clock_ms):
             table.held.release(service_id, clock_ms)
-        expired = [table.by_id[lease_id] for lease_id in table.held.due(clock_ms, state.limits.evictions_max)]
-        due = table.take_due(clock_ms, state.limits.evictions_max - len(expired))
+        expired = [table.by_id[lease_id] for lease_id in table.held.due(expiry_clock_ms, state.limits.evictions_max)]
+        due = table.take_due(expiry_clock_ms, state.limits.evictions_max - len(expired))
         state.work += len(expired) + len(due)
         if due:
             # Only leases that were renewed count. Otherwise anyone could start protection by registering many
@@ -64,24 +66,27 @@ class Leases(Part, Generic[L]):
                 counted = list(filter(was_renewed, due))
             self._hold_protected(counted, clock_ms)
             expired += [lease for lease in due if lease.lease_id not in table.held.until_ms_by_id]
-        expired = self._hold_for_overload(expired, clock_ms)
+        expired = self._hold_for_overload(expired, expiry_clock_ms)
         for lease in expired:
             if lease.lease_id in table.held.until_ms_by_id:
                 self.stats.held_ended += 1
             self.stats.on_evicted(clock_ms - lease.deadline_ms)
         return expired
 
-    def _hold_for_overload(self, leases: list[L], clock_ms: int) -> list[L]:
+    def _hold_for_overload(self, leases: list[L], expiry_clock_ms: int) -> list[L]:
         """Hold the leases whose heartbeats an overloaded member may have missed, and return the others."""
         held = self.table.held
         others = []
         for lease in leases:
-            until_ms = self._overload.hold_until_ms(lease.deadline_ms, lease.ttl_ms, self.protection.settings)
-            if until_ms <= clock_ms:
+            until_ms = self._overload.hold(
+                ("lease", lease.lease_id), lease.origin, lease.deadline_ms, lease.ttl_ms, self.protection.settings
+            )
+            if until_ms <= expiry_clock_ms:
                 others.append(lease)
                 continue
             if lease.lease_id not in held.until_ms_by_id:
                 self.stats.held += 1
+                self.table.hold_changes.append(lease)
             held.add(lease.lease_id, lease.service_id, until_ms)
         return others
 

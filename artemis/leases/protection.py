@@ -185,6 +185,10 @@ class Protection:
     def settings(self) -> ProtectionSettings:
         return self._settings
 
+    def starts_ms(self) -> list[int]:
+        """Since when each protected scope has been protected."""
+        return [period.since_ms for period in (self._whole, *self._services.values()) if period is not None]
+
     def state(self) -> ProtectionState:
         return ProtectionState(self._settings, self._whole, self._services.copy(), list(self._expiries), self._check_ms)
 

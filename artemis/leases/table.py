@@ -41,6 +41,7 @@ class ServiceLease(Lease, Protocol):
     """The lease of an instance, which protection against mass eviction may hold."""
 
     granted_ms: int
+    origin: int | None
 
     @property
     def service_id(self) -> str:
@@ -252,12 +253,14 @@ class LeaseTable(TimerWheel[L]):
     The overriding methods do not call those of the base class, which would slow down every heartbeat.
     """
 
-    __slots__ = ("_counts", "_last_times", "_permanent_count", "held")
+    __slots__ = ("_counts", "_last_times", "_permanent_count", "held", "hold_changes")
 
     def __init__(self) -> None:
         super().__init__()
         self._permanent_count = 0
         self.held = HeldLeases()
+        self.hold_changes: list[L] = []
+        """The leases that became held, or were renewed while held, in the current entry."""
         self._counts: dict[str, int] = {}
         self._last_times = (0, 0, LEASE_STAMP_ERROR_MS)
 
@@ -304,6 +307,7 @@ class LeaseTable(TimerWheel[L]):
         lease.deadline_ms = deadline_ms if same else self.times(lease.ttl_ms, clock_ms)[2]
         if lease_id in self.held.until_ms_by_id:
             self.held.discard(lease_id, lease.service_id)
+            self.hold_changes.append(lease)
             self._queue(lease)
         return True
 
@@ -325,6 +329,7 @@ class LeaseTable(TimerWheel[L]):
     def hold(self, lease: L, hold_ms: int) -> None:
         """Hold a lease from ``take_due`` until ``hold_ms`` after its deadline, unless it is renewed earlier."""
         self.held.add(lease.lease_id, lease.service_id, min(lease.deadline_ms + hold_ms, DEADLINE_MS_MAX))
+        self.hold_changes.append(lease)
 
     def may_be_due(self, clock_ms: int) -> bool:
         """Whether a lease may expire at ``clock_ms``. False is certain, True is not."""

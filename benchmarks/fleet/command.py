@@ -18,6 +18,7 @@ from benchmarks.fleet.scenarios import Durations, Life, Storm
 from benchmarks.report import machine
 from benchmarks.scratch import scratch
 from jepsen_lite.cluster import Cluster
+from tools.releases import releases
 
 CAP_S = 60
 RESIDENTS = 1_000
@@ -64,6 +65,7 @@ STORM_COLUMNS: Mapping[str, Callable[[Storm], float]] = {
 @click.command()
 @click.option("--applications", "sizes", type=click.IntRange(10, 60_000), multiple=True, help="[default: 1000, 3000]")
 @click.option("--system", "systems", type=click.Choice(["artemis", "etcd"]), multiple=True, help="[default: both]")
+@click.option("--against", type=click.Choice([each.version for each in releases()]), help="A release, instead of etcd.")
 @click.option(
     "--client",
     type=click.Choice(["python", "websocket", "eureka", "consul"]),
@@ -108,6 +110,7 @@ def main(
     *,
     sizes: tuple[int, ...],
     systems: tuple[str, ...],
+    against: str | None,
     client: str,
     runs: int,
     workers: int,
@@ -128,8 +131,10 @@ def main(
     if cap and (rates or seconds["restart"]):
         raise click.UsageError("--cap cannot be combined with --storm or --restart")
     limit = None if cap is None else _parse_cap(cap, kills_leader=seconds["failover"] > 0)
-    systems = systems or (("artemis", "etcd") if Etcd.version() else ("artemis",))
+    systems = systems or (("artemis", "etcd") if Etcd.version() and not against else ("artemis",))
     names = {system: f"etcd {Etcd.version()}" if system == "etcd" else "Artemis" for system in systems}
+    if against is not None:
+        names[against] = f"Artemis {against}"
     with scratch("fleet") as directory:
         program = build(directory)
         click.echo(machine(directory, "an open-loop generator in Go"))
@@ -186,11 +191,13 @@ def _parse_cap(text: str, *, kills_leader: bool) -> brownout.Limit:
 
 @contextmanager
 def _cluster(system: str, directory: Path, workers: int, tls: bool, members: int = 3) -> Iterator[Cluster]:
+    """``system``: etcd, artemis for this version, or the number of a release."""
     if system == "etcd":
         cluster: Cluster = Etcd(directory, 0)
     else:
         arguments = ["--consul", f"--readers={workers}"]
-        cluster = Cluster(directory, size=members, arguments=arguments, secure=tls)
+        released = [str(each.install() / "artemis-node") for each in releases() if each.version == system]
+        cluster = Cluster(directory, size=members, command=released, arguments=arguments, secure=tls)
     with cluster:
         cluster.leader()
         yield cluster

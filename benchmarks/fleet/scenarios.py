@@ -204,7 +204,7 @@ def _connections(cluster: Cluster) -> list[int]:
 def _refusals(system: str, cluster: Cluster, node: str) -> Counter[str]:
     """What a node has refused since its start, as ``limit`` and ``shed``."""
     refusals = Counter[str]()
-    if system != "artemis":
+    if system == "etcd":
         return refusals
     text = cluster.text(node, "/metrics", timeout_s=30)
     if "artemis_limit_reached_total" not in text:

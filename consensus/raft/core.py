@@ -170,6 +170,7 @@ class RaftCore(TypedSyncObj):
     def tick(self) -> None:
         """Run the library: elections, commitment, applying, heartbeats. Raises what ``apply`` raises."""
         now = self._clock()
+        self.elections.begin_transfer()
         if self.unfinished or now >= self.due_at(now):
             # The library would make up for missed seconds in quick succession, and the journal would think it is idle.
             self._SyncObj__startTime = max(self._SyncObj__startTime, now - self._SyncObj__numOneSecondDumps - 0.1)
@@ -182,33 +183,18 @@ class RaftCore(TypedSyncObj):
             self.replication.rewind_closed_windows()
             self._staleness.on_applied(self._SyncObj__raftLastApplied)
 
-    def set_slack(self, own: float, peers: dict[str, float]) -> None:
-        """Lengthen the timeouts by the slack of the fastest quorum that includes this node, in seconds.
-
-        Healthy members that form a quorum thus replace a stalling leader as quickly as a dead one.
-        """
-        others = sorted([seconds for peer, seconds in peers.items() if peer in self.voters])
-        slack = max([own, *others[: self.quorum - 1]])
+    def set_slack(self, slack: float) -> None:
+        """Lengthen the election timeouts and the quorum timeout by ``slack`` seconds."""
         if slack != self.elections.slack:
             self.elections.set_slack(slack)
             self._quorum_until = float("-inf")
-
-    def wait_for_followers(self, seconds: float) -> None:
-        """As leader, do not step down for a lack of responses during the next ``seconds``."""
-        self._followers_busy_until = max(self._followers_busy_until, self._clock() + seconds)
-
-    def on_slow_entry(self, seconds: float) -> None:
-        """Allow the other members the ``seconds`` that an entry took here, and a whole election timeout after that."""
-        self.elections.on_slow_entry(seconds)
-        if self.role == "leader":
-            self.wait_for_followers(seconds + self.elections.timeout)
 
     def on_stalled(self) -> None:
         """As leader, send the overdue heartbeat at once, and give the followers time to respond to it."""
         if self.role == "leader" and self._clock() > self._SyncObj__newAppendEntriesTime:
             self.send_append_entries()
             self.replication.rewind_closed_windows()
-            self.wait_for_followers(2 * self._timing.heartbeat_ms / 1000)
+            self._followers_busy_until = self._clock() + 2 * self._timing.heartbeat_ms / 1000
 
     @property
     def behind(self) -> bool:

@@ -6,15 +6,16 @@ their terms (hazard G2), and each voter counts once (hazard J2).
 With pre-vote (Raft dissertation 9.6), a node checks that it could win before it increments its term. Otherwise a
 partitioned node would return with a high term and depose a healthy leader.
 
-An election takes as long as the disks need. A node whose vote is still being written neither requests nor grants
-pre-votes, and a candidate then waits for the disks of its voters. So a new election does not overtake a slow one.
+An election takes as long as the disks and links need. A pre-vote counts however late it arrives, and a candidate keeps
+collecting votes until a quorum grants it the next pre-vote. So that a new election does not overtake a slow one, a node
+takes no part in pre-votes while its vote is being written, nor does a candidate while its votes may be on their way.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from artemis.consensus.durability import HUNG_SECONDS, Outbox
+from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.messages import PreVoteGranted, PreVoteRequest, TermHint, VoteGranted, VoteRequest
 from artemis.consensus.raft.syncobj import TypedSyncObj
@@ -35,21 +36,24 @@ class Elections:
     leader_heard_at: float = float("-inf")
     """When another leader last sent a message, in monotonic seconds."""
     _prevote_round: int = 0  # a round of pre-votes belongs to one term and allows one election
-    _prevote_term: int = -1
-    _prevote_at: float = float("-inf")
+    _prevote_term: int | None = None  # None between rounds
     _prevote_sent_at: float = float("-inf")
-    _campaign_started_at: float | None = None  # until the candidate's own vote is synced
-    _votes_due_at: float = float("-inf")
-    _prevotes: set[str] = field(default_factory=set)
+    _has_own_vote: bool = True  # False from the start of a candidacy until its vote is synced
+    _votes_requested_at: float = float("-inf")
+    _yielded_at: float = float("-inf")
+    _prevotes: dict[str, float] = field(default_factory=dict)  # when each voter's latest grant arrived
+    _yielded_to: dict[str, int] = field(default_factory=dict)  # the term of each rival since the last leader
+    _transfer_term: int | None = None  # the term whose leader has asked this node to take over
     transfer: bool = False
     """True while this node campaigns because of a leadership transfer."""
     slack: float = 0.0
-    """Seconds that are added to every timeout while members are short of CPU."""
+    """Seconds that are added to every timeout while members are busy or far apart (``pace``)."""
+    vote_seconds: float = 0.0
+    """How long a slow quorum may take to return its votes (``pace``). 0 if it is fast."""
 
     def __post_init__(self) -> None:
         self._prevote_seconds = self.timing.election_timeout_ms_min / 1000 / 2
         self._voters: tuple[int, set[str]] = (0, set())
-        self._leader_busy_until = self._campaign_from = float("-inf")
 
     @property
     def timeout(self) -> float:
@@ -67,23 +71,9 @@ class Elections:
         """Whether this node is the leader, or has heard from one within the minimum election timeout."""
         if self.raft.role == "leader":
             return True
-        return self._had_live_leader(self.clock())
-
-    def _had_live_leader(self, at: float) -> bool:
-        return at - self.leader_heard_at < self.timeout or at < self._leader_busy_until
-
-    def on_slow_entry(self, seconds: float) -> None:
-        """Restart the election timeout after an entry took ``seconds`` to apply, and extend it by as much.
-
-        The leader is silent while it applies the same entry, and it may be slower or have begun later.
-        """
-        now = self.clock()
-        if self.raft.role == "follower" and self._had_live_leader(now - seconds):
-            self._leader_busy_until = now + seconds + self.timeout
-            self._campaign_from = now + seconds + self.raft.random_timeout()
+        return self.clock() - self.leader_heard_at < self.timeout
 
     def on_role(self, role: Role) -> None:
-        self._leader_busy_until = self._campaign_from = float("-inf")
         self.transfer = self.transfer and role == "candidate"
         if role == "follower":
             # The deadline of a deposed leader lies in the past. Without a new one it would start an election at once.
@@ -97,56 +87,52 @@ class Elections:
         if not self.raft.has_vote:
             return False
         if self.raft.alone or (self.transfer and self.raft.role == "follower"):
+            self._has_own_vote = False
             return True
         # A transfer allows one election without pre-votes. More would keep overtaking the votes of slow members.
         self.transfer = False
-        if self._is_election_under_way():
+        if self._is_election_under_way() or self.clock() < self._yielded_at + self.vote_seconds:
             self.raft.election_deadline = self.clock() + self.raft.random_timeout()
             return False
-        return self.clock() >= self._campaign_from and self._has_prevotes()
+        return self._has_prevotes()
 
     def _is_election_under_way(self) -> bool:
         """Whether this node is writing its vote, or is a candidate whose voters may be writing theirs."""
         if not self.journal.is_vote_synced:
             return True
-        return self.raft.role == "candidate" and self.clock() < self._votes_due_at
+        return self.raft.role == "candidate" and self.clock() < self._votes_requested_at + self.vote_seconds
 
     def on_synced(self) -> None:
-        """Allow the voters twice the time that the candidate's own vote took: theirs may wait for another sync."""
-        if self._campaign_started_at is not None and self.journal.is_vote_synced:
-            now = self.clock()
-            self._votes_due_at = now + min(2 * (now - self._campaign_started_at), HUNG_SECONDS)
-            self._campaign_started_at = None
+        """Note when a candidate's vote requests leave, which is after its own vote is synced."""
+        if not self._has_own_vote and self.journal.is_vote_synced:
+            self._has_own_vote = True
+            self._votes_requested_at = self.clock()
 
     def _has_prevotes(self) -> bool:
-        """Return True once per granted round. Start a new round if there is none, or the last one timed out."""
+        """Return True once per granted round. Until then, start a round or repeat its request."""
         now = self.clock()
-        fresh = now - self._prevote_at < self._prevote_seconds + self.slack
-        if not fresh or self._prevote_term != self.raft.term:
+        # A voter grants each repeated request. One that has stopped doing so has found a leader, or is unreachable.
+        granted = {peer for peer, at in self._prevotes.items() if now - at < self.timeout}
+        if self._prevote_term != self.raft.term:
             self._prevote_round += 1
             self._prevote_term = self.raft.term
-            self._prevote_at = now
-            self._prevotes = set()
-        elif len(self._prevotes & self.raft.voters) + 1 >= self.raft.quorum:
+            self._prevotes.clear()
+        elif len(granted & self.raft.voters) + 1 >= self.raft.quorum:
             self._end_prevote()
-            self._campaign_started_at = now
+            self._has_own_vote = False
             return True
         elif now - self._prevote_sent_at < self._prevote_seconds:
             return False
-        # A round that the slack prolongs repeats its request, because a voter may have lost its leader since.
         self._prevote_sent_at = now
-        request = PreVoteRequest(
-            self._prevote_term, self.journal.last_index, self.journal.last_term, self._prevote_round
-        )
+        request = PreVoteRequest(self.raft.term, self.journal.last_index, self.journal.last_term, self._prevote_round)
         for peer in self.raft.peers():
             if peer in self.raft.voters:
                 self.outbox.send(peer, request)
         return False
 
     def _end_prevote(self) -> None:
-        """Discard the pre-vote round, because it has started an election or a leader is alive."""
-        self._prevote_at = float("-inf")
-        self._prevotes = set()
+        """Discard the pre-vote round. Grants that are still on their way will not count."""
+        self._prevote_term = None
 
     def campaign_now(self) -> None:
         """Start an election without waiting for the timeout."""
@@ -155,13 +141,20 @@ class Elections:
     def on_timeout_now(self, peer: str, term: int) -> None:
         """Accept a leadership transfer (dissertation 3.10): start an election immediately, without pre-vote."""
         if term == self.raft.term and peer == self.raft.leader_id:
+            self._transfer_term = term
+            self.campaign_now()
+
+    def begin_transfer(self) -> None:
+        """Act on an accepted transfer just before a tick, because any heartbeat in between restarts the timeout."""
+        if self._transfer_term == self.raft.term:
             self.transfer = True
             self.campaign_now()
+        self._transfer_term = None
 
     def on_prevote_granted(self, peer: str, grant: PreVoteGranted) -> None:
         """Count a pre-vote of the current round."""
         if grant.round == self._prevote_round and grant.term == self._prevote_term:
-            self._prevotes.add(peer)
+            self._prevotes[peer] = self.clock()
 
     def on_vote_granted(self, peer: str, message: VoteGranted) -> None:
         """Count each voter once, and ignore learners. The library counts messages, so a duplicate could win an election
@@ -187,13 +180,22 @@ class Elections:
         last = (self.journal.last_term, self.journal.last_index)
         if self.has_live_leader or (request.last_term, request.last_index) < last:
             return
-        # Give the sender time to win. Two nodes that start elections together split the votes.
-        # The wait is random, or all voters would start together if the sender's disk delays its request.
-        wait_until = self.clock() + (self.raft.random_timeout() - self.slack) / 4
-        if peer < self.raft.node_id:
-            wait_until += self.slack  # the rounds of slow members overlap, and only one of them may give way
-        self.raft.election_deadline = max(self.raft.election_deadline, wait_until)
+        # Two nodes that campaign together split the votes. If their requests cross, exactly one of them continues.
+        is_tie = self._prevote_term == request.term and (request.last_term, request.last_index) == last
+        if not is_tie or peer < self.raft.node_id:
+            self._yield_to(peer, request)
         self.outbox.send(peer, PreVoteGranted(request.term, request.round))
+
+    def _yield_to(self, peer: str, request: PreVoteRequest) -> None:
+        """Give ``peer`` time to win, but only once per term: one that hears nobody would ask for ever."""
+        if self._yielded_to.get(peer) == request.term:
+            return
+        self._yielded_to[peer] = request.term
+        self._end_prevote()
+        self._yielded_at = self.clock()
+        # The wait is random, or all voters would start together if the sender's disk delays its request.
+        wait = (self.raft.random_timeout() - self.slack) / 4
+        self.raft.election_deadline = max(self.raft.election_deadline, self.clock() + wait)
 
     def on_vote_request(self, peer: str, message: VoteRequest) -> None:
         """Pass a vote request to the library unless a leader is alive. Even its term is ignored then, or a returning
@@ -206,6 +208,8 @@ class Elections:
     def on_leader_contact(self) -> None:
         """Record a message from the leader of this or a later term."""
         self.leader_heard_at = self.clock()
+        self._yielded_to.clear()
+        self._yielded_at = float("-inf")
         self._end_prevote()
 
     def on_term_hint(self, term: int) -> None:

@@ -92,8 +92,6 @@ class Replication:
     limits: Limits
     _heartbeat_sent_at: dict[str, float] = field(default_factory=dict)
     _deferred_acks: dict[str, int] = field(default_factory=dict)
-    _deferred_since: dict[str, float] = field(default_factory=dict)
-    """Since when each follower's acknowledgements have waited for the leader's current sync."""
     _broadcasting: bool = False
     in_snapshot: set[str] = field(default_factory=set)
     """Followers that are receiving a snapshot. They get heartbeats instead of entries."""
@@ -105,7 +103,6 @@ class Replication:
     def clear(self) -> None:
         """Reset all per-leadership state, at a role change."""
         self._deferred_acks.clear()
-        self._deferred_since.clear()
         self.inflights.clear()
 
     def set_members(self, peers: tuple[str, ...]) -> None:
@@ -199,7 +196,6 @@ class Replication:
         self._deferred_acks.pop(peer, None)
         if index > self.journal.synced_index:
             self._deferred_acks[peer] = index
-            self._deferred_since.setdefault(peer, self.clock())
         counted = min(index, self.journal.synced_index)
         next_before = self.raft.next_index(peer)
         self.raft.step_append_reply(peer, counted + 1, success=True, reset=False)
@@ -209,21 +205,14 @@ class Replication:
 
     def on_synced(self) -> None:
         """Count the acknowledgements that were waiting for the leader's own fsync."""
-        self._deferred_since.clear()
         if self.raft.role != "leader":
             self._deferred_acks.clear()
         for peer, index in list(self._deferred_acks.items()):
             self._on_acknowledged(peer, index)
 
-    def voters_ahead(self, seconds: float) -> list[str]:
-        """Return the responsive voters that have waited ``seconds`` for the leader's disk, longest log first."""
-        since = self.clock() - seconds
-        ahead = [
-            peer
-            for peer in self._deferred_acks
-            if peer in self.raft.voters and self._deferred_since[peer] <= since < self.raft.last_response_at(peer)
-        ]
-        return sorted(ahead, key=lambda peer: -self._deferred_acks[peer])
+    def has_whole_log(self, peer: str) -> bool:
+        """Whether ``peer`` has acknowledged every entry, even one that is not on the leader's own disk yet."""
+        return self._deferred_acks.get(peer, self.raft.match_index(peer)) == self.journal.last_index
 
     def on_snapshot_installed(self, peer: str, index: int) -> None:
         """Resume replication to ``peer`` after the snapshot that ends at ``index``."""

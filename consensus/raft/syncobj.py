@@ -63,6 +63,7 @@ PRIVATE_FIELDS: Final = (
     "_SyncObj__readonlyNodes",
     "_SyncObj__serializer",
     "_SyncObj__startTime",
+    "_SyncObj__votedForNodeId",
     "_poller",
 )
 
@@ -182,6 +183,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     _SyncObj__raftNextIndex: dict[PeerNode, int]
     _SyncObj__readonlyNodes: NodeList
     _SyncObj__startTime: float
+    _SyncObj__votedForNodeId: str | None
 
     def __init__(
         self,
@@ -233,6 +235,11 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         """The leader of this term, if known."""
         leader = self._SyncObj__raftLeader
         return None if leader is None else leader.name
+
+    @property
+    def voted_for(self) -> str | None:
+        """The member that has this node's vote in this term."""
+        return self._SyncObj__votedForNodeId
 
     @property
     def commit_index(self) -> int:

@@ -3,6 +3,9 @@
 A member may have several candidate addresses (``addresses``), of which some drop every packet. They are dialed
 concurrently with a stagger, as in RFC 8305. The first connection that receives a challenge continues and the others are
 closed, because a listener keeps only the newest authenticated connection of each peer.
+
+Silence may mean a partition or a slow link. So a new round starts after ``connect_s``, which finds a healed partition
+or a new address quickly, while the attempts of earlier rounds stay in the race, so that a late response still counts.
 """
 
 from __future__ import annotations
@@ -38,6 +41,8 @@ class PeerDialer:
         self._addresses = PeerAddresses(*address, context.loop.time, self._progress.set)
         self._attempts: dict[str, asyncio.Task[bool]] = {}
         """The attempts of the current round, by IP address."""
+        self._unfinished: dict[OutboundConnection, asyncio.Task[bool]] = {}
+        """The attempts of all rounds that were running when the current one began, or have started since."""
         self._backoff = redial_backoff(context.settings, rng)
         self._redial = asyncio.Event()
         self._secret_refusals = 0
@@ -60,8 +65,14 @@ class PeerDialer:
     def use_current_secret(self) -> None:
         """Dial with the current secret next, and reconnect if the connection was authenticated with another."""
         self._secret_refusals = 0
-        if self.connection is not None and self.connection.secret != self.secret:
-            self.connection.abort("closed", "the secret has changed")
+        for connection in self._unfinished:
+            if connection.secret != self.secret:
+                connection.abort("closed", "the secret has changed")
+
+    def disconnect(self, reason: str) -> None:
+        """Close the connection and all attempts to open one. Dialing continues."""
+        for connection in self._unfinished:
+            connection.abort("closed", reason)
 
     def on_dialed_from(self, ip: str) -> None:
         """Dial without delay, also at ``ip``, because the peer has just authenticated a connection from there."""
@@ -88,9 +99,10 @@ class PeerDialer:
     # Called by the connections.
 
     def claim(self, connection: OutboundConnection) -> bool:
-        """Whether ``connection`` may answer its challenge. Only the first one of a round may."""
+        """Whether ``connection`` may answer its challenge. Only the first one may."""
         if self.connection is None and not self._closed:
             self.connection = connection
+            self._redial.set()  # a late response may arrive between two rounds
             self._progress.set()
         return self.connection is connection
 
@@ -134,29 +146,34 @@ class PeerDialer:
                 else:
                     await _wait(self._redial, pause_s)
         finally:
+            for attempt in self._unfinished.values():
+                attempt.cancel()
+            await asyncio.gather(*self._unfinished.values(), return_exceptions=True)
             await self._addresses.close()
 
     async def _dial_round(self) -> bool:
         """Dial the candidates, and wait until the connection ends. Returns what its ``_attempt`` returned."""
-        self.connection, self._attempts = None, {}
-        try:
-            winner = await self._race()
-            if winner is None:
-                return False
-            for attempt in self._attempts.values():
-                if attempt is not winner:
-                    attempt.cancel()
-            await asyncio.wait([winner])
-            return winner.result()
-        finally:
-            for attempt in self._attempts.values():
+        self._attempts = {}
+        self._unfinished = {
+            connection: attempt
+            for connection, attempt in self._unfinished.items()
+            if not attempt.done() or connection is self.connection
+        }
+        winner = await self._race()
+        if winner is None:
+            return False
+        self._redial.clear()  # set by the claim
+        for attempt in self._unfinished.values():
+            if attempt is not winner:
                 attempt.cancel()
-            await asyncio.gather(*self._attempts.values(), return_exceptions=True)
+        await asyncio.wait(self._unfinished.values())
+        self.connection = None
+        return winner.result()
 
     async def _race(self) -> asyncio.Task[bool] | None:
-        """Start attempts until one has claimed the connection, and return it. Returns None if all have failed."""
+        """Start attempts until one has claimed the connection, and return it. None if all have failed or are silent."""
         settings, loop, addresses = self._context.settings, self._context.loop, self._addresses
-        lookup_deadline = loop.time() + settings.connect_s
+        round_ends_at = loop.time() + settings.connect_s
         addresses.start_lookup()
         if addresses.is_resolving:  # a head start for the configured address
             self._progress.clear()
@@ -164,18 +181,19 @@ class PeerDialer:
         while self.connection is None:
             self._progress.clear()
             ip = next((each for each in addresses.candidates() if each not in self._attempts), None)
+            is_waiting = addresses.is_resolving or not all(attempt.done() for attempt in self._attempts.values())
             if ip is not None:
-                self._attempts[ip] = attempt = loop.create_task(self._attempt(ip), name=f"link to {self.peer} at {ip}")
+                connection = OutboundConnection(self, self._context, ip)
+                attempt = loop.create_task(self._attempt(connection), name=f"link to {self.peer} at {ip}")
                 attempt.add_done_callback(lambda _: self._progress.set())
+                self._attempts[ip] = self._unfinished[connection] = attempt
                 await _wait(self._progress, settings.stagger_s)
-            elif not all(attempt.done() for attempt in self._attempts.values()):
-                await self._progress.wait()
-            elif addresses.is_resolving and loop.time() < lookup_deadline:
-                await _wait(self._progress, lookup_deadline - loop.time())
+            elif is_waiting and loop.time() < round_ends_at:
+                await _wait(self._progress, round_ends_at - loop.time())
             else:
                 self._report_lookup_failure()
                 return None
-        return self._attempts[self.connection.ip]
+        return self._unfinished[self.connection]
 
     def _report_lookup_failure(self) -> None:
         addresses = self._addresses
@@ -187,20 +205,20 @@ class PeerDialer:
             text = f"cannot resolve {addresses.host}, the host name of {self.peer}: {error}"
             self._context.log.warn((self.peer, "dns"), text)
 
-    async def _attempt(self, ip: str) -> bool:
+    async def _attempt(self, connection: OutboundConnection) -> bool:
         """Open one connection and wait until it ends. Returns True if the peer accepted it but closed it soon after."""
         settings, loop, tls = self._context.settings, self._context.loop, self._context.tls
-        connection = OutboundConnection(self, self._context, ip)
+        ip = connection.ip
 
         def protocol() -> asyncio.BaseProtocol:
             return connection if tls is None else tls.dialed(connection, connection.fail_with)
 
         try:
-            async with asyncio.timeout(settings.connect_s):
+            async with asyncio.timeout(settings.attempt_s):
                 await loop.create_connection(protocol, ip, self._addresses.port)
         except OSError as exc:
             connection.abort("connect", "the attempt has ended")
-            self._on_lost(ip, "connect", str(exc) or f"no response within {settings.connect_s} s")
+            self._on_lost(ip, "connect", str(exc) or f"no response within {settings.attempt_s} s")
             return False
         try:
             await connection.gone.wait()

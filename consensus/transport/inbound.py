@@ -18,6 +18,10 @@ from artemis.errors import DataDamaged
 
 HANDSHAKE_BYTES_MAX = 1024
 """Maximum bytes read from a connection before its handshake has succeeded."""
+LARGE_FRAME_BYTES = 32 * 1024
+LARGE_FRAME_FACTOR = 3
+"""A frame of which ``LARGE_FRAME_BYTES`` have arrived gets this multiple of ``frame_s``. In slow start, TCP needs about
+ten round trips for the largest messages."""
 
 
 class InboundConnection(asyncio.BufferedProtocol):
@@ -66,7 +70,7 @@ class InboundConnection(asyncio.BufferedProtocol):
         settings = self._settings
         connection: socket.socket = transport.get_extra_info("socket")
         set_socket_options(connection, dead_after_s=settings.stall_s)
-        self._timer = self._loop.call_later(settings.handshake_s, self._on_handshake_timeout)
+        self._begin_step()
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the frame reader's free space, or the small handshake buffer until the peer is authenticated."""
@@ -94,6 +98,11 @@ class InboundConnection(asyncio.BufferedProtocol):
 
     # The handshake.
 
+    def _begin_step(self) -> None:
+        """Restart the timeout. TLS, the hello and the proof each get their own, since each can take a round trip."""
+        self._cancel_timer()
+        self._timer = self._loop.call_later(self._settings.handshake_s, self._on_handshake_timeout)
+
     def _continue_handshake(self, count: int) -> None:
         assert self._transport is not None
         data = bytes(self._hello[self._hello_bytes : self._hello_bytes + count])
@@ -106,6 +115,7 @@ class InboundConnection(asyncio.BufferedProtocol):
             self._close_with_reply(refused.reply)
             return
         if reply:
+            self._begin_step()
             self._transport.write(reply)
         if self._handshake.peer is not None:
             self._cancel_timer()
@@ -117,6 +127,7 @@ class InboundConnection(asyncio.BufferedProtocol):
     def check_certificate(self) -> None:
         """Reject a certificate that names no member, such as a client's, before anything else is read."""
         if not self._closed:
+            self._begin_step()
             self._continue_handshake(0)
 
     def _check_tls(self) -> None:
@@ -182,12 +193,15 @@ class InboundConnection(asyncio.BufferedProtocol):
         reader = self._reader
         if reader is None or self._closed:
             return
+        timeout_s = self._settings.frame_s
+        if reader.buffered_bytes >= LARGE_FRAME_BYTES:
+            timeout_s *= LARGE_FRAME_FACTOR
         waiting = reader.buffered_bytes > 0
         if not waiting or reader.frames != self._swept_frames or self._swept_at is None:
             self._swept_frames = reader.frames
             self._swept_at = now if waiting else None
-        elif now - self._swept_at >= self._settings.frame_s:
-            self._refuse("frame_time", f"a frame was incomplete for {self._settings.frame_s} s")
+        elif now - self._swept_at >= timeout_s:
+            self._refuse("frame_time", f"a frame was incomplete for {timeout_s} s")
 
     # Closing.
 

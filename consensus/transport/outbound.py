@@ -91,7 +91,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
             return
         connection: socket.socket = transport.get_extra_info("socket")
         set_socket_options(connection, dead_after_s=self._settings.stall_s)
-        self._timer = self._loop.call_later(self._settings.handshake_s, self._on_handshake_timeout)
+        self._expect_reply(self._settings.attempt_s)
         transport.write(self._handshake.hello())
 
     def get_buffer(self, sizehint: int) -> bytearray:
@@ -115,8 +115,9 @@ class OutboundConnection(asyncio.BufferedProtocol):
             return
         if reply:
             if not self._dialer.claim(self):
-                self.abort("closed", "another address of the peer responded first")
+                self.abort("closed", "another attempt got a response first")
                 return
+            self._expect_reply(self._settings.handshake_s)
             self._transport.write(reply)
         if self._handshake.done:
             self._timer.cancel()
@@ -206,5 +207,9 @@ class OutboundConnection(asyncio.BufferedProtocol):
         """Record the TLS error that is ending the connection."""
         self.failure = ("tls", explained(error))
 
-    def _on_handshake_timeout(self) -> None:
-        self.abort("handshake_time", f"handshake not finished within {self._settings.handshake_s} s")
+    def _expect_reply(self, timeout_s: float) -> None:
+        """Close the connection unless the next step of the handshake completes in time."""
+        if self._timer is not None:
+            self._timer.cancel()
+        text = f"handshake not finished within {timeout_s} s"
+        self._timer = self._loop.call_later(timeout_s, self.abort, "handshake_time", text)

@@ -20,12 +20,16 @@ class TransportSettings:
     """Timeouts, in seconds, and limits of the connections between members."""
 
     connect_s: float = 2.0
+    """How long a peer may be silent before it is dialed again. The earlier attempt continues."""
+    attempt_s: float = 10.0
+    """How long an attempt waits for its TCP connection, and then for the challenge. The challenge takes one round trip,
+    one more with TLS, and one more behind a proxy that accepts before it has connected."""
     stagger_s: float = 0.1
     """How long one address of a peer is dialed alone, before the next is dialed too."""
     first_answer_s: float = 0.5
     """How long a starting node waits for each peer to report whether another process is using its id."""
     handshake_s: float = 3.0
-    """Handshake timeout, on both sides."""
+    """Timeout of each other step of the handshake, on both sides. A step takes one round trip."""
     unauthenticated_max: int = 64
     """Maximum inbound connections that are still in the handshake. A new one evicts the oldest."""
     queued_bytes_max: int = 32 * 1024 * 1024
@@ -73,6 +77,7 @@ class TransportCounters:
 
 
 LONGEST_PAUSE_S = 600.0
+KEEPALIVE_PROBES = 3
 
 
 class RateLimitedLog:
@@ -127,11 +132,12 @@ def set_socket_options(connection: socket.socket, *, dead_after_s: float) -> Non
     """Disable Nagle's algorithm, and let the kernel detect an unreachable peer after ``dead_after_s`` seconds."""
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    # These exist on Linux. Other systems use their own keep-alive times.
+    # These exist on Linux. Other systems use their own keep-alive times. The probes start early, so that on a slow link
+    # the response to the first arrives within the timeout.
     for name, value in (
-        ("TCP_KEEPIDLE", max(1, round(dead_after_s))),
+        ("TCP_KEEPIDLE", max(1, round(dead_after_s) - KEEPALIVE_PROBES)),
         ("TCP_KEEPINTVL", 1),
-        ("TCP_KEEPCNT", 3),
+        ("TCP_KEEPCNT", KEEPALIVE_PROBES),
         ("TCP_USER_TIMEOUT", round(dead_after_s * 1000)),
     ):
         option = getattr(socket, name, None)

@@ -103,8 +103,7 @@ class TcpTransport:
         """Dial with the first secret and accept any of them. Open connections are closed, to authenticate again."""
         self._identity.set_secrets(secrets)
         for dialer in self._dialers.values():
-            if dialer.connection is not None:
-                dialer.connection.abort("closed", "the transport settings have changed")
+            dialer.disconnect("the transport settings have changed")
         for connection in () if self._inbound is None else tuple(self._inbound.by_peer.values()):
             connection.close()
 
@@ -223,8 +222,8 @@ class TcpTransport:
     def disconnect(self, peer: str) -> None:
         """Close both connections with ``peer``. The dialer keeps retrying."""
         dialer = self._dialers.get(peer)
-        if dialer is not None and dialer.connection is not None:
-            dialer.connection.abort("closed", f"{peer} is not a member of this cluster")
+        if dialer is not None:
+            dialer.disconnect(f"{peer} is not a member of this cluster")
         if self._inbound is not None:
             self._inbound.drop(peer)
 

@@ -94,7 +94,7 @@ def run_command(
     print(f"seed {seed}", flush=True)
     kinds = [(kind, target) for target in TARGETS for name in names for kind in NEMESES[name]]
     settings = Settings(seed=seed, seconds=seconds, adders=nodes + 3, readers=nodes + 1, faults=kinds)
-    make: Callable[..., Cluster] = ProxiedCluster if "cut" in names else Cluster
+    make: Callable[..., Cluster] = ProxiedCluster if "cut" in names or "slow" in names else Cluster
     if "disk" in names:
         make = functools.partial(_FragileCluster, image_bytes=IMAGE_BYTES)
     older = _install(upgrade_from) if upgrade_from else None

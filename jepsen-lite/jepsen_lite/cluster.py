@@ -41,7 +41,7 @@ READY_S = 30.0
 """Deadline for a node to become ready: interpreter start, replay and an election on a busy machine."""
 POLL_S = 0.02
 HARNESSES = 64
-"""How many processes with successive ids choose their ports from different ones."""
+"""How many processes can each have a share of the ports to themselves."""
 T = TypeVar("T")
 
 
@@ -69,6 +69,25 @@ def node_command() -> list[str]:
 _given_at: dict[int, float] = {}
 
 
+@functools.cache
+def _claim_share(lowest_port: int, pid: int) -> int:
+    """Claim every ``HARNESSES``-th port for the process ``pid``, and return the first of them.
+
+    The claim is a socket that is bound to that port, so the kernel releases it however the process ends.
+    """
+    for offset in range(HARNESSES):
+        # Successive runs start at different shares, and so avoid the connections that linger from the previous one.
+        port = lowest_port + (pid + offset) % HARNESSES
+        with socket.socket() as claim:
+            try:
+                claim.bind((HOST, port))
+            except OSError:
+                continue
+            claim.detach()  # keeps the descriptor open
+            return port
+    raise ClusterError(f"all {HARNESSES} shares of the ports are claimed by other processes")
+
+
 def free_ports(count: int) -> list[int]:
     """Ports that nobody listens on, below the range from which the kernel takes ports for outgoing connections.
 
@@ -76,15 +95,14 @@ def free_ports(count: int) -> list[int]:
     connection of a neighbour may be given it (the restart fails with "address in use"), and a neighbour that dials it
     may be given it as its own source port, in which case TCP connects the socket to itself.
 
-    A dead node's port looks free to another harness too. Two that run side by side choose from different ports: those
-    that leave the same remainder as the process id. This process gives none of them twice until it has given all: who
-    asked before may not listen yet.
+    A dead node's port looks free to another harness too, so each process claims its own share of the ports. It returns
+    none of them twice until it has returned all, because an earlier caller may not listen yet.
     """
     lowest_ephemeral = 32768
     setting = Path("/proc/sys/net/ipv4/ip_local_port_range")
     if setting.exists():
         lowest_ephemeral = int(setting.read_text().split()[0])
-    start = min(10_000, lowest_ephemeral // 2) + os.getpid() % HARNESSES
+    start = _claim_share(min(10_000, lowest_ephemeral // 2), os.getpid()) + HARNESSES
     candidates = list(range(start, lowest_ephemeral, HARNESSES))
     random.shuffle(candidates)
     candidates.sort(key=lambda port: _given_at.get(port, 0.0))

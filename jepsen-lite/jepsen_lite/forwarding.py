@@ -10,6 +10,9 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
+WINDOW_BYTES = 4 * 1024 * 1024
+"""What one direction of a delayed connection has in flight at most, like a large TCP window."""
+
 
 async def serve(listener: socket.socket, handler: Handler) -> None:
     """Run ``handler`` for each connection until cancelled. A connection closes when its handler returns or fails."""
@@ -46,6 +49,47 @@ def aborting(streams: Streams) -> Iterator[Streams]:
         yield streams
     finally:
         transport.abort()
+
+
+async def carry(
+    read: Callable[[], Awaitable[bytes]],
+    writer: asyncio.StreamWriter,
+    gate: asyncio.Event,
+    delay_s: Callable[[], float],
+) -> None:
+    """Deliver each chunk ``delay_s`` after it was read, once ``gate`` is open. Returns when the stream's end is due.
+
+    Reading continues during the delay, so it adds latency without limiting the throughput.
+    """
+    clock = asyncio.get_running_loop().time
+    in_flight = asyncio.Queue[tuple[float, bytes]]()
+    in_flight_bytes = 0
+
+    async def receive() -> None:
+        nonlocal in_flight_bytes
+        with contextlib.suppress(OSError):
+            while sent := await read():
+                in_flight.put_nowait((clock() + delay_s(), sent))
+                in_flight_bytes += len(sent)
+                if not delay_s() or in_flight_bytes >= WINDOW_BYTES:
+                    await in_flight.join()  # the sender must feel the backpressure of a cut or a slow receiver
+        in_flight.put_nowait((clock() + delay_s(), b""))
+
+    receiving = asyncio.create_task(receive())
+    try:
+        while True:
+            due, data = await in_flight.get()
+            if due > clock():
+                await asyncio.sleep(due - clock())
+            await gate.wait()
+            if not data:
+                return
+            writer.write(data)
+            await writer.drain()
+            in_flight_bytes -= len(data)
+            in_flight.task_done()
+    finally:
+        await cancel([receiving])
 
 
 async def race(*coroutines: Coroutine[None, None, object]) -> None:

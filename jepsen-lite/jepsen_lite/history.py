@@ -23,7 +23,7 @@ Detail = str | int | float | list[str]
 ENDS = {
     **dict.fromkeys(("kill", "members", "wipe", "upgrade"), "restart"),
     "pause": "resume",
-    **dict.fromkeys(("cut", "mute", "deaf"), "heal"),
+    **dict.fromkeys(("cut", "mute", "deaf", "slow-link", "distant"), "heal"),
     **dict.fromkeys(("full", "stuck"), "repair"),
 }
 """Each kind of fault, and the event that ends it."""

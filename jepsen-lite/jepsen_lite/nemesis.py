@@ -20,16 +20,20 @@ from jepsen_lite import diskfaults, members
 from jepsen_lite.cluster import READY_S, Cluster, ClusterError
 from jepsen_lite.history import ENDS, Detail, Event, Recorder
 from jepsen_lite.powercut import ImageCluster
-from jepsen_lite.proxy import SeverableCluster
+from jepsen_lite.proxy import ProxiedCluster, SeverableCluster
 
-Kind = Literal["kill", "pause", "cut", "mute", "deaf", "full", "stuck", "wipe", "members", "upgrade"]
+Kind = Literal[
+    "kill", "pause", "cut", "mute", "deaf", "slow-link", "distant", "full", "stuck", "wipe", "members", "upgrade"
+]
 """``cut``: no byte between the node and any other; ``mute``: none from it; ``deaf``: none to it. ``full``, ``stuck``:
 its disk. ``wipe``: it dies, loses its data and rejoins. ``members``: it dies, and meanwhile a member joins or leaves.
-``upgrade``: it is stopped, and starts as the other version."""
+``upgrade``: it is stopped, and starts as the other version. ``slow-link``: a long round trip to one other node;
+``distant``: to all others."""
 NEMESES: dict[str, tuple[Kind, ...]] = {
     "kill": ("kill",),
     "pause": ("pause",),
     "cut": ("cut", "mute", "deaf"),
+    "slow": ("slow-link", "distant"),
     "disk": ("full", "stuck", "wipe"),
     "members": ("members",),
     "upgrade": ("upgrade",),
@@ -54,6 +58,10 @@ ALL_FAULTS: tuple[tuple[Kind, Target], ...] = (
 """With faults of links, for a ``SeverableCluster``."""
 LONGEST_S = 4.0
 """Longer than several election timeouts, shorter than any lease of the set workload."""
+ROUND_TRIP_MS = (50, 2_000)
+"""The range from which the round trip of a slow link is drawn."""
+SLOW_ROUND_TRIPS = 4
+"""A slow link lasts this many round trips longer than other faults, so that elections and commits complete over it."""
 BACK_S = 90.0
 """For a node to be ready again: it may have to take 100,000 instances, on a busy machine."""
 Note = Callable[[str, str | None, Mapping[str, Detail]], None]
@@ -166,6 +174,11 @@ def _victims(cluster: Cluster, fault: Fault, leader: str, rng: random.Random) ->
 async def _strike(cluster: Cluster, fault: Fault, rng: random.Random, note: Note, stop: asyncio.Event) -> None:
     leader = await asyncio.to_thread(cluster.leader)
     victims, did, member = _victims(cluster, fault, leader, rng), "", ""
+    lasts_s = fault.lasts_s
+    round_trip_ms = 0
+    if any(kind in NEMESES["slow"] for kind in victims.values()):
+        round_trip_ms = rng.randint(*ROUND_TRIP_MS)
+        lasts_s += SLOW_ROUND_TRIPS * round_trip_ms / 1000
     # All ends are noted before the first is made: healing one link heals them all.
     with contextlib.ExitStack() as undo, contextlib.ExitStack() as ends:
         for node, kind in victims.items():
@@ -173,15 +186,23 @@ async def _strike(cluster: Cluster, fault: Fault, rng: random.Random, note: Note
                 "role": "leader" if node == leader else "follower",
                 "pid": cluster.nodes[node].pid,
             }
-            if await asyncio.to_thread(_begin, cluster, kind, node, undo):
-                note(kind, node, about)
-                ends.callback(note, ENDS[kind], node, {})
-            else:
+            if kind in NEMESES["slow"]:
+                assert isinstance(cluster, ProxiedCluster)
+                others = [other for other in cluster.ids if other != node]
+                if kind == "slow-link":
+                    others = [rng.choice(others)]
+                undo.callback(cluster.proxies.heal)
+                cluster.proxies.delay(node, others, round_trip_ms / 1000)
+                about |= {"to": others, "round_trip_ms": round_trip_ms}
+            elif not await asyncio.to_thread(_begin, cluster, kind, node, undo):
                 note("unnoticed", node, {"kind": kind})
+                continue
+            note(kind, node, about)
+            ends.callback(note, ENDS[kind], node, {})
         if fault.kind == "members":
             did, member = await asyncio.to_thread(members.come_or_go, cluster)
             note(did, member, {})
-        await _until(stop, fault.lasts_s)
+        await _until(stop, lasts_s)
         ends.close()
         await asyncio.to_thread(undo.close)
     for node, kind in victims.items():

@@ -1,4 +1,4 @@
-"""TCP proxies between the nodes, so that links can be cut per direction without root.
+"""TCP proxies between the nodes, so that links can be delayed, and cut per direction, without root.
 
 ::
 
@@ -24,13 +24,13 @@ import socket
 import subprocess
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
-from jepsen_lite.forwarding import aborting, cancel, race, serve
+from jepsen_lite.forwarding import aborting, cancel, carry, race, serve
 
 TAPE_BYTES = 64 * 1024
 TAPES_MAX = 64
@@ -53,7 +53,8 @@ class Proxies:
         self._listeners = {pair: _bound(port) for pair, port in self.ports.items()}
         self._targets: dict[str, int] = {}
         self._open = defaultdict[Pair, asyncio.Event](_open_gate)
-        self._delay_s = defaultdict[Pair, float](float)
+        self._chunk_pause_s = defaultdict[Pair, float](float)
+        self._round_trip_s = defaultdict[Pair, float](float)
         self._servers: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
@@ -89,16 +90,22 @@ class Proxies:
             if node in pair:
                 self.cut(*pair)
 
+    def delay(self, node: str, others: Iterable[str], round_trip_s: float) -> None:
+        """Give the links between ``node`` and ``others`` this round trip. Unlike ``slow``, it limits no throughput."""
+        for other in others:
+            self._round_trip_s[node, other] = self._round_trip_s[other, node] = round_trip_s
+
     def slow(self, node: str, delay_s: float) -> None:
         """Hold each piece of at most ``CHUNK_BYTES`` between ``node`` and any other so long before the next is read:
         a node that is slow, or far away, and has little room for what is under way."""
         for pair in self.ports:
             if node in pair:
-                self._delay_s[pair] = delay_s
+                self._chunk_pause_s[pair] = delay_s
 
     def heal(self) -> None:
         """Open every direction again, and let none be slow."""
-        self._delay_s.clear()
+        self._chunk_pause_s.clear()
+        self._round_trip_s.clear()
         self._on_loop(self._open_all)
 
     def _open_all(self) -> None:
@@ -145,9 +152,15 @@ class Proxies:
             if owner is None:  # the dialer is gone
                 return
             dialer = owner
+        first = b""
+        if round_trip_s := self._round_trip_s[dialer, listener]:
+            # The listener gets the connection with the third packet of TCP's handshake, and the first bytes with it.
+            first = await near_reader.read(CHUNK_BYTES)
+            await asyncio.sleep(1.5 * round_trip_s)
         await self._open[dialer, listener].wait()
         with aborting(await asyncio.open_connection(HOST, self._targets[listener])) as (far_reader, far):
-            tape = bytearray()
+            far.write(first)
+            tape = bytearray(first)
             if pair in self.tapes and len(self.tapes[pair]) < TAPES_MAX:
                 self.tapes[pair].append(tape)
             # The nodes close a connection whole, never one half: the end of one direction is the end of both.
@@ -160,16 +173,18 @@ class Proxies:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pair: Pair, tape: bytearray | None
     ) -> None:
         """Bytes from the first of ``pair`` to the second."""
+
+        async def read() -> bytes:
+            data = await reader.read(CHUNK_BYTES)
+            if tape is not None:
+                tape.extend(data[: TAPE_BYTES - len(tape)])
+            if data and self._chunk_pause_s[pair]:
+                await asyncio.sleep(self._chunk_pause_s[pair])
+            return data
+
         gate = self._open[pair]
         with contextlib.suppress(OSError):
-            while data := await reader.read(CHUNK_BYTES):
-                if tape is not None:
-                    tape += data[: TAPE_BYTES - len(tape)]
-                if self._delay_s[pair]:
-                    await asyncio.sleep(self._delay_s[pair])
-                await gate.wait()
-                writer.write(data)
-                await writer.drain()
+            await carry(read, writer, gate, lambda: self._round_trip_s[pair] / 2)
         await gate.wait()  # the end of a connection does not pass a cut either
 
 

@@ -1,4 +1,4 @@
-"""How early and how late leases end: the arithmetic, for any clock. Also used by ``tests/simulation/lease_tails.py``.
+"""How early and how late leases end: the arithmetic, for any clock. The simulator uses it too.
 
 Early is measured from the call of the last acknowledged renewal, late from the last moment at which a renewal may have
 taken effect, less the time in which nobody could renew. A canary, which renews all the time through every node, tells

@@ -7,7 +7,6 @@ delivers them late when it heals, as TCP does after a partition.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import threading
 from collections.abc import Iterable
@@ -15,11 +14,8 @@ from functools import partial
 from typing import NamedTuple, Self
 
 from jepsen_lite.cluster import HOST
-from jepsen_lite.forwarding import aborting, cancel, race, serve
+from jepsen_lite.forwarding import aborting, carry, race, serve
 from jepsen_lite.proxy import CHUNK_BYTES
-
-WINDOW_CHUNKS = 64
-"""Chunks that one direction of a connection has in flight: at most 4 MiB, like a large TCP window."""
 
 
 class Route(NamedTuple):
@@ -75,24 +71,4 @@ class Wan:
             await race(self._carry(near_reader, far, gate), self._carry(far_reader, near, gate))
 
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, gate: asyncio.Event) -> None:
-        """Deliver each chunk, and the end of the stream, half a round trip after it was sent."""
-        in_flight = asyncio.Queue[tuple[float, bytes]](WINDOW_CHUNKS)
-
-        async def receive() -> None:
-            with contextlib.suppress(OSError):
-                while sent := await reader.read(CHUNK_BYTES):
-                    await in_flight.put((self._loop.time() + self._round_trip_s / 2, sent))
-            await in_flight.put((self._loop.time() + self._round_trip_s / 2, b""))
-
-        receiving = asyncio.create_task(receive())
-        try:
-            while True:
-                due, data = await in_flight.get()
-                await asyncio.sleep(due - self._loop.time())
-                await gate.wait()
-                if not data:
-                    return
-                writer.write(data)
-                await writer.drain()
-        finally:
-            await cancel([receiving])
+        await carry(partial(reader.read, CHUNK_BYTES), writer, gate, lambda: self._round_trip_s / 2)

@@ -6,7 +6,8 @@ told from the history alone:
 - outcomes are derived again from the recorded evidence;
 - the clock is compared with the seconds the run was asked to take;
 - a node that was killed or stopped must not have answered anything asked and answered within that time;
-- a node that was cut off must not have acknowledged such an add.
+- a node that was cut off must not have acknowledged such an add;
+- a distant node must not have acknowledged one in less than its round trip.
 """
 
 from __future__ import annotations
@@ -42,6 +43,8 @@ class Fault:
     role: str
     begin: int
     end: int | None
+    round_trip_ms: int = 0
+    """Of a slow link."""
 
 
 def faults_of(events: Sequence[Event]) -> list[Fault]:
@@ -53,7 +56,9 @@ def faults_of(events: Sequence[Event]) -> list[Fault]:
             continue
         ends = (later.time for later in events[position + 1 :] if later.f == ENDS[event.f] and later.node == event.node)
         role = str(event.value.get("role", "?"))
-        found.append(Fault(event.f, event.node or "?", role, event.time, next(ends, None)))
+        round_trip_ms = event.value.get("round_trip_ms", 0)
+        assert isinstance(round_trip_ms, int)
+        found.append(Fault(event.f, event.node or "?", role, event.time, next(ends, None), round_trip_ms))
     return found
 
 
@@ -129,6 +134,8 @@ def _idle_faults(events: Sequence[Event], operations: Sequence[Operation]) -> It
     for fault in faults_of(events):
         if ENDS[fault.kind] == "repair":
             continue  # it may pass requests on; the fault is noted only after the node has reported it
+        if fault.kind == "slow-link":
+            continue  # a quorum may not need that link
         first = bisect.bisect_right(calls, fault.begin)
         for operation in operations[first : None if fault.end is None else bisect.bisect_left(calls, fault.end)]:
             done = operation.ok
@@ -136,6 +143,8 @@ def _idle_faults(events: Sequence[Event], operations: Sequence[Operation]) -> It
                 continue
             if fault.kind == "pause" and operation.invoke.consistency == "stale":
                 continue  # workers serve these while their consensus process is stopped
+            if fault.kind == "distant" and done.time - operation.invoke.time >= fault.round_trip_ms * 1_000_000:
+                continue
             if fault.end is None or done.time < fault.end:
                 yield f"{fault.node} answered operation {done.op} after its {fault.kind}: the fault did nothing"
                 break

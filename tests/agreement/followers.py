@@ -12,10 +12,10 @@ import httpx
 import orjson
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryResponse
 
+from artemis.api.load.limits import ResourceLimits
 from artemis.api.protocols.xds.publisher import Publisher
 from artemis.api.protocols.xds.resources import ENDPOINTS
 from artemis.api.protocols.xds.streams import Stream, Topics
-from artemis.api.service.limits import ResourceLimits
 from artemis.client import AsyncArtemisClient
 from artemis.client.runtime.base import Environment
 from tests.agreement import expected, views

@@ -22,7 +22,7 @@ NOT_VIEWS = {
     ),
     "locks and keys": (r"/api/(sessions|locks|keys)(/.*)?", r"/v1/(kv|session)/.*"),
     "what was registered or has happened, without a verdict": (
-        r"/api/(checks|history|apply/definitions)",
+        r"/api/(checks|history|lost-services|apply/definitions)",
         r"/v1/agent/(checks|services|service/\{name\})",
     ),
     "the tables of the Java server's management API": (r"/api/management/(?!services$).*",),

@@ -12,6 +12,8 @@ from jepsen_lite.registry import HEARTBEAT, REGISTER, instance, instances_body, 
 from tests.cluster.calls import Calls, attempt, calls_on, succeeded
 
 BEAT_S = 0.4
+TIMEOUT = {"x-artemis-timeout-ms": "1800"}
+"""The default. It is named because a busy machine would extend it beyond the short TTLs of these tests."""
 
 
 class Living:
@@ -45,7 +47,7 @@ class Living:
         async with calls_on(self._cluster) as calls:
             while True:
                 for node in self._nodes:
-                    sent = await attempt(calls.request(node, "POST", HEARTBEAT, body))
+                    sent = await attempt(calls.request(node, "POST", HEARTBEAT, body, TIMEOUT))
                     assert not sent.failed, f"a living instance was refused: {sent}"
                     if outcome_of(sent) == "ok":
                         self.beats += 1

@@ -40,6 +40,6 @@ def test_a_small_fleet_keeps_renewing_under_a_cpu_limit(tmp_path, client):
     limit = brownout.Limit(amount=0.7, is_relative=True, seconds=9, kills_leader=False)
     with Cluster(tmp_path / "cluster", arguments=["--consul"]) as cluster:
         run = brownout.brownout(program, "artemis", cluster, 200, limit, ramp_s=2, ttl_s=6, client=client)
-    assert run.goodput > 0
+    assert run.goodput > 0  # its amount depends on the machine, so tests/simulation/test_overload.py checks that
     assert run.allowed_cpu < run.needed_cpu
     assert dict(zip(*brownout.rows(200, {"Artemis": [run]}), strict=True))["leases lost"] == "0"

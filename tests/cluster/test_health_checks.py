@@ -5,6 +5,7 @@ import http.server
 import os
 import re
 import signal
+import socket
 import sys
 import threading
 
@@ -221,3 +222,36 @@ def test_neither_a_member_without_a_route_nor_a_dead_leader_changes_a_verdict(tm
             wait_for_probes()
             assert eventually(lambda: api.lookup(other, "database"), "a lookup") == before
         until(lambda: api.metric('artemis_checks{verdict="passing"}') == 0, "a real failure is still noticed")
+
+
+def test_a_consul_lock_is_released_although_protection_holds_the_check_of_its_holder(tmp_path):
+    # The socket accepts no connection, so probes time out as they do for a dead machine.
+    with (
+        api_of(Cluster(tmp_path, arguments=[f"--check-networks={HOST}", "--consul"])) as api,
+        socket.create_server((HOST, 0)) as dead,
+    ):
+
+        def put(path, body=None):
+            response = api.request("n1", "PUT", f"/v1/{path}", json=body)
+            assert response.status_code == 200, response.text
+            return response
+
+        def holder():
+            return api.request("n2", "GET", "/v1/kv/leader?consistent").json()[0].get("Session")
+
+        port = free_ports(1)[0]
+        with web_service(port) as server:
+            check = {"HTTP": f"http://{HOST}:{port}/health", "Interval": "1s", "Timeout": "1s", "Status": "passing"}
+            put("agent/service/register", {"Name": "db", "ID": "holder", "Port": port, "Check": check})
+            session = put("session/create", {"Checks": ["service:holder"]}).json()["ID"]
+            assert put(f"kv/leader?acquire={session}").json()
+            others = [f"db-{number}" for number in range(110)]
+            api.register(
+                "db", others, HOST, dead.getsockname()[1], type="http", url="/", initial="passing", timeoutMs=300
+            )
+            until(lambda: api.metric('artemis_checks{verdict="held"}', ["n1"]))
+            assert holder() == session
+
+            server.shutdown()  # its socket stays open
+            until(lambda: not holder())
+            assert "holder" in api.lookup("n3", "db")[0]

@@ -98,6 +98,8 @@ SCRIPT = """
 3 bridge consul {node} --dry-run
 0 bridge artemis {node} --dry-run
 0 unregister orders o1
+0 lost
+1 dismiss orders
 0 completion bash
 """
 """Each line is an exit code and a command. The node refuses changes that need more nodes or regions. It also stands in

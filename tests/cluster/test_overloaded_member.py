@@ -1,6 +1,7 @@
-"""A follower gets so little CPU that it serves no heartbeat in time. The instance stays listed, in every protocol."""
+"""A follower lacks CPU or disk space, and serves no heartbeat in time. Exactly its instances stay listed."""
 
 import os
+import resource
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -65,3 +66,46 @@ def test_an_instance_is_held_while_its_heartbeats_fail_and_expires_afterwards(tm
         assert 'artemis_overloaded{cause="cpu"} 1.0' in metrics
         assert f'artemis_finding{{code="overloaded",member="{slow}"' in metrics
         until_equal(held_marks, [])
+
+
+def test_a_follower_with_a_full_disk_holds_only_what_it_missed_and_is_named_for_as_long(tmp_path):
+    with Cluster(tmp_path) as cluster, httpx.Client(timeout=30) as http:
+        leader = cluster.leader()
+        broken, healthy = cluster.followers()
+
+        def send(member, path, name):
+            body = {"instances": [instance("orders", name, ttl_ms=TTL_S * 1000)]}
+            headers = {"x-artemis-timeout-ms": "300" if member == broken else "10000"}
+            http.post(cluster.addresses[member].url + path, json=body, headers=headers)
+
+        def listed():
+            service = http.get(f"{cluster.addresses[leader].url}/api/discovery/service?serviceId=orders").json()
+            return len((service.get("service") or {}).get("instances") or ())
+
+        def overloads(member):
+            findings = http.get(f"{cluster.addresses[member].url}/api/status/report").json()["findings"]
+            return [(each["member"], "lags" in each["message"]) for each in findings if each["code"] == "overloaded"]
+
+        def listed_after_heartbeat(name):
+            send(broken, HEARTBEAT, name)
+            return listed()
+
+        resource.prlimit(cluster.nodes[broken].pid, resource.RLIMIT_FSIZE, (0, 0))
+        send(leader, REGISTER, "dead")
+        until_equal(lambda: listed_after_heartbeat("unknown"), 0)
+        assert overloads(leader) == overloads(broken) == []
+
+        # The follower never learns of these instances.
+        send(leader, REGISTER, "alive")
+        send(leader, REGISTER, "dead")
+        until_equal(lambda: listed_after_heartbeat("alive"), 1)
+
+        # The hold outlasts the heartbeats by a TTL.
+        def listed_with_finding():
+            found = overloads(leader), overloads(healthy)
+            count = listed()
+            assert count == 0 or found == ([(broken, True)],) * 2
+            return count
+
+        until_equal(listed_with_finding, 0)
+        assert overloads(leader) == []

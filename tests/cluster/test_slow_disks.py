@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from artemis.api.server.cadence import REPEAT_IDLE_S_MIN
 from benchmarks.registry_load import Artemis
 from benchmarks.slow_disk import INSTANCES, measure, slow_fsync
+from jepsen_lite.cluster import READY_S, Cluster
 from jepsen_lite.registry import evidence_of
-from tests.cluster.calls import calls_on, checked, eventually
+from tests.cluster.calls import calls_on, checked, eventually, in_parallel, succeeded
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.cluster,
@@ -51,9 +55,45 @@ async def test_a_slow_leader_serves_while_a_member_is_down(system: Artemis) -> N
         await await_service(system, 700)
 
 
-async def test_only_the_default_timeout_of_writes_follows_slow_disks(system: Artemis) -> None:
-    with slow_fsync(system, system.ids, 2000):
-        await await_service(system, 2000)
-        async with calls_on(system) as calls:
-            answer = await calls.register("n1", "orders", ["a"], headers={"x-artemis-timeout-ms": "1800"})
-        assert evidence_of(answer).code == "service-unavailable"
+async def test_every_request_succeeds_while_the_leader_is_the_slowest_of_slow_disks(system: Artemis) -> None:
+    leader, followers = system.leader(), system.followers()
+    with slow_fsync(system, followers, 350), slow_fsync(system, [leader], 1300):
+        seconds = await measure(system, 18)  # from the onset on, without a retry
+    assert [len(each) for each in seconds.values()] == [18, 18, 18]
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(0, marks=pytest.mark.repetition)])
+async def test_default_timeouts_follow_slow_disks_on_open_connections(tmp_path: Path, workers: int) -> None:
+    with checked(Cluster(tmp_path, arguments=[f"--readers={workers}"])) as cluster:
+        async with calls_on(cluster) as calls:
+            calls.timeout_s = READY_S
+
+            async def send_heartbeats(node: str) -> None:
+                for _ in range(2):
+                    await asyncio.sleep(2 * REPEAT_IDLE_S_MIN)  # only an idle connection takes the shortcut
+                    succeeded(await calls.heartbeat(node, "orders", ["a"]))
+
+            succeeded(await calls.register("n1", "orders", ["a"]))
+            await in_parallel(send_heartbeats, cluster.ids, 3)
+            with slow_fsync(cluster, cluster.ids, 1900):
+                await in_parallel(send_heartbeats, cluster.ids, 3)
+                named = await calls.register("n1", "orders", ["b"], headers={"x-artemis-timeout-ms": "1800"})
+    assert evidence_of(named).code == "service-unavailable"
+
+
+@pytest.mark.repetition
+async def test_a_stopping_leader_passes_over_a_follower_with_a_slow_disk(tmp_path: Path) -> None:
+    with checked(Cluster(tmp_path)) as cluster:
+        leader = cluster.leader()
+        slow, fast = sorted(cluster.followers())  # among equals, the first would be chosen
+        with slow_fsync(cluster, [slow], 700):
+            async with calls_on(cluster) as calls:
+                succeeded(await calls.register(leader, "orders", ["a"]))
+                until(lambda: 'artemis_finding{code="disk-slow"' in cluster.text(leader, "/metrics", READY_S))
+                # Without a lease the log stops growing, so that the slow follower can have all of it.
+                succeeded(await calls.unregister(leader, "orders", ["a"]))
+            token = (cluster.data_dir(leader) / "admin-token").read_text().strip()
+            cluster.credentials["authorization"] = f"Bearer {token}"
+            until(lambda: cluster.text(leader, "/api/status/report", READY_S).count('"behind":0') == 3)
+            assert cluster.nodes[leader].terminate(READY_S) == 0
+            assert cluster.leader() == fast

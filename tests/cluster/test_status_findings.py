@@ -49,15 +49,25 @@ def test_a_frozen_member_is_marked_until_it_resumes(tmp_path):
 
 def test_a_lost_service_is_shown_by_workers_and_does_not_fail_the_gate(tmp_path):
     with Cluster(tmp_path, arguments=["--readers=1"]) as cluster:
-        body = instances_body([instance("Orders", "a", ttl_ms=5000)])
+        body = instances_body([instance(name, "a", ttl_ms=5000) for name in ("Orders", "job-1", "my-job-2")])
         headers = {"content-type": "application/json", "x-artemis-timeout-ms": "10000"}
         httpx.post(cluster.addresses["n1"].url + REGISTER, content=body, headers=headers, timeout=30)
         series = 'artemis_registry_service_instances{service="Orders"}'
         until(lambda: f"{series} 1.0" in cluster.text("n1", "/metrics", 30))
         until(lambda: f"{series} 0.0" in cluster.text("n1", "/metrics", 30))
         await_finding(cluster, "n2", 0, ("service-lost", "orders"))
-        until(lambda: "A service has lost all instances" in cluster.text("n3", "/ui/", 30))
+        until(lambda: "Services have lost all instances" in cluster.text("n3", "/ui/", 30))
         assert "orders" not in cluster.text("n1", "/readyz?verbose", 30), "it needs no token"
+
+        def artemis(*words):
+            command = [Path(sys.executable).with_name("artemis"), *words, "--server", cluster.addresses["n2"].url]
+            return subprocess.run(command, capture_output=True, timeout=120, check=True, text=True).stdout
+
+        until(lambda: "job-1" in artemis("lost"))
+        artemis("unregister", "Orders", "a")
+        assert artemis("dismiss", "--prefix", "job-") == "dismissed the loss of job-1\n"
+        artemis("dismiss", "my-job-2")
+        until(lambda: all("service-lost" not in cluster.text(node, "/metrics", 30) for node in cluster.ids))
 
 
 @pytest.mark.parametrize(("days", "exit_code", "code"), [(3, 0, "certificate-expiring"), (0, 1, "certificate-expired")])

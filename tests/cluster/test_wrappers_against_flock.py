@@ -123,7 +123,7 @@ def test_a_signal_for_the_whole_job_arrives_once(wrapper, kind, tmp_path, target
         if kind != "flock":
             # Forwarded, which shows that the wrapper knows of the program. flock would die from it.
             process.send_signal(signal.SIGUSR1)
-            until(log.exists)
+            until(lambda: log.exists() and log.read_text())
         log.write_text("")
         if target == "group":
             os.killpg(process.pid, getattr(signal, name))

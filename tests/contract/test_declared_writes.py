@@ -37,6 +37,7 @@ SUBJECTS = {
     "regions/import": "{region}",
     "regions/|locks/": "{name}",
     "failover|primaries/": "{service_id}",
+    "lost-services/": "{service_ids[0]}",
     "reload": "allowed_hosts",
     "eureka/apps/SHOP$": "local/shop/{instance[instanceId]}",
     "eureka/apps/SHOP/": "local/shop/",

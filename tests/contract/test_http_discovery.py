@@ -129,7 +129,7 @@ def test_a_long_list_is_of_one_revision_although_it_takes_several_turns() -> Non
         node.catch_up()
         seen_counts.append(node.registry.instance_count)
 
-    async def barrier(*, timeout_ms: int) -> None:
+    async def barrier(*, timeout_ms: int, extension_ms_max: int = 0) -> None:
         # Runs at the first turn the handler gives up after this.
         asyncio.get_running_loop().call_soon(unregister_all)
 

@@ -92,15 +92,16 @@ def test_a_leader_that_does_not_answer_is_waited_for_half_of_the_budget(monkeypa
     node.cut_off = False
     asked: list[int] = []
 
-    async def silent(*, timeout_ms: int) -> None:
-        asked.append(timeout_ms)
+    async def silent(*, timeout_ms: int, extension_ms_max: int) -> None:
+        asked.append(timeout_ms + extension_ms_max)
         await asyncio.sleep(0)
         raise Unavailable("no leader with a quorum confirmed the read in time", definite=True)
 
     monkeypatch.setattr(node, "barrier", silent)
     answer = api.post(*SERVICE, x_artemis_timeout_ms="1000")
     assert (code(answer), answer.headers["x-artemis-consistency"]) == ("success", "stale")
-    assert asked == [500]
+    api.post(*SERVICE)
+    assert asked == [500, 900]
 
 
 @pytest.mark.parametrize("level", ["stale", "session"])

@@ -222,6 +222,8 @@ def test_the_examples_are_what_a_node_answers() -> None:
         "listServiceCounts",
         "listInstances",
         "listMachines",
+        "listLostServices",
+        "dismissLosses",
         "setRule",
         "release",
         "rollBackRule",

@@ -9,7 +9,7 @@ from typing import Any
 import orjson
 import pytest
 
-from artemis.api.config.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings, PushSettings
 from artemis.api.protocols.artemis.push import java_heartbeat
 from tests.support.http import camel_instance
 from tests.support.java_client.websocket import WebSocket
@@ -34,6 +34,18 @@ async def test_the_registration_dance() -> None:
         [failed] = answer["failedInstances"]
         assert (failed["errorCode"], failed["instance"]) == ("data-not-found", camel_instance("svc1", "i1"))
         await registered(cluster["n2"], "i1")
+        assert await talk.ask(beat("i1")) == SUCCESS
+
+
+@played
+async def test_a_slow_cluster_extends_the_timeout_of_a_heartbeat() -> None:
+    node = LoopbackCluster("n1")["n1"]
+    await registered(node, "i1")
+    node.delay_ms = 200
+    settings = HttpSettings(push=PushSettings(heartbeat_timeout_ms=50))
+    async with serving(node, settings) as site, site.open(HEARTBEAT) as talk:
+        assert code_of(await talk.ask(beat("i1"))) == "service-unavailable"
+        node.allowance_ms = 20_000
         assert await talk.ask(beat("i1")) == SUCCESS
 
 

@@ -11,7 +11,7 @@ from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import records
 from artemis.consensus.storage.journal import Journal
 from artemis.errors import DataDamaged
-from tests.simulation.disk import Crashed, SimDisk, StepQueue
+from tests.simulation.harness.disk import Crashed, SimDisk, StepQueue
 
 State = tuple[tuple[LogEntry, ...], int, str | None]
 

@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from artemis.consensus.members import MEMBERS
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage.journal import Journal
-from tests.simulation.disk import Crashed, SimDisk, StepQueue
+from tests.simulation.harness.disk import Crashed, SimDisk, StepQueue
 from tests.support.examples import examples
 
 State = tuple[tuple[LogEntry, ...], int, str | None]

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from artemis.consensus.storage.journal import Journal
-from tests.simulation.disk import SimDisk
+from tests.simulation.harness.disk import SimDisk
 from tests.support.examples import examples
 
 T = TypeVar("T")

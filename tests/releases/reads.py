@@ -110,7 +110,7 @@ def status_reads(service):
     yield "watch?since=now&wait=0", None
     for path in ("services", "services?trouble=true", "instances", f"instances?service={service}", "history"):
         yield path, None
-    for path in ("machines", "regions"):
+    for path in ("machines", "regions", f"lost-services?text={service}"):
         yield path, None
     yield f"history?service={service}", None
     yield "why?ip=127.0.1.1", None

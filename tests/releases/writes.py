@@ -147,6 +147,7 @@ class Writer:
             self.send("POST", f"/api/registry/{operation}", body)
         self.register(instance(service, "expired", lease_ttl_ms=1000))
         wait_for(lambda: "expired" not in self.listed(service), "the lease expires")
+        self.send("POST", "/api/lost-services/dismiss", {"service_ids": [service]})
 
     def java(self, service):
         body = {"instances": [camel(instance(service, "java"))]}

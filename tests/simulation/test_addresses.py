@@ -6,10 +6,10 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.admin.probes import is_ready, serves_stale_reads
-from tests.simulation.actions import Actions
-from tests.simulation.directed import converge, engine_of, followers_of, leader_of, quick_cluster, settle, write
-from tests.simulation.scenario import Run
-from tests.simulation.settings import RARE_STEPS, Settings
+from tests.simulation.harness.actions import Actions
+from tests.simulation.harness.directed import converge, engine_of, followers_of, leader_of, quick_cluster, settle, write
+from tests.simulation.harness.scenario import Run
+from tests.simulation.harness.settings import RARE_STEPS, Settings
 
 
 def status_of(cluster, node):

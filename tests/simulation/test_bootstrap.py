@@ -11,8 +11,8 @@ from artemis.consensus.bootstrap import Bootstrap
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.messages import IntroductionReply
 from artemis.errors import Unavailable
-from tests.simulation.clients import FOREVER_MS, register
-from tests.simulation.directed import (
+from tests.simulation.harness.clients import FOREVER_MS, register
+from tests.simulation.harness.directed import (
     engine_of,
     followers_of,
     leader_of,
@@ -23,7 +23,7 @@ from tests.simulation.directed import (
     settled_cluster,
     write,
 )
-from tests.simulation.world import Violation
+from tests.simulation.harness.world import Violation
 
 
 def test_a_cluster_begins_when_all_its_members_run() -> None:

@@ -10,9 +10,9 @@ import pytest
 from artemis.catalog import part
 from artemis.catalog.commands import Condition
 from artemis.model import Record
-from tests.simulation.cas_scenario import CasRun
-from tests.simulation.settings import Settings, swarm
-from tests.simulation.world import Violation, World
+from tests.simulation.harness.cas_scenario import CasRun
+from tests.simulation.harness.settings import Settings, swarm
+from tests.simulation.harness.world import Violation, World
 
 SECONDS = 8.0
 SEEDS = range(1, 7)

@@ -7,8 +7,8 @@ from typing import NamedTuple
 import pytest
 
 from artemis.api.service.checks.results import PASS
-from tests.simulation.checks import BUSY, OVERLOADED, REFUSED, SILENT, CheckScenario
-from tests.simulation.directed import followers_of, leader_of, settle
+from tests.simulation.harness.checks import BUSY, OVERLOADED, REFUSED, SILENT, CheckScenario
+from tests.simulation.harness.directed import followers_of, leader_of, settle
 
 ALL = range(1, 25)
 """Enough instances for every ranking and for phases all over an interval, and too few for protection."""

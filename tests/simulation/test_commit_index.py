@@ -6,8 +6,8 @@ import pytest
 
 from artemis.consensus import leadership
 from artemis.errors import ArtemisError
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import engine_of, followers_of, leader_of, names_on, quick_cluster, write
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import engine_of, followers_of, leader_of, names_on, quick_cluster, write
 
 QUIET_S = 0.05
 """Much longer than a write, and shorter than the heartbeat interval."""

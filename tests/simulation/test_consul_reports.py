@@ -10,10 +10,10 @@ from base64 import b64decode, b64encode
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from tests.simulation.http import Frontends
-from tests.simulation.http_calls import Exchange, Request
-from tests.simulation.scenario import Run
-from tests.simulation.settings import Settings
+from tests.simulation.harness.http import Frontends
+from tests.simulation.harness.http_calls import Exchange, Request
+from tests.simulation.harness.scenario import Run
+from tests.simulation.harness.settings import Settings
 
 LIFETIME_S = 20
 """Of a session with a TTL of 10 s."""

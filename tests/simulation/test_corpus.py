@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation import plans, shrink
-from tests.simulation.run import replay
+from tests.simulation.harness import plans, shrink
+from tests.simulation.harness.run import replay
 
 CORPUS = sorted((Path(__file__).parent / "corpus").glob("*.json"))
 PLANTED = [path for path in CORPUS if plans.load(path).plant]

@@ -8,11 +8,11 @@ from artemis.catalog.commands import Register
 from artemis.consensus.digests import MISMATCH_GRACE_SECONDS
 from artemis.consensus.engine import Engine
 from artemis.errors import ArtemisError, Unavailable
-from tests.simulation import damage
-from tests.simulation.clients import FOREVER_MS, Answer, register
-from tests.simulation.cluster import Cluster
-from tests.simulation.damage import DAMAGES
-from tests.simulation.directed import converge, followers_of, leader_of, names_on, settled_cluster, write
+from tests.simulation.harness import damage
+from tests.simulation.harness.clients import FOREVER_MS, Answer, register
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.damage import DAMAGES
+from tests.simulation.harness.directed import converge, followers_of, leader_of, names_on, settled_cluster, write
 
 FOUND_WITHIN = 3.0
 """Seconds: a checkpoint each second of lease time, and the way of the answers."""

@@ -6,8 +6,8 @@ import errno
 
 import pytest
 
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import converge, engine_of, leader_of, settled_cluster, write
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import converge, engine_of, leader_of, settled_cluster, write
 
 
 @pytest.fixture

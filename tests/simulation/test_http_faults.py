@@ -14,16 +14,16 @@ from artemis.api.service.context import Deadline
 from artemis.consensus import engine
 from artemis.part import StateLimits
 from artemis.registry import Registry
-from tests.simulation.http_scenario import HttpRun, drawn
-from tests.simulation.scenario import Report
-from tests.simulation.settings import Settings
-from tests.simulation.world import Violation
+from tests.simulation.harness.http_scenario import HttpRun, drawn
+from tests.simulation.harness.scenario import Report
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import Violation
 from tests.support.forks import printed_with
 
 SECONDS = 15.0
 
 REPLAY = """
-from tests.simulation.http_scenario import drawn
+from tests.simulation.harness.http_scenario import drawn
 print(drawn(7).run(4.0).digest, drawn(2).run(4.0).digest)
 """
 
@@ -57,7 +57,7 @@ def test_no_write_takes_effect_after_its_time_budget() -> None:
 
 @pytest.mark.tools
 def test_a_node_that_acts_on_old_requests_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Deadline, "remaining_ms", lambda self: self.timeout_ms)
+    monkeypatch.setattr(Deadline, "remaining", lambda self, node: Deadline(self.timeout_ms))
     with pytest.raises(Violation, match="overdue after"):
         run_long_pauses(range(1, 15))
 

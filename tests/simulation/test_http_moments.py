@@ -8,12 +8,12 @@ import pytest
 
 from artemis.api.server.slow_clients import RECEIVE_SECONDS
 from artemis.catalog.commands import Unregister
-from tests.simulation.clients import FOREVER_MS, elements_of, key, register
-from tests.simulation.http import Connection
-from tests.simulation.http_calls import OUTCOME, WELL, Exchange, Reply, Request, Trouble, get, write_outcome
-from tests.simulation.http_clients import body_of, seen_in
-from tests.simulation.http_scenario import HttpRun
-from tests.simulation.settings import Settings
+from tests.simulation.harness.clients import FOREVER_MS, elements_of, key, register
+from tests.simulation.harness.http import Connection
+from tests.simulation.harness.http_calls import OUTCOME, WELL, Exchange, Reply, Request, Trouble, get, write_outcome
+from tests.simulation.harness.http_clients import body_of, seen_in
+from tests.simulation.harness.http_scenario import HttpRun
+from tests.simulation.harness.settings import Settings
 
 REQUEST_ID = {"x-artemis-request-id": "r-1"}
 PATIENCE = 10.0

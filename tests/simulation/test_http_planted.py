@@ -20,8 +20,8 @@ from artemis.consensus.node import RegistryNode
 from artemis.consensus.proposals import PendingProposals
 from artemis.outcomes import Unregistered
 from artemis.part import Command
-from tests.simulation.http_scenario import drawn
-from tests.simulation.world import Violation
+from tests.simulation.harness.http_scenario import drawn
+from tests.simulation.harness.world import Violation
 
 pytestmark = pytest.mark.tools
 

@@ -9,7 +9,7 @@ import pytest
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.messages import Introduction
 from artemis.errors import InvalidInput
-from tests.simulation.directed import (
+from tests.simulation.harness.directed import (
     converge,
     engine_of,
     followers_of,
@@ -21,8 +21,8 @@ from tests.simulation.directed import (
     settled_cluster,
     write,
 )
-from tests.simulation.foreign import ForeignNodes
-from tests.simulation.world import Violation
+from tests.simulation.harness.foreign import ForeignNodes
+from tests.simulation.harness.world import Violation
 from tests.support.membership import changed, cluster_of, join, leave, start_unobserved, voters_on
 
 

@@ -8,12 +8,13 @@ import pytest
 
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.digests import IDLE_REPORT_SECONDS
+from artemis.consensus.response_times import PING_SECONDS
 from artemis.consensus.settings import Limits, Timing
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import counted_steps, leader_of, settle
-from tests.simulation.settings import Settings
-from tests.simulation.world import World
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import counted_steps, leader_of, settle
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import World
 
 
 def resting() -> Cluster:
@@ -30,7 +31,8 @@ def test_a_node_at_rest_steps_a_few_times_per_second(monkeypatch: pytest.MonkeyP
     messages = cluster.network.messages
     cluster.world.run_for(10.0)
     reports = 3 * 2 / IDLE_REPORT_SECONDS  # each to both others
-    heartbeats = ((cluster.network.messages - messages) / 10 - reports) / 4  # to two followers and back
+    pings = 3 * 2 * 2 / PING_SECONDS  # to both others, and back
+    heartbeats = ((cluster.network.messages - messages) / 10 - reports - pings) / 4  # to two followers and back
     assert 9 <= heartbeats <= 10.5, "heartbeats leave when they are due"
     for name in cluster.members:
         # A follower looks five times per second whether it still runs; the leader at each heartbeat.

@@ -16,12 +16,12 @@ from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.outcomes import Renewed
 from artemis.part import Command
 from jepsen_lite.tails import Ended, summary
-from tests.simulation.clients import Answer, Door, key, register
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import leader_of, settle
-from tests.simulation.lease_tails import LeaseTails
-from tests.simulation.settings import Settings
-from tests.simulation.world import World
+from tests.simulation.harness.clients import Answer, Door, key, register
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import leader_of, settle
+from tests.simulation.harness.lease_tails import LeaseTails
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import World
 
 LATE_SECONDS_MAX = 1.0
 """What is promised for the late tail."""

@@ -6,12 +6,12 @@ import pytest
 
 from artemis.deduplication import Deduplication
 from artemis.leases.table import LeaseTable
-from tests.simulation import history as histories
-from tests.simulation.history import History, Operation
-from tests.simulation.linearizability import contradictions, uncertified
-from tests.simulation.scenario import Run
-from tests.simulation.settings import Settings, swarm
-from tests.simulation.world import World
+from tests.simulation.harness import history as histories
+from tests.simulation.harness.history import History, Operation
+from tests.simulation.harness.linearizability import contradictions, uncertified
+from tests.simulation.harness.scenario import Run
+from tests.simulation.harness.settings import Settings, swarm
+from tests.simulation.harness.world import World
 
 SECONDS = 20.0
 

@@ -1,4 +1,4 @@
-"""Locks and primaries in simulated runs. ``mutants_of_locks`` shows that these runs find a broken promise."""
+"""Locks and primaries in simulated runs. ``mutants/of_locks`` shows that these runs find a broken promise."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation.locks import LocksRun, drawn
-from tests.simulation.mutant import faults
+from tests.simulation.harness.locks import LocksRun, drawn
+from tests.simulation.mutants.mutant import faults
 
 SITUATIONS = {"tenure", "handover", "waiter died"}
 RARER_SITUATIONS = {"holder died", "revoked: operator", "revoked: moved", "revoked: unavailable"}

@@ -13,11 +13,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.simulation.http_clients import TroubleRates
-from tests.simulation.http_scenario import HttpRun, HttpWays
-from tests.simulation.mutant import faults
-from tests.simulation.mutants_of_requests import call_unknown_writes_failed
-from tests.simulation.world import Violation
+from tests.simulation.harness.http_clients import TroubleRates
+from tests.simulation.harness.http_scenario import HttpRun, HttpWays
+from tests.simulation.harness.world import Violation
+from tests.simulation.mutants.mutant import faults
+from tests.simulation.mutants.of_requests import call_unknown_writes_failed
 
 SECONDS = 10.0
 SEEDS = range(1, 5)

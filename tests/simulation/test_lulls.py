@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation.directed import counted_steps
-from tests.simulation.run import drawn
-from tests.simulation.scenario import Run
-from tests.simulation.settings import RARE_STEPS, Settings
+from tests.simulation.harness.directed import counted_steps
+from tests.simulation.harness.run import drawn
+from tests.simulation.harness.scenario import Run
+from tests.simulation.harness.settings import RARE_STEPS, Settings
 
 MARGIN = 0.001
 

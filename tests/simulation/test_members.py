@@ -10,8 +10,8 @@ from artemis.consensus.members import ChangeVerb, ConfigChange
 from artemis.consensus.messages import MembersReply, StateDigest, TimeoutNow, VoteGranted
 from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import (
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import (
     converge,
     engine_of,
     followers_of,
@@ -22,7 +22,7 @@ from tests.simulation.directed import (
     settled_cluster,
     write,
 )
-from tests.simulation.world import Violation
+from tests.simulation.harness.world import Violation
 from tests.support.membership import changed, cluster_of, join, leave, voters_on
 
 SMALL_LOG = Limits(snapshot_log_entries=10, snapshot_trailing_entries=1)

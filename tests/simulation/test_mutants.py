@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation import mutants
-from tests.simulation.mutant import MUTANTS, Seeds
+from tests.simulation.mutants import runner
+from tests.simulation.mutants.mutant import MUTANTS, Seeds
 
 pytestmark = pytest.mark.tools
 
@@ -38,19 +38,19 @@ def verdicts() -> dict[str, str]:
         timeout=TIMEOUT_S,
     )
     rows = [json.loads(line) for line in done.stdout.splitlines()]
-    assert len(rows) == len(mutants.FAST), done.stderr[-2000:]
+    assert len(rows) == len(runner.FAST), done.stderr[-2000:]
     return {row["name"]: row["found"] for row in rows}
 
 
 @pytest.mark.timeout(TIMEOUT_S + 60)
-@pytest.mark.parametrize("name", mutants.FAST)
+@pytest.mark.parametrize("name", runner.FAST)
 def test_a_planted_bug_is_found(name: str, verdicts: dict[str, str]) -> None:
     assert verdicts[name], f"{name} survives: python -m tests.simulation.mutants --only {name}"
 
 
 def test_without_a_planted_bug_the_same_runs_are_clean() -> None:
     for planted in MUTANTS.values():
-        if isinstance(planted.by, Seeds) and planted.name in mutants.FAST:
+        if isinstance(planted.by, Seeds) and planted.name in runner.FAST:
             planted.by.run(planted.by.known, planted.by.settings).run(CLEAN_SECONDS)
 
 
@@ -60,4 +60,4 @@ def test_every_guard_of_the_table_has_its_mutants() -> None:
     assert {"A", "B", "C", "D1", "D4", "E", "F", "G1", "G2", "G3", "G4", "J2", "J3", "J4", "K", "L", "N7"} <= {
         planted.breaks for planted in MUTANTS.values()
     }
-    assert set(mutants.FAST) <= set(MUTANTS)
+    assert set(runner.FAST) <= set(MUTANTS)

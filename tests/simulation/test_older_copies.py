@@ -7,8 +7,8 @@ import pytest
 from artemis.consensus import rollback_detection
 from artemis.consensus.messages import AppendEntries, TimeProof
 from artemis.consensus.raft.append_check import SafetyViolation
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import (
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import (
     engine_of,
     followers_of,
     leader_of,
@@ -18,7 +18,7 @@ from tests.simulation.directed import (
     settled_cluster,
     write,
 )
-from tests.simulation.world import Violation
+from tests.simulation.harness.world import Violation
 
 LEARNED_SECONDS = 3.0
 """Until all members have stored how far the others are."""

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from artemis.api.jobs.overload import OverloadReporter
-from artemis.api.service.overload import Pressure
+from artemis.api.load.verdict import OverloadReporter, Pressure
 from artemis.catalog.commands import Renew
 from artemis.errors import Unavailable
+from artemis.evidence import Evidence, Renewal
 from artemis.outcomes import Renewed
-from tests.simulation.clients import elements_of, key, register
-from tests.simulation.directed import followers_of, leader_of, quick_cluster
+from tests.simulation.harness.clients import elements_of, key, register
+from tests.simulation.harness.directed import followers_of, leader_of, quick_cluster
 
 TTL_S = 10
 TIMEOUT_S = 0.1
@@ -25,7 +25,11 @@ class Application:
         self.cluster, self.member, self.engine = cluster, member, cluster.engine(member)
         self.pressure = Pressure()
         report = partial(self.engine.proposals.report_overload, member)
-        node = SimpleNamespace(serving_status=self.engine.readiness.serving_status, report_overload=report)
+        node = SimpleNamespace(
+            serving_status=self.engine.readiness.serving_status,
+            report_overload=report,
+            registry=self.engine.state.registry,
+        )
         self.reporter = OverloadReporter(node)
         self.engine.proposals.propose(register("s", ("a",), TTL_S * 1000), None, 5_000, lambda _: None)
         assert cluster.world.run_until_true(self.is_listed, within=5)
@@ -52,7 +56,7 @@ class Application:
 
     def on_outcome(self, outcome):
         if not isinstance(outcome, Renewed):
-            self.pressure.failed_heartbeats += 1
+            self.pressure.failed.add(Renewal(key("s", "a")), 1)
 
 
 @pytest.mark.sample(1)
@@ -73,11 +77,23 @@ def test_a_slow_member_evicts_nobody_and_the_hold_ends_with_the_overload(members
     assert cluster.world.run_until_true(lambda: not application.is_listed(), within=2 * TTL_S)
 
 
-def test_no_report_is_sent_while_a_member_of_an_older_version_could_not_read_it():
+@pytest.mark.parametrize(
+    ("log_format", "evidence", "causes"),
+    [
+        (7, Evidence("cpu", everything=True), []),
+        (8, Evidence("lag", (Renewal(key("s", "a")),)), ["unknown"]),
+        (8, Evidence("cpu", origins=(1,)), ["unknown"]),
+        (8, Evidence("throttled", origins=(1, 2)), ["unknown"]),
+        (8, Evidence("throttled", origins=(1,)), []),
+        (9, Evidence("lag", (Renewal(key("s", "a")),)), ["lag"]),
+        (9, Evidence("lag", (Renewal(key("s", "unknown")),)), []),
+    ],
+)
+def test_a_report_is_as_precise_as_the_log_format_allows(log_format, evidence, causes):
     cluster = quick_cluster("upgrading")
-    engine = cluster.engine(followers_of(cluster)[0])
-    engine.state.registry.log_format, log_format = 7, engine.state.registry.log_format
-    engine.proposals.report_overload(engine.node_id)
+    engine = Application(cluster, followers_of(cluster)[0]).engine
+    engine.state.registry.log_format, log_format = log_format, engine.state.registry.log_format
+    engine.proposals.report_overload(engine.node_id, evidence)
     engine.state.registry.log_format = log_format
     cluster.world.run_for(1)
-    assert not cluster.engine(leader_of(cluster)).state.registry.overload.members
+    assert [each.cause for each in cluster.engine(leader_of(cluster)).state.registry.overloaded] == causes

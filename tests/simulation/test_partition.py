@@ -19,13 +19,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from artemis.consensus.settings import Limits
-from tests.simulation.clients import SERVICES, Client
-from tests.simulation.history import Kind
-from tests.simulation.invariants import Invariants
-from tests.simulation.mutants_of_raft import acknowledge_before_the_disk, truncate_what_matches
-from tests.simulation.scenario import Run
-from tests.simulation.settings import Settings
-from tests.simulation.world import Violation
+from tests.simulation.harness.clients import SERVICES, Client
+from tests.simulation.harness.history import Kind
+from tests.simulation.harness.invariants import Invariants
+from tests.simulation.harness.scenario import Run
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import Violation
+from tests.simulation.mutants.of_raft import acknowledge_before_the_disk, truncate_what_matches
 from tests.support.examples import examples
 
 Target = str

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from artemis.consensus.settings import Limits
-from tests.simulation import plans
-from tests.simulation.actions import Actions
-from tests.simulation.cluster import Cluster
-from tests.simulation.plans import Plan, PlannedClient, PlannedEvent, PlannedRun
-from tests.simulation.predicates import parse
-from tests.simulation.run import drawn
-from tests.simulation.settings import Settings
-from tests.simulation.world import World
+from tests.simulation.harness import plans
+from tests.simulation.harness.actions import Actions
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.plans import Plan, PlannedClient, PlannedEvent, PlannedRun
+from tests.simulation.harness.predicates import parse
+from tests.simulation.harness.run import drawn
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import World
 from tests.support.forks import printed_with
 
 pytestmark = pytest.mark.tools
@@ -39,7 +39,9 @@ def test_a_plan_is_the_same_run_under_any_hash_seed(tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
     path.write_text(plans.dumps(plans.recorded(run, 4.0)))
     for hash_seed in ("0", "12345"):
-        assert f"trace {report.digest}" in printed_with(hash_seed, "-m", "tests.simulation.run", "--plan", str(path))
+        assert f"trace {report.digest}" in printed_with(
+            hash_seed, "-m", "tests.simulation.harness.run", "--plan", str(path)
+        )
 
 
 def test_a_plan_survives_its_file() -> None:

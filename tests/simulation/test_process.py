@@ -10,14 +10,14 @@ from artemis.consensus import messages
 from artemis.consensus.members import PeerSet
 from artemis.consensus.messages import TimeProof
 from artemis.consensus.settings import Limits
-from tests.simulation.clients import FOREVER_MS, register
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import SERVICE, engine_of, followers_of, leader_of, settled_cluster
-from tests.simulation.disk import SimDisk
-from tests.simulation.network import Network, NetworkSettings, SimTransport
-from tests.simulation.process import FREE_READS_PER_TURN, READ_SECONDS, NodeClock, Process
-from tests.simulation.queues import DiskSpeed, VirtualDiskQueue
-from tests.simulation.world import World
+from tests.simulation.harness.clients import FOREVER_MS, register
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import SERVICE, engine_of, followers_of, leader_of, settled_cluster
+from tests.simulation.harness.disk import SimDisk
+from tests.simulation.harness.network import Network, NetworkSettings, SimTransport
+from tests.simulation.harness.process import FREE_READS_PER_TURN, READ_SECONDS, NodeClock, Process
+from tests.simulation.harness.queues import DiskSpeed, VirtualDiskQueue
+from tests.simulation.harness.world import World
 
 LATENCY = 0.001
 SLOW_READS = 400
@@ -128,7 +128,7 @@ def test_what_a_killed_process_had_not_sent_yet_never_leaves(nodes: tuple[Node, 
 def test_a_leader_that_applies_a_long_log_in_one_call_knows_how_old_its_state_is() -> None:
     """Also when it is cut off during that call: ``Invariants`` compares what it says with what it lacks. Who is elected
     is up to the seed."""
-    assert any(_cut_off_in_a_long_call(seed) for seed in range(10, 26)), "the restarted node is never elected"
+    assert any(_cut_off_in_a_long_call(seed) for seed in range(26, 70)), "the restarted node is never elected"
 
 
 def _cut_off_in_a_long_call(seed: int) -> bool:

@@ -7,13 +7,13 @@ import itertools
 import pytest
 
 from artemis.outcomes import Registered
-from tests.simulation import cluster as clusters
-from tests.simulation.clients import FOREVER_MS, Answer, elements_of, register
-from tests.simulation.cluster import Cluster, Machine
-from tests.simulation.directed import SERVICE, engine_of, leader_of, new_cluster, settle, settled_cluster
-from tests.simulation.lease_tails import LeaseTails
-from tests.simulation.settings import Settings
-from tests.simulation.world import World
+from tests.simulation.harness import cluster as clusters
+from tests.simulation.harness.clients import FOREVER_MS, Answer, elements_of, register
+from tests.simulation.harness.cluster import Cluster, Machine
+from tests.simulation.harness.directed import SERVICE, engine_of, leader_of, new_cluster, settle, settled_cluster
+from tests.simulation.harness.lease_tails import LeaseTails
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import World
 
 TEN_YEARS_MS = 10 * 365 * 24 * 3_600_000
 

@@ -10,8 +10,8 @@ from artemis.consensus.readiness import BEHIND_SECONDS, STUCK_SECONDS
 from artemis.consensus.status import NodeStatus
 from artemis.consensus.timer import STALL_NOT_READY_SECONDS
 from artemis.errors import Unavailable
-from tests.simulation.clients import FOREVER_MS, register
-from tests.simulation.directed import converge, engine_of, followers_of, leader_of, settled_cluster, write
+from tests.simulation.harness.clients import FOREVER_MS, register
+from tests.simulation.harness.directed import converge, engine_of, followers_of, leader_of, settled_cluster, write
 
 
 def test_a_settled_cluster_has_nothing_to_say() -> None:

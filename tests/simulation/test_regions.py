@@ -7,13 +7,13 @@ from collections import Counter
 import pytest
 
 from artemis.regions.commands import ImportBatch
-from tests.simulation.region_checks import copy_of
-from tests.simulation.regions import FOREVER_MS, LINK_FAULTS, RegionSettings, RegionsRun, drawn
+from tests.simulation.harness.region_checks import copy_of
+from tests.simulation.harness.regions import FOREVER_MS, LINK_FAULTS, RegionSettings, RegionsRun, drawn
 from tests.support.forks import printed_with
 from tests.support.replica import instance, register
 
 REPLAY = """
-from tests.simulation.regions import drawn
+from tests.simulation.harness.regions import drawn
 print(drawn(3).run(8.0))
 """
 

@@ -12,8 +12,8 @@ import pytest
 
 from artemis.catalog.commands import Renew
 from artemis.outcomes import Renewed
-from tests.simulation.clients import Door, elements_of, key, register
-from tests.simulation.directed import engine_of, leader_of, quick_cluster, settle
+from tests.simulation.harness.clients import Door, elements_of, key, register
+from tests.simulation.harness.directed import engine_of, leader_of, quick_cluster, settle
 
 SERVICE = "leased"
 TTL_S = 12.0

@@ -10,10 +10,10 @@ import pytest
 from artemis import backup
 from artemis.backup import Label
 from artemis.consensus.storage.restore import read_survivor, restore
-from tests.simulation.cluster import CLUSTER_NAME, Cluster
-from tests.simulation.directed import converge, engine_of, names_on, new_cluster, settle, settled_cluster, write
-from tests.simulation.run import drawn
-from tests.simulation.world import Violation
+from tests.simulation.harness.cluster import CLUSTER_NAME, Cluster
+from tests.simulation.harness.directed import converge, engine_of, names_on, new_cluster, settle, settled_cluster, write
+from tests.simulation.harness.run import drawn
+from tests.simulation.harness.world import Violation
 from tests.support.membership import changed, join, leave, start_unobserved
 
 

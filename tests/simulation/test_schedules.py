@@ -9,12 +9,12 @@ import pytest
 from artemis.consensus.settings import Limits
 from artemis.errors import Unavailable
 from artemis.outcomes import Registered
-from tests.simulation.clients import FOREVER_MS, Answer, elements_of, register
-from tests.simulation.cluster import Cluster
-from tests.simulation.invariants import ObservedEngine
-from tests.simulation.network import NetworkSettings
-from tests.simulation.settings import Settings
-from tests.simulation.world import World
+from tests.simulation.harness.clients import FOREVER_MS, Answer, elements_of, register
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.invariants import ObservedEngine
+from tests.simulation.harness.network import NetworkSettings
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import World
 
 ELECTION_SECONDS_MAX = 2.0
 """Two followers that campaign together, once, and a slow answer."""

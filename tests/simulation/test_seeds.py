@@ -1,7 +1,8 @@
 """Whole runs: a swarm of faults over the real engine, every invariant, and the same again from the same seed.
 
 ``ARTEMIS_SIMULATION_SEED`` (any text, such as a date or a commit id) chooses the fresh seeds. A seed is in the name of
-its test and in every violation, and ``python -m tests.simulation.run --seed N --seconds 30 --trace`` runs it again.
+its test and in every violation, and ``python -m tests.simulation.harness.run --seed N --seconds 30 --trace``
+replays it.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from random import Random
 
 import pytest
 
-from tests.simulation.run import simulate
+from tests.simulation.harness.run import simulate
 from tests.support.forks import printed_with
 
 SECONDS = 30.0
@@ -23,7 +24,7 @@ A seed is a schedule only as long as neither the engine nor the simulator change
 schedule in ``test_schedules`` or in the unit tests."""
 
 REPLAY = """
-from tests.simulation.run import simulate
+from tests.simulation.harness.run import simulate
 print(simulate(34, 8.0).digest, simulate(7, 8.0).digest)
 """
 

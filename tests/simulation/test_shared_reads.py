@@ -9,9 +9,9 @@ import pytest
 from artemis.consensus.messages import Message
 from artemis.consensus.reads import PROBE_ALL_AFTER_SECONDS
 from artemis.errors import ArtemisError
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import engine_of, followers_of, leader_of, quick_cluster, settled_cluster
-from tests.simulation.invariants import ObservedEngine
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import engine_of, followers_of, leader_of, quick_cluster, settled_cluster
+from tests.simulation.harness.invariants import ObservedEngine
 
 READ_MESSAGES = ("ReadIndexRequest", "ReadIndexReply", "ReadProbe", "ReadProbeReply")
 

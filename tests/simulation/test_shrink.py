@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation import plans, shrink
-from tests.simulation.mutant import faults
-from tests.simulation.plants import planted
-from tests.simulation.scenario import Run
-from tests.simulation.settings import Settings
-from tests.simulation.shrink import Shrinker, ddmin, failure_of, kind_of
-from tests.simulation.world import Violation
+from tests.simulation.harness import plans, shrink
+from tests.simulation.harness.plants import planted
+from tests.simulation.harness.scenario import Run
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.shrink import Shrinker, ddmin, failure_of, kind_of
+from tests.simulation.harness.world import Violation
+from tests.simulation.mutants.mutant import faults
 
 pytestmark = pytest.mark.tools
 

@@ -13,8 +13,8 @@ from artemis.health.commands import CheckResult, Report, ReportTtl, TtlResult
 from artemis.keys.model import DeletePrefix, WriteKeys
 from artemis.model import InstanceKey
 from artemis.transactions import Transaction
-from tests.simulation.clients import FOREVER_MS, register
-from tests.simulation.directed import (
+from tests.simulation.harness.clients import FOREVER_MS, register
+from tests.simulation.harness.directed import (
     SERVICE,
     engine_of,
     followers_of,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import engine_of, followers_of, leader_of, new_cluster, quick_cluster, write
-from tests.simulation.slowness import ADAPT_SECONDS, SlowRun, await_leader, lack_of_progress, send_requests
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import engine_of, followers_of, leader_of, new_cluster, quick_cluster, write
+from tests.simulation.harness.progress import ADAPT_SECONDS, await_leader, lack_of_progress, send_requests
+from tests.simulation.harness.slowness import SlowRun
 
 THROTTLED_TIMEOUT_MS = 6000
 
@@ -165,11 +166,11 @@ def test_the_status_tells_a_slow_disk_from_a_shortage_of_cpu() -> None:
     assert not any(peer.slow_disk or peer.short_of_cpu for peer in leader.readiness.status().peers)
 
 
-@pytest.mark.ci_sample(4)
+@pytest.mark.ci_sample(12)
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
-def test_a_quorum_makes_progress_under_generated_slowness(seed: int) -> None:
-    SlowRun(seed).run(20)
+@pytest.mark.parametrize(("seed", "members"), [(seed, 3 + seed % 2 * 2) for seed in range(40)])
+def test_a_quorum_makes_progress_under_generated_slowness(seed: int, members: int) -> None:
+    SlowRun(seed, members).run(15)
 
 
 def test_a_hung_disk_does_not_pile_up_messages_and_its_recovery_causes_no_election() -> None:

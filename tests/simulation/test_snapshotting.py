@@ -12,10 +12,18 @@ from artemis.consensus import applied_state
 from artemis.consensus.messages import SnapshotChunk, SnapshotReply
 from artemis.consensus.settings import Limits
 from artemis.registry import Registry
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import converge, engine_of, followers_of, leader_of, settle, settled_cluster, write
-from tests.simulation.disk import SimDisk
-from tests.simulation.world import Violation
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import (
+    converge,
+    engine_of,
+    followers_of,
+    leader_of,
+    settle,
+    settled_cluster,
+    write,
+)
+from tests.simulation.harness.disk import SimDisk
+from tests.simulation.harness.world import Violation
 
 SNAPSHOT_PREFIX = "snapshot-"
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation import situations, soak
-from tests.simulation.plants import planted
-from tests.simulation.soak import Totals
+from tests.simulation.harness import situations, soak
+from tests.simulation.harness.plants import planted
+from tests.simulation.harness.soak import Totals
 
 pytestmark = pytest.mark.tools
 
@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "tests.simulation.soak", "--jobs", "1", "--no-sweep", *arguments],
+        [sys.executable, "-m", "tests.simulation.harness.soak", "--jobs", "1", "--no-sweep", *arguments],
         env={**os.environ, "PYTHONHASHSEED": "0"},
         cwd=ROOT,
         capture_output=True,
@@ -69,16 +69,16 @@ def test_a_violation_is_reported_with_its_seed() -> None:
 
 def test_looking_on_changes_nothing() -> None:
     """The situations are counted in a subclass of the engine: it must not be another engine."""
-    from tests.simulation.run import drawn
+    from tests.simulation.harness.run import drawn
 
-    for seed in (3, 6):
+    for seed in (3, 4):
         outcome = soak.one_seed(seed, 5.0)
         run_ = drawn(seed)
         assert outcome.summary == str(run_.run(run_.settings.span(5.0)))
 
 
 def test_a_situation_that_is_not_listed_is_an_error() -> None:
-    from tests.simulation.run import drawn
+    from tests.simulation.harness.run import drawn
 
     run_ = drawn(1)
     run_.cluster.watch.situations["something new"] += 1

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from tests.simulation import sweep
-from tests.simulation.plants import planted
+from tests.simulation.harness import sweep
+from tests.simulation.harness.plants import planted
 
 USUAL_STRIDES: dict[sweep.Script, int] = {"usual": 17, "members": 307}
 

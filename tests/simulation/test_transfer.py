@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.simulation.clients import FOREVER_MS, Answer, register
-from tests.simulation.directed import engine_of, followers_of, leader_of, settled_cluster
+from tests.simulation.harness.clients import FOREVER_MS, Answer, register
+from tests.simulation.harness.directed import engine_of, followers_of, leader_of, settled_cluster
 
 
 def test_leadership_moves_within_a_heartbeat_and_waiting_writes_go_to_the_successor() -> None:

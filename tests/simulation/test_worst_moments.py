@@ -11,12 +11,12 @@ from artemis.consensus.messages import Forward, ReadProbeReply, VoteGranted, Vot
 from artemis.consensus.proposals import CLOCK_BEHIND_MS
 from artemis.outcomes import Registered
 from artemis.registry import Registry
-from tests.simulation.clients import FOREVER_MS, Answer, register
-from tests.simulation.cluster import Cluster
-from tests.simulation.directed import converge, engine_of, followers_of, leader_of, quick_cluster, write
-from tests.simulation.network import Connection
-from tests.simulation.settings import Settings
-from tests.simulation.world import Violation, World
+from tests.simulation.harness.clients import FOREVER_MS, Answer, register
+from tests.simulation.harness.cluster import Cluster
+from tests.simulation.harness.directed import converge, engine_of, followers_of, leader_of, quick_cluster, write
+from tests.simulation.harness.network import Connection
+from tests.simulation.harness.settings import Settings
+from tests.simulation.harness.world import Violation, World
 from tests.support.member import Member
 
 

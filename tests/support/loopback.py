@@ -105,7 +105,8 @@ class LoopbackNode:
     """One member. Implements ``ReplicatedRegistry``.
 
     ``follows`` False: it applies what others propose only when it proposes or waits itself. ``cut_off``: it reaches no
-    majority. ``loses_answers``: that many proposals are applied, and then their answer is lost.
+    majority. ``loses_answers``: that many proposals are applied, and then their answer is lost. ``delay_ms``:
+    how long a proposal or a barrier takes.
     """
 
     def __init__(self, cluster: LoopbackCluster, node_id: str, limits: StateLimits | None) -> None:
@@ -117,6 +118,8 @@ class LoopbackNode:
         self.ready = True
         self.reasons: tuple[str, ...] = ()
         self.apply_lag_ms = 0
+        self.delay_ms = 0
+        self.allowance_ms = 0
         self.disconnected: set[str] = set()
         self.serving: dict[str, bool | None] = {}
         """What other members say of their state (``PeerStatus.serves``). By default all serve."""
@@ -136,16 +139,17 @@ class LoopbackNode:
         *,
         request: RequestId | None = None,
         timeout_ms: int,
+        extension_ms_max: int = 0,
         address: str | None = None,
     ) -> Outcome:
-        await asyncio.sleep(0)
+        await self._delay(timeout_ms, extension_ms_max)
         if self.cluster.leader_id is None:
             raise Unavailable("no leader is known", definite=True)
         self.proposed.append(command)
         if self.cut_off:
             raise Unavailable(f"no majority within {timeout_ms} ms", definite=False)
         self._seq += 1
-        expires_at_ms = self.cluster.clock_ms + timeout_ms
+        expires_at_ms = self.cluster.clock_ms + timeout_ms + min(self.allowance_ms, extension_ms_max)
         proposal = Proposal(self.node_id, 1, self._seq, request, expires_at_ms, command, address)
         index = self.cluster.order(proposal)
         outcomes = self.catch_up()
@@ -160,14 +164,21 @@ class LoopbackNode:
         assert outcome is not None
         return outcome
 
-    async def barrier(self, *, timeout_ms: int) -> None:
-        self.barriers += 1
+    async def _delay(self, timeout_ms: int, extension_ms_max: int) -> None:
         await asyncio.sleep(0)
+        for waited_ms in range(0, self.delay_ms, 100):
+            if waited_ms >= timeout_ms + min(self.allowance_ms, extension_ms_max):
+                raise Unavailable("the cluster is too slow", definite=True)
+            await asyncio.sleep(0.1)
+
+    async def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
+        self.barriers += 1
+        await self._delay(timeout_ms, extension_ms_max)
         if self.cut_off or self.cluster.leader_id is None:
             raise Unavailable(f"no leader confirmed the read within {timeout_ms} ms", definite=True)
         self.catch_up()
 
-    async def applied(self, revision: int, *, timeout_ms: int) -> None:
+    async def applied(self, revision: int, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         await asyncio.sleep(0)
         if not self.cut_off:
             self.catch_up()
@@ -193,6 +204,7 @@ class LoopbackNode:
             first_log_index=1,
             snapshot_index=0,
             apply_lag_ms=self.apply_lag_ms,
+            allowance_ms=self.allowance_ms,
             ready=self.ready,
             reasons=self.reasons,
             cluster_id=self.cluster.cluster_id,
@@ -223,7 +235,7 @@ class LoopbackNode:
         ]
         return MemberList(tuple(rows), configuration.removed)
 
-    async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
+    async def change_members(self, change: ConfigChange, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         await asyncio.sleep(0)
         if self.cut_off or self.cluster.leader_id is None:
             raise Unavailable(f"no majority within {timeout_ms} ms", definite=not self.cut_off)

@@ -25,7 +25,7 @@ from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.status import Role
 from artemis.consensus.storage.journal import Journal
-from tests.simulation.disk import SimDisk
+from tests.simulation.harness.disk import SimDisk
 
 T = TypeVar("T")
 

@@ -8,8 +8,8 @@ from functools import partial
 from artemis.consensus.members import Address, ChangeVerb, ConfigChange
 from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError
-from tests.simulation.cluster import Cluster, Machine
-from tests.simulation.directed import (
+from tests.simulation.harness.cluster import Cluster, Machine
+from tests.simulation.harness.directed import (
     engine_of,
     leader_of,
     new_cluster,

@@ -61,9 +61,11 @@ def renew_keys(*keys: InstanceKey) -> Renew:
     return Renew(keys=keys)
 
 
-def through_bytes(clock_ms: int, *proposals: Proposal, log_format: int = LOG_FORMAT, at_ms: int = 0) -> Entry:
+def through_bytes(
+    clock_ms: int, *proposals: Proposal, log_format: int = LOG_FORMAT, at_ms: int = 0, grace_ms: int = 0
+) -> Entry:
     encoded = [encode_proposal(proposal) for proposal in proposals]
-    return decode_entry(encode_entry(clock_ms, encoded, log_format, at_ms))
+    return decode_entry(encode_entry(clock_ms, encoded, log_format, at_ms, grace_ms))
 
 
 def frozen_bytes(registry: Registry) -> bytes:
@@ -77,8 +79,11 @@ class Replica:
         self.registry = Registry(limits)
         self.log_format = log_format
         self.clock_ms = 0
+        self.grace_ms = 0
         self.epoch_ms = 0
         """Wall clock at the beginning of the lease clock. 0: entries are not dated."""
+        self.address: str | None = None
+        """The client address of what ``propose`` proposes."""
         self._seq = 0
 
     def propose(
@@ -95,12 +100,14 @@ class Replica:
         if seq is None:
             self._seq += 1
             seq = self._seq
-        proposal = Proposal(origin, incarnation, seq, request, expires_at_ms, command)
+        proposal = Proposal(origin, incarnation, seq, request, expires_at_ms, command, self.address)
         return self.entry(proposal)[0]
 
     def entry(self, *proposals: Proposal) -> list[Outcome | None]:
         at_ms = self.epoch_ms and self.epoch_ms + self.clock_ms
-        entry = through_bytes(self.clock_ms, *proposals, log_format=self.log_format, at_ms=at_ms)
+        entry = through_bytes(
+            self.clock_ms, *proposals, log_format=self.log_format, at_ms=at_ms, grace_ms=self.grace_ms
+        )
         return self.registry.apply(self.registry.applied_index + 1, entry)
 
     def together(self, *commands: Command) -> list[Outcome | None]:

@@ -62,7 +62,7 @@ class Site:
             assert run.reported == "applied", f"{write}: {run.response.text}"
             if write.path == "/api/regions/export":
                 self.export_token = run.response.json()["token"]
-        self.cluster.advance(1_000)  # so that a renewal shows
+        self.cluster.advance(1_200)  # so that a renewal shows, and billing-job is lost
         self._prepared, self._log = self._snapshot(), list(self.cluster.log)
         self.before = self.state()
 

@@ -97,6 +97,7 @@ HOLDER, WAITER = (str(UUID(int=number)) for number in (1, 2))
 LINK = {"routeRuleId": 1, "groupId": 1}
 
 SETUP = [
+    post("registry/register", {"instances": [snake_instance("billing-job", "a", lease_ttl_ms=1_000)]}, since_format=9),
     post("registry/register", {"instances": [order("a"), order("b", group_id="next"), order("c", checks=TTL_CHECK)]}),
     post("registry/register.json", {"instances": [java("a"), java("b")]}),
     operate("pull-out", machine={"ip": "10.9.9.9"}),
@@ -128,6 +129,7 @@ SETUP = [
 ]
 
 REGISTRY = [
+    post("lost-services/dismiss", {"service_ids": ["billing-job"]}, since_format=9),
     post("registry/register", {"instances": [order("a", port=81), order("new")]}),
     post("registry/register", {"instances": [order("new", checks=TTL_CHECK), order("plain")]}, note="with checks"),
     post("registry/heartbeat", {"instance_keys": [snake_key(order("a")), snake_key(order("b"))]}),

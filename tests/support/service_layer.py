@@ -10,7 +10,7 @@ from artemis.api.service.validation import InstanceSpec, WritePolicy
 from artemis.model import identity
 
 POLICY = WritePolicy()
-LINEARIZABLE = ReadOptions("linearizable", 0, None, 1_000)
+LINEARIZABLE = ReadOptions("linearizable", 0, None, Deadline(1_000))
 KEY = identity("lab", "orders", "i1")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from artemis.api.server.scheduler import FairScheduler
+from artemis.api.load.queue import WorkQueue
 
 PEER = ("127.0.0.1", 40_000)
 
@@ -61,7 +61,7 @@ class WorkClock:
     def work(self, seconds: float) -> None:
         self.now += seconds
 
-    def exhaust(self, scheduler: FairScheduler) -> None:
+    def exhaust(self, queue: WorkQueue) -> None:
         """Let ``PEER`` take a second of the event loop, while another client wants it too."""
-        scheduler.account(PEER).run(self.work, 1.0)
-        scheduler.account(("192.0.2.1", 1)).run(self.work, 0.0)
+        queue.accounts(bytes((127, 0, 0, 1)))["request"].run(self.work, 1.0)
+        queue.accounts(b"other")["request"].run(self.work, 0.0)

@@ -12,7 +12,7 @@ from artemis.api.jobs.checks.coordinator import ClusterFacts, Coordinator
 from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.service.checks.targets import CheckTarget, resolve_target
 from artemis.api.service.discovery.consistency import is_current
-from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.errors import InvalidInput, Unavailable
 from artemis.health.commands import Report
 from artemis.health.table import Check, CheckTable
@@ -57,7 +57,7 @@ class CheckJob:
     def probers(self) -> list[str]:
         """The members that probe, according to the applied state."""
         registry = self._node.registry
-        return registry.health.probers(registry.clock_ms) if registry.health.table.probed_count else []
+        return registry.health.probers(registry.expiry_clock_ms) if registry.health.table.probed_count else []
 
     @property
     def probers_required(self) -> int:
@@ -144,7 +144,9 @@ class CheckJob:
 
     async def _propose(self, report: Report, suspects: list[str | None]) -> None:
         try:
-            outcome = await self._node.propose(report, timeout_ms=REPORT_TIMEOUT_MS)
+            outcome = await self._node.propose(
+                report, timeout_ms=REPORT_TIMEOUT_MS, extension_ms_max=JOB_EXTENSION_MS_MAX
+            )
         except Unavailable as exc:
             logger.debug("the results of checks are not reported yet: %s", exc)
             outcome = None

@@ -22,7 +22,7 @@ from artemis.api.jobs.imports.transport import Connector
 from artemis.api.jobs.imports.wire import Head, Resync
 from artemis.api.service.regions.export import URLS_MAX
 from artemis.api.service.regions.links import URL_CHARACTERS_MAX, Endpoint, LinkErrorReason, LinkFailure
-from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.backoff import ExponentialBackoff
 from artemis.errors import InvalidInput, Unavailable
 from artemis.outcomes import Imported, Refused
@@ -257,7 +257,9 @@ class Follower:
 
     async def _propose(self, current: Import, command: ImportBatch | MarkImported) -> None:
         try:
-            outcome = await self._node.propose(command, timeout_ms=COMMIT_TIMEOUT_MS)
+            outcome = await self._node.propose(
+                command, timeout_ms=COMMIT_TIMEOUT_MS, extension_ms_max=JOB_EXTENSION_MS_MAX
+            )
         except Unavailable as exc:
             # If the batch is applied after all, the step changes, and the next attempt starts from there.
             raise LinkError("commit", f"this cluster cannot commit the changes: {exc.message}") from exc

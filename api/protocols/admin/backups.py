@@ -15,7 +15,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import paced
 from artemis.api.jobs.backups import SUMMARY_HEADER, label_of
-from artemis.api.service.limits import LimitReached
+from artemis.api.load.limits import LimitReached
 from artemis.errors import Unavailable
 
 

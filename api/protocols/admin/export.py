@@ -33,7 +33,8 @@ async def get_export(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     token, given = None if request.principal is None else request.principal.token, dict(request.query)
     assert token is not None, "the permission is always enforced"
     wait_ms = read_number(given, "wait", WAIT_MS, range(WAIT_MS_MAX + 1), " milliseconds")
-    exports, timeout_ms = deps.layer.exports, deps.options.read(request).timeout_ms
+    exports = deps.layer.exports
+    deadline = deps.options.read(request).deadline
     try:
         if "marks" in given:
             page = await exports.marks(token, read_number(given, "marks", 0, range(2**63), ""))
@@ -41,9 +42,9 @@ async def get_export(deps: Dependencies, request: ApiRequest) -> ApiResponse:
         if "cursor" in given:
             if given["cursor"] != NOW:  # which only tests a secret that the importer has not stored yet
                 await deps.layer.regions.finish_rotation(token)
-            found = await exports.changes(token, given["cursor"], wait_ms, timeout_ms)
+            found = await exports.changes(token, given["cursor"], wait_ms, deadline)
         else:
-            return _whole_response(deps, await exports.whole(token, timeout_ms))
+            return _whole_response(deps, await exports.whole(token, deadline))
     except Unauthenticated as exc:
         raise HTTPException(HTTPStatus.UNAUTHORIZED, exc.message) from exc
     except ArtemisError as exc:

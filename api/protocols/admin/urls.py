@@ -8,7 +8,7 @@ from functools import partial
 from starlette.routing import BaseRoute
 
 from artemis.api.http.routing import GET, POST
-from artemis.api.protocols.admin import apply, mirror, reports, rules
+from artemis.api.protocols.admin import apply, losses, mirror, reports, rules
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.export import get_export
@@ -48,6 +48,8 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/services", partial(reports.services, deps), operations.LIST_SERVICES),
         route(GET, "/instances", partial(reports.instances, deps), operations.LIST_INSTANCES),
         route(GET, "/machines", partial(reports.machines, deps), operations.LIST_MACHINES),
+        route(GET, "/lost-services", partial(losses.lost_services, deps), operations.LIST_LOST_SERVICES),
+        route(POST, "/lost-services/dismiss", partial(losses.dismiss, deps), operations.DISMISS_LOSSES),
         route(GET, "/mirror/instances", partial(mirror.instances, deps), operations.MIRROR_READ),
         route(POST, "/mirror/write", partial(mirror.write, deps), operations.MIRROR_WRITE),
         route(GET, "/traffic", traffic.traffic, operations.GET_TRAFFIC),

@@ -8,11 +8,11 @@ from itertools import islice
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_parameters
 from artemis.api.http.responses import ApiResponse
+from artemis.api.load.queue import Client
 from artemis.api.protocols.admin.schemas import Listener, Listeners
 from artemis.api.protocols.common.bodies import to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.limits import Client
 from artemis.model import canonical
 
 ROWS_MAX = 1_000

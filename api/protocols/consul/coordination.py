@@ -17,7 +17,7 @@ from starlette.exceptions import HTTPException
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context
-from artemis.api.http.requests import TIMEOUT_MS, ApiRequest
+from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Headers, write_failed
 from artemis.api.http.routing import Handler
 from artemis.api.protocols.common.long_poll import client_gone
@@ -90,35 +90,33 @@ class Coordination:
 
     # Patience
 
-    def _timeout_ms(self, request: ApiRequest) -> int:
+    def _deadline(self, request: ApiRequest, elapsed: Callable[[], float] | None = None) -> Deadline:
+        named_ms = self._deps.options.named_timeout_ms(request)
+        if named_ms is not None:
+            return Deadline(named_ms, elapsed).started()
         settings, status = self._deps.settings, self._deps.node.status()
-        asked_ms = self._deps.options.timeout_ms(request)
-        if TIMEOUT_MS in request.raw_headers or asked_ms != settings.request_timeout_ms:
-            return asked_ms
-        patience_ms = max(asked_ms, min(PATIENCE_MS, settings.request_timeout_ms_max))
+        patience_ms = max(settings.request_timeout_ms, min(PATIENCE_MS, settings.request_timeout_ms_max))
         # The time since the leader was lost counts. A holder on a member that is cut off then uses up its retries, and
         # stops, before the others can give its lock away.
         spent_ms = status.apply_lag_ms if status.ready and not status.known_leader else 0
-        return max(patience_ms - spent_ms, PATIENCE_MS_MIN)
+        timeout_ms = max(patience_ms - spent_ms, PATIENCE_MS_MIN)
+        return Deadline.default(timeout_ms, settings.request_timeout_ms_max, elapsed).started()
 
     async def retrying(self, deadline: Deadline, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat ``attempt`` while it fails without effect for lack of a leader, or because the node is catching up."""
         clock = asyncio.get_running_loop().time
-        last_attempt_at = clock() + deadline.remaining_ms() / 1000 - 2 * RETRY_S
+        started_at = clock()
+        left = deadline.remaining(self._deps.node)
         while True:
             try:
                 return await attempt()
             except Unavailable as exc:
                 is_upgrading = self._deps.layer.catalog.log_format < Transaction.since_format
                 is_final = self._deps.layer.wakeups.is_draining or (is_upgrading and self._deps.node.status().ready)
+                last_attempt_at = started_at + left.extended_ms(self._deps.node) / 1000 - 2 * RETRY_S
                 if not exc.definite or is_final or clock() >= last_attempt_at:
                     raise
             await asyncio.sleep(RETRY_S)
-
-    def _deadline(self, request: ApiRequest, elapsed: Callable[[], float] | None = None) -> Deadline:
-        clock = asyncio.get_running_loop().time
-        started = clock()
-        return Deadline(self._timeout_ms(request), elapsed or (lambda: clock() - started))
 
     # Writes
 
@@ -156,8 +154,8 @@ class Coordination:
         falls_back = may_fall_back and options.may_fall_back
 
         async def attempt() -> ReadResult:
-            timeout_ms = options.timeout_ms if falls_back else deadline.remaining_ms()
-            wanted = ReadOptions(options.consistency, 0, None, timeout_ms, falls_back)
+            left = options.deadline if falls_back else deadline.remaining(self._deps.node)
+            wanted = ReadOptions(options.consistency, 0, None, left, falls_back)
             return await self._deps.layer.consistency.wait(wanted)
 
         return await self.retrying(deadline, attempt)

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, TypeVar
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
+from artemis.api.load.queue import Client
 from artemis.api.protocols.consul.selectors import Schema
-from artemis.api.service.limits import Client
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
 from artemis.api.service.work import WorkStopped, hold, wait_for
@@ -138,7 +138,8 @@ class Filters:
         # A blocking query keeps its patterns while it waits. The first is free, like the rest of a request.
         hold(max(0, text.count("matches") - 1) * PATTERN_BYTES_MAX)
         expression = await self._compiler.run(client, partial(_compile, text, schema))
-        evaluation = Evaluation(self._matcher, client, self._deps.options.timeout_ms(request))
+        timeout_ms = self._deps.options.named_timeout_ms(request) or self._deps.settings.request_timeout_ms
+        evaluation = Evaluation(self._matcher, client, timeout_ms)
         return RowFilter(given, lambda row: expression(row, evaluation))
 
 

@@ -26,6 +26,7 @@ from artemis.api.protocols.common.targets import REGION
 from artemis.api.protocols.consul.decoding import NO_CONNECT, NO_NAMESPACES
 from artemis.api.protocols.consul.digests import INSTANCES_MAX, Digest, ResponseDigests
 from artemis.api.protocols.consul.fields import nanoseconds_of
+from artemis.api.service.context import Deadline
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.feed import NodeTopic
 from artemis.api.service.errors import PermissionDenied
@@ -34,7 +35,7 @@ from artemis.changes import IMPORTED, LOCAL
 from artemis.model import canonical
 
 WAIT_MS = 300_000
-STALE = ReadOptions("stale", 0, None, 1)
+STALE = ReadOptions("stale", 0, None, Deadline(1))
 INDEX_FORMAT = 7
 """From this log format on, an index is a revision plus 1."""
 
@@ -266,9 +267,8 @@ class Queries:
         bounded = nanoseconds_of("max_stale", query.get("max_stale") or "0") > 0
         if "stale" in query and not bounded:
             return STALE
-        timeout_ms = self._deps.settings.request_timeout_ms
         may_fall_back = "consistent" not in query and not bounded
-        return ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back=may_fall_back)
+        return ReadOptions("linearizable", 0, None, self._deps.options.default_deadline, may_fall_back=may_fall_back)
 
     def _consul_index(self, service: str | None, region: str | None) -> int:
         """The index of a service, or of all local or imported ones."""

@@ -7,11 +7,11 @@ from starlette.types import Receive, Scope
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_INSTANCE, VALUES_PER_SERVICE
 from artemis.api.http.requests import ApiRequest
+from artemis.api.load.limits import ResourceLimits
 from artemis.api.protocols.dialects import Dialect, DialectPolicy
 from artemis.api.protocols.dialects.bodies import ServiceBody, WriteBody, read_query, read_scope, read_write
 from artemis.api.protocols.dialects.lenient_json import Naming
 from artemis.api.protocols.dialects.snake import SNAKE
-from artemis.api.service.limits import ResourceLimits
 
 
 class DialectRequest(ApiRequest):

@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.queue import CLIENTS_KEPT, Client
 from artemis.api.service.access.rate_limits import RateLimit
-from artemis.api.service.limits import CLIENTS_KEPT, Client, ResourceLimits
 
 LOOPBACK = ("127.0.0.0/8", "::1/128")
 """These source addresses cannot be spoofed from another machine, so they are always allowed and never limited."""

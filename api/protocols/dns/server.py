@@ -10,6 +10,7 @@ from collections import Counter
 import msgspec
 import uvloop
 
+from artemis.api.load.limits import ResourceLimits
 from artemis.api.protocols.dns.access import LOOPBACK, ClientPolicy
 from artemis.api.protocols.dns.messages import DnsServerSettings, NameQuery, QueryBatch
 from artemis.api.protocols.dns.node_client import NodeClient
@@ -20,7 +21,6 @@ from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX
 from artemis.api.protocols.dns.zone import Zone
 from artemis.api.server import stderr
 from artemis.api.server.interpreter import GrowthCollector
-from artemis.api.service.limits import ResourceLimits
 
 
 async def serve(setup: DnsServerSettings) -> None:

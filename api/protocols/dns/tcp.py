@@ -6,10 +6,10 @@ import asyncio
 from collections import Counter
 from time import monotonic
 
+from artemis.api.load.limits import LimitReached, ResourceLimit
 from artemis.api.protocols.dns.access import ClientPolicy
 from artemis.api.protocols.dns.responder import Responder
 from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX, is_query
-from artemis.api.service.limits import LimitReached, ResourceLimit
 
 CONNECTIONS_MAX = 200
 IDLE_SECONDS = 10.0

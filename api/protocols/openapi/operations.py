@@ -13,6 +13,7 @@ from typing import NamedTuple
 from artemis.api.protocols.admin import failover, regions
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
+from artemis.api.protocols.admin.losses import Dismissal
 from artemis.api.protocols.admin.members import ChangeMember
 from artemis.api.protocols.admin.rules import RollBackRule, RuleChange, SetRule
 from artemis.api.protocols.admin.tokens import NewToken, TokenName
@@ -20,6 +21,7 @@ from artemis.api.protocols.admin.traffic import BringBack, PullOut
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
 from artemis.api.service.reports.inventory import ServiceCounts
+from artemis.api.service.reports.lost_services import LostService
 from artemis.api.service.reports.machines import MachineCounts
 from artemis.api.service.traffic.effects import Effect
 from artemis.api.service.traffic.rules import RuleEffect
@@ -370,6 +372,24 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 ]
             },
             ("text", "filter:zone", "trouble", "warnings", "machines:sort", "after", "limit", *_READ),
+        ),
+        DocumentedOperation(
+            "listLostServices",
+            "List the services that have lost all instances",
+            "Those of the last hour whose id contains `text`, the longest-lived first, in pages.",
+            response("LostServiceList", services=list[LostService], next=schemas.Next),
+            {"services": []},
+            ("text", "after", "limit", *_READ),
+        ),
+        DocumentedOperation(
+            "dismissLosses",
+            "Stop reporting that services are lost",
+            "A service that returns and is lost again is reported again.",
+            response("DismissedLosses", dismissed=described(list[str], "Those of the services that were lost.")),
+            {"dismissed": []},
+            _WRITE,
+            Dismissal,
+            {"service_ids": ["nightly-report"]},
         ),
         DocumentedOperation(
             "getTraffic",

@@ -25,13 +25,13 @@ from artemis.api.http.auth import grant_of, while_granted
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number
 from artemis.api.http.responses import ApiResponse, split_headers
+from artemis.api.load.limits import LimitReached
 from artemis.api.protocols.common.long_poll import client_gone
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.watch.common import MESSAGE_CHANGES_MAX, BatchEncoder, WatchParams, subscribe
 from artemis.api.server.extensions import CONNECTION, ClientConnection
 from artemis.api.service import operations
 from artemis.api.service.discovery.feed import GRID_SECONDS, Behind, ChangeBatch, Subscription
-from artemis.api.service.limits import LimitReached
 from artemis.api.service.validation import INT64_MAX
 from artemis.errors import InvalidInput, Unavailable
 

@@ -35,6 +35,7 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import query_of
 from artemis.api.http.sockets import ApiSocket, SocketHandler, text_frame
+from artemis.api.load.limits import LimitReached
 from artemis.api.protocols.dialects import Dialect, DialectPolicy
 from artemis.api.protocols.watch.common import (
     MESSAGE_CHANGES_MAX,
@@ -47,7 +48,6 @@ from artemis.api.protocols.watch.common import (
     subscribe,
 )
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
-from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import shown
 from artemis.errors import InvalidInput, Unavailable
 
@@ -85,7 +85,7 @@ class WatchSocket:
     async def _write(self, socket: ApiSocket, dialect: Dialect, params: WatchParams) -> None:
         """Stream one subscription until it is compacted or fails. The reading task then waits for the client."""
         try:
-            since = await self._watches.wait_for_revision(params.since, self._deps.settings.request_timeout_ms)
+            since = await self._watches.wait_for_revision(params.since, self._deps.options.default_deadline)
             with subscribe(self._deps, socket.scope, since, params) as subscription:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:

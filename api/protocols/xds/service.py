@@ -13,9 +13,9 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 from google.protobuf.message import DecodeError
 
 from artemis.api.jobs.frames import frame
+from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.protocols.xds.messages import Admit, Closed, Deny, NodeState, Opened, Report, ToNode, XdsServerSettings
 from artemis.api.protocols.xds.streams import Stream, StreamError, Topics
-from artemis.api.service.limits import LimitReached, ResourceLimits
 
 if TYPE_CHECKING:
     from artemis.consensus.tls.certificates import RevocationLists

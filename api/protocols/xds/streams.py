@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.queue import Client
 from artemis.api.protocols.xds import resources
 from artemis.api.protocols.xds.messages import (
     ALL_SERVICES,
@@ -24,7 +26,6 @@ from artemis.api.protocols.xds.messages import (
     is_resource_name,
 )
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
-from artemis.api.service.limits import Client, ResourceLimits
 from artemis.api.service.text import shown
 from artemis.model import canonical
 

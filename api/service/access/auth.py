@@ -30,10 +30,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
+from artemis.api.load.limits import address_of
 from artemis.api.service.access.audit import Audit
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
-from artemis.api.service.limits import address_of
-from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.api.service.text import shown
 from artemis.auth.tokens import PERMISSIONS, Permission, PrefixPermission, Token, TokenPermission, Tokens, UseTokens
 from artemis.errors import Unavailable
@@ -389,7 +389,9 @@ class Authorizer:
             await asyncio.sleep(USES_SECONDS)
             used = tuple(sorted(self._used))
             self._used.clear()
-            await self._node.propose(UseTokens(used, self.now_ms()), timeout_ms=1_000)
+            await self._node.propose(
+                UseTokens(used, self.now_ms()), timeout_ms=1_000, extension_ms_max=JOB_EXTENSION_MS_MAX
+            )
         except Unavailable as exc:
             logger.debug("the next use of these tokens will be stored: %s", exc)
         finally:

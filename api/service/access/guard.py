@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final
 
+from artemis.api.load.queue import Client
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX, Authorizer, ClientCredentials, Principal
 from artemis.api.service.access.rate_limits import RateLimits
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
-from artemis.api.service.limits import Client
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError, Unavailable

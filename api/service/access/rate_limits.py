@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from artemis.api.config.rate_limits import DEFAULT_LIMITS, WINDOW_S
-from artemis.api.service.limits import Client
-from artemis.api.service.processes import Processes, Usage
+from artemis.api.load.processes import Processes, Usage
+from artemis.api.load.queue import Client
 
 CLIENTS_MAX = 10_000
 """Clients tracked for one operation. Further ones are subject only to the shared limit."""

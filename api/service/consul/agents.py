@@ -17,15 +17,18 @@ from artemis.api.service.consul.upgrade import leased_status, stores_nodes_as_in
 from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, StateConflict
 from artemis.api.service.native.consul import CheckRequest
 from artemis.api.service.registration.checks import truncated_note
+from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
+from artemis.api.service.writes.losses import dismiss_loss_of
 from artemis.catalog import commands
 from artemis.catalog.commands import Register, Renew
 from artemis.errors import InvalidInput
+from artemis.evidence import Renewal
 from artemis.health.commands import RegisterChecked, ReportTtl, TtlResult, TtlVerdict
 from artemis.health.table import Check as RunningCheck
-from artemis.model import Record, canonical
+from artemis.model import InstanceKey, Record, canonical
 from artemis.nodes.index import OF_AGENTS, OF_UNKNOWN_HOSTS
 from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
 from artemis.nodes.model import CheckExists, CheckReport, EditNode, Name, NodeCheck, ReportChecks, reference_to
@@ -66,9 +69,10 @@ class NodeMatch(NamedTuple):
 class AgentService:
     """The agent API. Writes return the revision or raise ``ArtemisError``."""
 
-    def __init__(self, node: ReplicatedRegistry, store: RegistrationStore) -> None:
+    def __init__(self, node: ReplicatedRegistry, store: RegistrationStore, missed: MissedRenewals) -> None:
         self._node = node
         self._store = store
+        self._missed = missed
 
     # Reading
 
@@ -159,7 +163,16 @@ class AgentService:
             registration = Registration(_located(draft, node, service), service, checks, host.address, maintenance)
             draft.put(former, registration, requests)
 
-        return (await self._store.update(write, plan)).revision
+        def renewals() -> list[Renewal]:
+            draft = self._store.draft(write)
+            former = _former(draft, host, self.node_of(host), service)
+            if former is None:
+                return []
+            draft.authorize(former.record.service_id)
+            return self._missed.of_registration([former.record.key])
+
+        with self._missed.recording(write.call, renewals):
+            return (await self._store.update(write, plan)).revision
 
     async def deregister(self, write: Write, host: Host, service_id: str) -> int:
         async def plan(draft: Draft) -> None:
@@ -167,7 +180,11 @@ class AgentService:
             draft.about(record)
             draft.remove(record)
 
-        return (await self._store.update(write, plan)).revision
+        try:
+            return (await self._store.update(write, plan)).revision
+        except NotFound:
+            await dismiss_loss_of(self._node, write.call, _lost_keys(self._store.draft(write), host, service_id))
+            raise
 
     def _adopted(self, draft: Draft, host: Host, entry: Entry) -> Registration:
         """The registration of ``entry``, with ``host`` as its agent if it has none."""
@@ -235,6 +252,26 @@ class AgentService:
 
     async def report(self, write: Write, host: Host, check_id: str, status: Status, note: str) -> int:
         """Report to a TTL check. The prefix of a default check id may be left out."""
+        with self._missed.recording(write.call, lambda: self._renewed_by(write, host, check_id, status)):
+            return await self._report(write, host, check_id, status, note)
+
+    def _renewed_by(self, write: Write, host: Host, check_id: str, status: Status) -> list[Renewal]:
+        """What a report would keep listed, as far as this node knows. Raises ``ArtemisError`` as the report would."""
+        if status == "critical":
+            return []
+        draft = self._store.draft(write)
+        self._plan_report(draft, host, check_id, status, "", converts=False)
+        match draft.steps:
+            case [ReportTtl((result,))]:
+                return [Renewal(result.key, lease=False, checks=True, check_name=result.name)]
+            case [ReportChecks((CheckReport(running_id),))]:
+                check = self._node.registry.health.table.by_id[running_id]
+                return [Renewal(check.key, lease=False, checks=True, check_name=check.status.name)]
+            case [Renew(keys=(key,))]:
+                return [Renewal(key)]
+        return []
+
+    async def _report(self, write: Write, host: Host, check_id: str, status: Status, note: str) -> int:
         # The usual report needs no read barrier: it names the check by an id that is valid only as long as the check.
         entry = _own(self._store.reading(), host, "check", check_id)
         if entry is not None and write.key is None and write.expected_revision is None:
@@ -359,6 +396,18 @@ def _resolve(reading: Reading, host: Host, kind: Kind, name: str) -> Match | Non
     bare, _, owner = name.rpartition("@")
     named = reading.find([(kind, bare)], ("agent", owner)) or reading.find([(kind, bare)], ("node", owner))
     return next((Match(each, bare) for each in named if each.is_leased or each.registration.agent is not None), None)
+
+
+def _lost_keys(draft: Draft, host: Host, service_id: str) -> list[InstanceKey]:
+    """The last instances of lost services that ``host`` means: its own, that of ``ID@HOST``, or the only one."""
+    bare, _, owner = service_id.rpartition("@")
+    keys = draft.lost_keys(service_id, host.address)
+    if not keys and bare:
+        keys = draft.lost_keys(bare, owner)
+    if keys or draft.has_departed(host.address, ("service", service_id)):
+        return keys
+    keys = draft.lost_keys(service_id, None)
+    return keys if len(keys) == 1 else []
 
 
 def _former(draft: Draft, host: Host, node: Node, service: Service) -> Entry | None:

@@ -162,6 +162,8 @@ class CatalogService:
             draft.about(records[0] if records else None)
             for record in records:
                 draft.remove(record)
+            if not records:
+                draft.dismiss_losses(service_id, node)
 
         async def check(draft: Draft) -> None:
             entries = [each for each in draft.find([("check", check_id)], ("node", node)) if not each.is_copy]

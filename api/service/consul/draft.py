@@ -234,6 +234,22 @@ class Draft(Reading):
         for operation in (SERVICE_MAINTENANCE, NODE_MAINTENANCE):
             self.set_pull_out(key, operation, None)
 
+    def lost_keys(self, service_id: str, host: str | None) -> list[InstanceKey]:
+        """The last instances of lost services with a Consul id, on one host or any, that the caller may unregister."""
+        return [
+            loss.key
+            for loss in self._node.registry.losses.with_consul_id(service_id)
+            if (host is None or canonical(host) in loss.hosts)
+            and self._services.validator.check(InstanceRef(**asdict(loss.key)), POLICY, self.call.principal) is None
+        ]
+
+    def dismiss_losses(self, service_id: str, node: str) -> None:
+        """Unregister an instance that is already gone, if that dismisses the loss of its service."""
+        for key in self.lost_keys(service_id, node):
+            if self.record(key) is None:
+                self._note(key)
+                self.steps.append(Unregister((key,)))
+
     def _place(self, registration: Registration, plain: str, name: str) -> tuple[InstanceKey, Instance]:
         """Choose the key of a new service, and return it with the instance.
 

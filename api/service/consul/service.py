@@ -20,7 +20,7 @@ class ConsulServices:
     def __init__(self, node: ReplicatedRegistry, settings: HttpSettings, shared: SharedServices) -> None:
         store = RegistrationStore(node, shared, settings)
         self.nodes = NodeReads(node)
-        self.agents = AgentService(node, store)
+        self.agents = AgentService(node, store, shared.registration.missed)
         self.catalog = CatalogService(node, store)
         self.keys = ConsulKeys(node, shared)
         self.sessions = ConsulSessions(node, shared, self.agents)

@@ -13,6 +13,7 @@ from artemis.api.service.consul.draft import Write
 from artemis.api.service.consul.keys import EMPTY_INDEX
 from artemis.api.service.consul.reading import instances_on
 from artemis.api.service.consul.shared import SharedServices
+from artemis.api.service.context import read_barrier
 from artemis.api.service.coordination import limits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
@@ -64,7 +65,7 @@ class ConsulSessions:
             limits.check_text(field, text)
         if terms.node != own_node or set(check_ids) - {AGENT_CHECK}:
             # Another member may have registered the node or the check a moment ago.
-            await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+            await read_barrier(self._node, call.deadline)
             if earlier_result(self._node, write.key) is None:
                 terms = replace(terms, ties=await self._ties(terms.node, own_node, check_ids))
         return await self._services.sessions.create(call, request.name, TTL_FACTOR * request.ttl_ms, write.key, terms)

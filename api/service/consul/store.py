@@ -12,7 +12,7 @@ from artemis.api.service.consul import upgrade
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.reading import Reading
 from artemis.api.service.consul.shared import SharedServices
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.pacing import patience_s
 from artemis.api.service.registration.batching import Batcher
@@ -73,7 +73,7 @@ class RegistrationStore:
         node = self._node
         call = write.call
         # Most refusals, and a write that has nothing to do, propose nothing that the state could verify.
-        await node.barrier(timeout_ms=call.deadline.remaining_ms())
+        await read_barrier(node, call.deadline)
         if earlier_result(node, write.key) is not None:
             return Written(await wait_for_sweep(node, call.deadline, _node_sweep))
 
@@ -108,7 +108,7 @@ class RegistrationStore:
             raise PermissionDenied(denial)
         # A report that changes the verdict is due at once.
         due_ms = registry.health.timers.due_ms.get(check.id, 0) if check.verdict == verdict else 0
-        timeout_ms = call.deadline.remaining_ms()
-        patience = patience_s(call.idle_s, timeout_ms, max(0, due_ms - registry.clock_ms))
-        outcome, position = await self._reports.commit([CheckReport(check.id, verdict, note)], timeout_ms, patience)
+        left = call.deadline.remaining(self._node)
+        patience = patience_s(call.idle_s, left.timeout_ms, max(0, due_ms - registry.clock_ms))
+        outcome, position = await self._reports.commit([CheckReport(check.id, verdict, note)], left, patience)
         return None if position in outcome.skipped else outcome.revision

@@ -190,7 +190,7 @@ class KeyService:
         Waits for the first change. Raises ``WatchCompacted`` rather than skip one.
         """
         self._check_read(call.principal, topic)
-        revision = await self._watches.wait_for_revision(since, call.deadline.remaining_ms())
+        revision = await self._watches.wait_for_revision(since, call.deadline)
         while True:
             registry = self._node.registry
             changes = registry.keys.changes.since(revision)

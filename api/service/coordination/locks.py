@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer, Principal
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.sessions import SessionService
 from artemis.api.service.coordination.views import ClaimInfo, LockEvent, LockInfo
@@ -55,7 +55,7 @@ class LockService:
         key = identity(self._region_id if region_id is None else region_id, service_id, instance_id)
         if region_id is not None or self._node.registry.find(key) is not None:
             return key
-        await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+        await read_barrier(self._node, call.deadline)
         service = self._node.registry.whole_service(service_id)
         found = (record.key for record in service or () if record.instance_id == key.instance_id)
         return next(found, key)

@@ -53,7 +53,7 @@ class PrimaryService:
         election = primaries.elections.get(service_id)
         if election is None:
             return None
-        candidates = primaries.candidates(service_id, self._node.registry.log_format)
+        candidates = primaries.candidates(service_id, self._node.registry)
         return PrimaryInfo(
             service_id=service_id,
             kind=election.kind,

@@ -6,7 +6,7 @@ from uuid import uuid4
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer, Principal
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.views import ClaimInfo, SessionInfo
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
@@ -71,10 +71,10 @@ class SessionService:
         """
         session = await self.require(call, session_id)
         self._authorize_locks(call.principal, session_id)
-        timeout_ms = call.deadline.remaining_ms()
+        left = call.deadline.remaining(self._node)
         if not session.ttl_ms:  # there is nothing to renew, but the session may have ended at another node
-            await self._node.barrier(timeout_ms=timeout_ms)
-        elif not await self._renewals.renew_session(session.lease_id, session.deadline_ms, timeout_ms, call.idle_s):
+            await read_barrier(self._node, left)
+        elif not await self._renewals.renew_session(session.lease_id, session.deadline_ms, left, call.idle_s):
             raise SessionNotFound
         return self.describe(session_id)
 
@@ -87,7 +87,7 @@ class SessionService:
 
     async def watch(self, call: CallContext, session_id: str, since: Since, wait: Wait) -> SessionInfo:
         """Return a session once it has changed after revision ``since``, or when ``wait`` is over."""
-        revision = await self._watches.wait_for_revision(since, call.deadline.remaining_ms())
+        revision = await self._watches.wait_for_revision(since, call.deadline)
         await self.require(call, session_id)
         self._authorize_locks(call.principal, session_id)
         while (session := self.describe(session_id)).revision <= revision and not wait.is_over:
@@ -135,7 +135,7 @@ class SessionService:
         """The session with this id, even a restored one. None is final. Raises if it belongs to another token."""
         if session_id not in self._node.registry.sessions.by_id:
             # Another node may have opened it a moment ago.
-            await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+            await read_barrier(self._node, call.deadline)
         session = self._node.registry.sessions.by_id.get(session_id)
         if session is not None and (denial := self._authorizer.owner_denial(call.principal, session.creator)):
             raise PermissionDenied(denial)

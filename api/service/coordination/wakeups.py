@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Literal, NamedTuple
 
-from artemis.api.service.overload import CpuShare
+from artemis.api.load.queue import WorkQueue
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.waiters import TIMER_SECONDS, WaiterIndex
 from artemis.registry import Registry
@@ -63,9 +63,9 @@ class _Waiter:
 class Wakeups:
     """The waiting requests of one process."""
 
-    def __init__(self, node: ReplicatedRegistry, cpu_share: CpuShare) -> None:
+    def __init__(self, node: ReplicatedRegistry, queue: WorkQueue) -> None:
         self._node = node
-        self._waiters = WaiterIndex[Topic, _Waiter](node, cpu_share, self._match, _Waiter.wake)
+        self._waiters = WaiterIndex[Topic, _Waiter](node, queue, self._match)
         self._prefix_lengths = Counter[int]()
         """Number of waiters for prefixes of each length."""
         self.is_draining = False
@@ -138,7 +138,7 @@ class Wakeups:
         for topic in [*self._changed_sessions(registry, before), *self._changed_keys(registry, before)]:
             for waiter in self._waiters.take(topic):
                 waiter.unchanged_to = before
-                self._waiters.wake_soon(waiter)
+                self._waiters.wake_soon(waiter.wake)
 
     def _changed_sessions(self, registry: Registry, before: int) -> Iterable[Topic]:
         events = registry.sessions.events.since(before) if self.waiting["session"] else ()

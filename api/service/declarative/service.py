@@ -15,7 +15,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.limits import TRANSACTION_BYTES_MAX
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, Objects, SetName, label_of
 from artemis.api.service.declarative.describing import FieldChange
@@ -402,7 +402,7 @@ class ApplyService:
         call.describe = lambda: {"set": request.set, "by": request.by, "dry_run": request.dry_run}
         if sum(len(getattr(request.objects, section)) for section in SECTIONS) > OBJECTS_MAX:
             raise InvalidInput("objects", f"a set may define {OBJECTS_MAX} objects")
-        await node.barrier(timeout_ms=call.deadline.remaining_ms())
+        await read_barrier(node, call.deadline)
         await wait_for_log_format(node, call.deadline)
         if node.registry.log_format < SetOwner.since_format:
             raise Rejected("apply requires version 0.4.0 on every member; finish the upgrade first")

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from artemis.api.config.settings import Consistency
 from artemis.api.service.access.auth import Principal
+from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.imports import ImportStatuses
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.status import UNKNOWN_MS, ServingStatus
@@ -33,7 +34,7 @@ class ReadOptions(NamedTuple):
     """Minimum revision of the result, at every consistency level."""
     max_stale_ms: int | None
     """For ``stale`` and ``session``: fail if the state may be older than this."""
-    timeout_ms: int
+    deadline: Deadline
     may_fall_back: bool = False
     """Serve a stale result if the requested level cannot be reached."""
     instance_revisions: bool = False
@@ -95,22 +96,24 @@ class ReadConsistency:
             return await self._wait_or_fall_back(options)
         node = self._node
         if options.consistency == "linearizable":
-            await node.barrier(timeout_ms=options.timeout_ms)
+            await read_barrier(node, options.deadline)
             if options.min_revision:
                 # After a barrier, a missing revision was never acknowledged by this cluster.
                 self.require_revision(options.min_revision)
             return ReadResult(node.serving_status(), "linearizable", node.registry.revision)
         if options.min_revision or options.consistency == "session":
             require_ready(node.serving_status())
-            await node.applied(options.min_revision, timeout_ms=options.timeout_ms)
+            left = options.deadline.remaining(node)
+            await node.applied(options.min_revision, timeout_ms=left.timeout_ms, extension_ms_max=left.extension_ms_max)
         return self._read_now(options, options.consistency)
 
     async def _wait_or_fall_back(self, options: ReadOptions) -> ReadResult:
-        # Half of the timeout is longer than an election takes. The rest is for the response.
-        patience_ms = options.timeout_ms // 2 if self._node.serving_status().known_leader else 0
+        # Half of the timeout is longer than an election takes. The rest is for the response. A slow cluster does not
+        # extend the wait, because this caller prefers a stale result to a late one.
+        patience_ms = options.deadline.timeout_ms // 2 if self._node.serving_status().known_leader else 0
         if patience_ms:
             try:
-                return await self.wait(options._replace(timeout_ms=patience_ms, may_fall_back=False))
+                return await self.wait(options._replace(deadline=Deadline(patience_ms), may_fall_back=False))
             except Unavailable as exc:
                 logger.debug("a read falls back to stale: %s", exc)
         self.require_revision(options.min_revision)

@@ -22,10 +22,11 @@ from operator import attrgetter
 from sys import getsizeof
 from typing import Literal, NamedTuple, get_args
 
-from artemis.api.service.limits import Client, ResourceLimits
+from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.queue import Account, Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
-from artemis.api.service.waiters import TIMER_SECONDS, WaiterIndex
+from artemis.api.service.waiters import TIMER_SECONDS, SharedTimers, WaiterIndex
 from artemis.changes import ALL_SOURCES, IMPORTED, LOCAL, Change, Compacted, Sources
 from artemis.model import Source
 from artemis.region_ids import suffix_of
@@ -134,7 +135,8 @@ class ChangeFeed:
         """For ``LOCAL`` and ``IMPORTED``. Each is built when the first subscriber of specific services needs it."""
         self._recent: tuple[int, Sequence[Change]] | None = None
         """The last few local changes, and the revision before them. Most woken subscribers are at that revision."""
-        self._waiters = WaiterIndex[Topic, Subscription](node, resources.cpu_share, self._match, Subscription._notify)
+        self._waiters = WaiterIndex[Topic, Subscription](node, resources.queue, self._match)
+        self._bookmarks = SharedTimers(Account(resources.queue, "bookmark"))
         self._idle = 0
         """Number of idle subscriptions."""
         self._with_hidden = 0
@@ -236,14 +238,14 @@ class ChangeFeed:
                 self._node_revisions[topic] = revision
                 for subscription in self._waiters.take(("nodes", topic)):
                     subscription._is_interrupted = True
-                    self._waiters.wake_soon(subscription)
+                    self._waiters.wake_soon(subscription._notify)
 
     def _wake(self, subscriptions: Iterable[Subscription], complete_to: int) -> None:
         """Queue the idle ones among ``subscriptions``, which have seen everything up to ``complete_to``."""
         for subscription in subscriptions:
             if subscription._mark_pending(complete_to):
                 self._idle -= 1
-                self._waiters.wake_soon(subscription)
+                self._waiters.wake_soon(subscription._notify)
 
     # For subscriptions
 
@@ -329,7 +331,7 @@ class Subscription:
         "_reloads",
         "_sink",
         "_sources",
-        "_timer",
+        "_timer_at",
         "_wait_s",
         "_waiter",
         "client",
@@ -365,7 +367,7 @@ class Subscription:
         self._idle = False
         """Whether it is in the feed's idle index. It has then seen everything up to the feed's revision."""
         self._waiter: asyncio.Future[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = inf
         self._sink: Sink | None = None
         self._wait_s = self._deadline = inf
         """The wait of the pending ``next``, and when its bookmark is due."""
@@ -411,11 +413,11 @@ class Subscription:
 
     def _set_timer(self) -> None:
         # Reuse an earlier timer: a new one for each change would add a tenth to its cost.
-        if self._timer is not None and self._timer.when() > self._deadline + TIMER_SECONDS:
-            self._timer.cancel()
-            self._timer = None
-        if self._timer is None and self._deadline < inf:
-            self._timer = self._feed._waiters.loop.call_at(self._deadline, self._wake)
+        if self._timer_at > self._deadline + TIMER_SECONDS:
+            feed = self._feed
+            feed._bookmarks.cancel(self._timer_at, self._on_timer)
+            self._timer_at = self._deadline
+            feed._bookmarks.call_at(self._deadline, self._on_timer, feed._waiters.loop)
 
     def interrupt_on_nodes(self, topic: NodeTopic) -> None:
         """End every timed wait with a bookmark once one of Consul's nodes has changed."""
@@ -459,7 +461,7 @@ class Subscription:
         """Release the subscription. A pending ``next`` never returns, so the caller has to cancel it."""
         if self in self._feed.subscribers:
             self._waiter = None
-            self._wake()
+            self._feed._bookmarks.cancel(self._timer_at, self._on_timer)
             self._stop_waiting()
             self._feed._release(self)
 
@@ -530,7 +532,7 @@ class Subscription:
                 waiter.set_result(None)
 
     def _deliver(self, sink: Sink) -> bool:
-        """Offer the next batch or a due bookmark to ``sink``. Returns True if nothing is left for the task."""
+        """Offer the next batch to ``sink``. Returns True if nothing is left for the task."""
         found = self._poll()
         now = self._feed._waiters.loop.time()
         if isinstance(found, Behind):
@@ -545,18 +547,20 @@ class Subscription:
                 return False
             self._become_idle()
         elif self._deadline - now < TIMER_SECONDS:
-            if not sink(ChangeBatch((), self.revision)):
-                return False
-            self._restart_wait(now)
+            return False
         self._set_timer()
         return True
 
-    def _wake(self) -> None:
-        """Cancel the timer, and wake a pending ``next``."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self._notify()
+    def _on_timer(self) -> None:
+        self._timer_at = inf
+        now = self._feed._waiters.loop.time()
+        if self._deadline - now < TIMER_SECONDS:
+            # Changes that wait in the work queue stay there. A bookmark costs less, and keeps the subscriber connected.
+            if self._sink is None or not self._sink(ChangeBatch((), self.revision)):
+                self._notify()
+                return
+            self._restart_wait(now)
+        self._set_timer()
 
     def _stop_waiting(self) -> None:
         self._feed._waiters.match_now()

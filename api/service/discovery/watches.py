@@ -11,9 +11,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal
 
+from artemis.api.load.queue import Client
+from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.consistency import require_ready
 from artemis.api.service.discovery.feed import ChangeBatch, ChangeFeed, Subscription
-from artemis.api.service.limits import Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
 
@@ -52,14 +53,14 @@ class WatchService:
         self._open = set[Subscription]()
         self.counters = WatchCounters()
 
-    async def wait_for_revision(self, since: Since, timeout_ms: int) -> int:
+    async def wait_for_revision(self, since: Since, deadline: Deadline) -> int:
         """Wait until this node has applied ``since``, and return where to subscribe. Raises ``Unavailable``."""
         if since == NOW:
-            await self._node.barrier(timeout_ms=timeout_ms)
+            await read_barrier(self._node, deadline)
             return self._node.registry.revision
         self.check_health(idle=True)
         if since > self._node.registry.revision:
-            await self._node.barrier(timeout_ms=timeout_ms)
+            await read_barrier(self._node, deadline)
             self.check_health(idle=True)
         # A revision that is missing after a barrier belongs to another cluster. -1 is before all retained changes.
         return since if since <= self._node.registry.revision else -1

@@ -17,7 +17,7 @@ from msgspec.structs import asdict, replace
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext
-from artemis.api.service.errors import PermissionDenied, PreconditionFailed
+from artemis.api.service.errors import NotFound, PermissionDenied, PreconditionFailed
 from artemis.api.service.native.eureka import (
     PROTOCOL,
     EurekaFields,
@@ -39,8 +39,10 @@ from artemis.api.service.validation import (
     WriteValidator,
 )
 from artemis.api.service.writes.commit import Outdated, commit, optimistic, update
+from artemis.api.service.writes.losses import dismiss_loss_of
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.catalog.commands import InstanceIs, Renew, Unregister
+from artemis.evidence import Renewal
 from artemis.health.commands import RegisterChecked
 from artemis.management.edits import Begin, End, Manage
 from artemis.management.model import Target
@@ -110,7 +112,9 @@ class EurekaService:
             return [self._registration.registration_step(call, instance, ttl_ms, POLICY, native)]
 
         subject = Subject(sent.service_id, sent.instance_id, expected_revision)
-        return await self._write(call, subject, ("register", sent, fields), plan)
+        missed = self._registration.missed
+        with missed.recording(call, lambda: missed.of_registration([self._locate(subject)[0]])):
+            return await self._write(call, subject, ("register", sent, fields), plan)
 
     async def renew(self, call: CallContext, subject: Subject, last_dirty_timestamp: int | None) -> int:
         """Renew a lease. Raises ``NotFound`` also if the client has to send its registration again.
@@ -132,12 +136,21 @@ class EurekaService:
                 raise Outdated
             return result.revision
 
-        return await update(self._node, call, attempt, any_format=True)
+        def renewals() -> list[Renewal]:
+            return [Renewal(key) for key in self._registration.possible_keys(subject.app, subject.instance_id)]
+
+        # A node that lags may not know the instance, and then fails at the read barrier.
+        with self._registration.missed.recording(call, renewals):
+            return await update(self._node, call, attempt, any_format=True)
 
     async def unregister(self, call: CallContext, subject: Subject) -> int:
-        return await self._write(
-            call, subject, ("unregister",), lambda key, record: [Unregister((_required(key, record).key,))]
-        )
+        try:
+            return await self._write(
+                call, subject, ("unregister",), lambda key, record: [Unregister((_required(key, record).key,))]
+            )
+        except NotFound:
+            await dismiss_loss_of(self._node, call, self._registration.possible_keys(subject.app, subject.instance_id))
+            raise
 
     async def override_status(
         self, call: CallContext, subject: Subject, status: Status, last_dirty_timestamp: int | None

@@ -14,11 +14,12 @@ from weakref import finalize
 import msgspec
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.load.processes import Usage
+from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.discovery.feed import ChangeFeed
 from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.native.eureka import PROTOCOL as EUREKA
-from artemis.api.service.processes import Usage
 from artemis.api.service.regions.marks import Marks, digest_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
@@ -160,7 +161,7 @@ class ExportService:
         self._sending = sending
         self._marks = Marks(node)
 
-    async def changes(self, token: Token, cursor_text: str, wait_ms: int, timeout_ms: int) -> Page | ResyncReason:
+    async def changes(self, token: Token, cursor_text: str, wait_ms: int, deadline: Deadline) -> Page | ResyncReason:
         """The changes after a cursor, or why the importer has to read everything. Waits ``wait_ms`` for the first."""
         if not cursor_text:
             raise InvalidInput("cursor", "must not be empty")
@@ -172,7 +173,7 @@ class ExportService:
             return "history"
         if cursor.revision > current.revision or cursor.scope != current.scope:
             # Either this node lags, or the cursor does not fit. Only a barrier tells which.
-            await self._node.barrier(timeout_ms=timeout_ms)
+            await read_barrier(self._node, deadline)
             token = self._renewed(token)
             current = self._cursor(token)
             if cursor.revision > current.revision:
@@ -211,10 +212,10 @@ class ExportService:
                     return MarksPage(digest, page, lease_id)
         return MarksPage(digest, page, None)
 
-    async def whole(self, token: Token, timeout_ms: int) -> WholeExport:
+    async def whole(self, token: Token, deadline: Deadline) -> WholeExport:
         """Every exported instance. The read is linearizable, so no importer has seen a later revision."""
         self._cursor(token)
-        await self._node.barrier(timeout_ms=timeout_ms)
+        await read_barrier(self._node, deadline)
         token = self._renewed(token)
         if self._sending.of(token.id.encode()) or self._sending.total() >= WHOLE_EXPORTS_MAX:
             raise Unavailable("this node is busy with another whole export", definite=True)

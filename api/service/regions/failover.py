@@ -8,7 +8,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from artemis.api.service.access.auth import Authorizer
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
@@ -57,7 +57,7 @@ class FailoverService:
             self._authorizer.require_all_services(call.principal, f"change the failover policy {ALL_SERVICES}")
         else:
             self._authorizer.require_service(call.principal, service_id)
-        await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+        await read_barrier(self._node, call.deadline)
         if names:
             self.check_policy(service_id, names)
         if dry_run:

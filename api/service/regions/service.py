@@ -19,11 +19,11 @@ from msgspec.structs import replace
 from artemis.api.config.addresses import Url
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import digest_of, new_secret
-from artemis.api.service.context import CallContext, Deadline
+from artemis.api.service.context import CallContext, Deadline, read_barrier
 from artemis.api.service.errors import NotFound, StateConflict
 from artemis.api.service.regions.export import URLS_MAX, member_urls
 from artemis.api.service.regions.links import URL_CHARACTERS_MAX, Endpoint
-from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
 from artemis.api.service.writes.commit import Outdated, commit, existed, optimistic, update
@@ -49,7 +49,7 @@ NAME_RULE = "1 to 63 letters, digits, '_' or '-'"
 VERIFY_SHARE = 0.75
 """The part of its deadline for which an import waits for the exporter. The rest is for the commit."""
 FINISH_ROTATION_MS = 1_000
-"""How long a request of the importer may be delayed by the write that ends the old secret."""
+"""How long a request of the importer may be delayed by the write that ends the old secret, on a healthy cluster."""
 ADDED_NAMES_MAX = 100
 
 _SECRET = re.compile(r"[!-~]{16,512}")
@@ -188,7 +188,8 @@ class RegionService:
         token = self._node.registry.tokens.get(presented.id)
         if token is None or presented.digest not in token.digests[1:]:
             return
-        call, step = CallContext(Deadline(FINISH_ROTATION_MS)), PutToken(replace(token, digest=presented.digest))
+        call = CallContext(Deadline(FINISH_ROTATION_MS, extension_ms_max=JOB_EXTENSION_MS_MAX))
+        step = PutToken(replace(token, digest=presented.digest))
         with suppress(Outdated, ArtemisError):  # the importer's next request tries again
             await commit(self._node, call, optimistic([step], [_unchanged(token.id, token)]), Transacted)
 
@@ -223,7 +224,7 @@ class RegionService:
         _check_secret(offered.secret)
         endpoint = Endpoint(name, urls, None if offered.ca is None else _checked_ca(offered.ca), offered.secret)
         await self._catch_up(call)
-        await verify(endpoint, int(call.deadline.remaining_ms() * VERIFY_SHARE))
+        await verify(endpoint, int(call.deadline.remaining_ms(self._node) * VERIFY_SHARE))
         if name not in self._node.registry.imports.by_name and (holder := await self._holder_of_suffix(name)):
             raise StateConflict(f"the id of {holder} ends in @{name}, which the import would reserve; rename it first")
 
@@ -255,7 +256,9 @@ class RegionService:
             if former is None or former.removing:
                 raise NotFound(f"{name} is not imported, and this invitation only replaces the secret of a link")
             link = former.link
-            await verify(Endpoint(name, link.urls, link.ca, secret), int(call.deadline.remaining_ms() * VERIFY_SHARE))
+            await verify(
+                Endpoint(name, link.urls, link.ca, secret), int(call.deadline.remaining_ms(self._node) * VERIFY_SHARE)
+            )
             step = PutImport(name, replace(link, secret=secret))
             await commit(self._node, call, optimistic([step], [LinkIs(name, link)]), Transacted, key)
 
@@ -313,7 +316,7 @@ class RegionService:
         return token
 
     async def _catch_up(self, call: CallContext) -> None:
-        await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+        await read_barrier(self._node, call.deadline)
 
 
 def _unchanged(token_id: str, token: Token | None) -> TokenIs:

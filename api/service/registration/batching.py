@@ -27,9 +27,10 @@ class Batch(Generic[Item, Result]):
 
     _outcome: Result | ArtemisError
 
-    def __init__(self, deadline: float) -> None:
-        """``deadline``: on the clock of the event loop."""
+    def __init__(self, deadline: float, extension_ms_max: int) -> None:
+        """``deadline``: on the clock of the event loop, and without the allowance of a slow cluster."""
         self.deadline = deadline
+        self.extension_ms_max = extension_ms_max
         self.items: list[Item] = []
         self.sizes: list[int] = []
         """How many of the items each caller has added."""
@@ -82,33 +83,34 @@ class Batcher(Generic[Item, Result]):
         self._expected = expected
         self._items_max = items_max
         self._waiting: list[Batch[Item, Result]] = []
-        self._open: dict[tuple[str, int], Batch[Item, Result]] = {}
-        """The newest waiting batch for each kind of item and each class of similar timeouts."""
+        self._open: dict[tuple[str, int, int], Batch[Item, Result]] = {}
+        """The newest waiting batch for each kind of item, class of similar timeouts, and ``extension_ms_max``."""
         self.pacer = Pacer(self._propose_waiting)
 
     async def commit(
-        self, items: list[Item], timeout_ms: int, patience: float = 0.0, *, kind: str = ""
+        self, items: list[Item], left: Deadline, patience: float = 0.0, *, kind: str = ""
     ) -> tuple[Result, int]:
         """Commit ``items`` with a batch. Return its outcome, and the position of the first item in its command.
 
-        ``patience``: how many seconds they may wait for others. Items of another ``kind`` are proposed at the same
-        time, but in another command. Raises ``ArtemisError``.
+        ``left``: the result of ``Deadline.remaining``. ``patience``: how many seconds the items may wait for others.
+        Items of another ``kind`` are proposed at the same time, but in another command. Raises ``ArtemisError``.
         """
         loop = asyncio.get_running_loop()
-        batch = self.open_batch(timeout_ms, loop, kind)
+        batch = self.open_batch(left, loop, kind)
         first = batch.add(items)
-        self.pacer.schedule(patience, timeout_ms, loop)
+        self.pacer.schedule(patience, left.timeout_ms, loop)
         await batch.finished(loop)
         return batch.result(), first
 
-    def open_batch(self, timeout_ms: int, loop: asyncio.AbstractEventLoop, kind: str = "") -> Batch[Item, Result]:
-        """A waiting batch that has room, and that ends within ``timeout_ms``. The pacer is not told."""
-        deadline = loop.time() + timeout_ms / 1000
+    def open_batch(self, left: Deadline, loop: asyncio.AbstractEventLoop, kind: str = "") -> Batch[Item, Result]:
+        """A waiting batch that has room, and that ends within ``left``. The pacer is not told."""
+        deadline = loop.time() + left.timeout_ms / 1000
         # The timeouts of one class differ by less than TIMEOUT_RATIO.
-        timeout_class = int(log(timeout_ms + 1, TIMEOUT_RATIO))
-        batch = self._open.get((kind, timeout_class))
+        timeout_class = int(log(max(0, left.extended_ms(self._node)) + 1, TIMEOUT_RATIO))
+        key = (kind, timeout_class, left.extension_ms_max)
+        batch = self._open.get(key)
         if batch is None or len(batch.items) >= self._items_max:
-            batch = self._open[kind, timeout_class] = Batch(deadline)
+            batch = self._open[key] = Batch(deadline, left.extension_ms_max)
             self._waiting.append(batch)
         elif deadline < batch.deadline:
             batch.deadline = deadline
@@ -128,10 +130,11 @@ class Batcher(Generic[Item, Result]):
         outcome: Result | ArtemisError = Unavailable("internal error; see the log of the node", definite=False)
         try:
             timeout_ms = int((batch.deadline - asyncio.get_running_loop().time()) * 1000)
-            if timeout_ms <= 0:
+            left = Deadline(timeout_ms, None, batch.extension_ms_max)
+            if left.extended_ms(self._node) <= 0:
                 raise Unavailable("the deadline passed before the write was sent", definite=True)
             command = self._command(tuple(batch.items), batch.sizes)
-            outcome = await commit(self._node, CallContext(Deadline(timeout_ms)), command, self._expected)
+            outcome = await commit(self._node, CallContext(left), command, self._expected)
         except ArtemisError as exc:
             outcome = exc.with_traceback(None)
         finally:

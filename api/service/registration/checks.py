@@ -14,12 +14,14 @@ from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptio
 from artemis.api.service.errors import NotFound, PermissionDenied
 from artemis.api.service.pacing import patience_s
 from artemis.api.service.registration.batching import Batcher
+from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.service import not_registered
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
 from artemis.api.service.validation import WriteValidator
 from artemis.api.service.writes.commit import commit
 from artemis.errors import InvalidInput
+from artemis.evidence import Renewal
 from artemis.health.commands import ReportTtl, TtlResult, TtlVerdict
 from artemis.health.table import Check
 from artemis.model import Instance, InstanceKey, Record
@@ -47,10 +49,13 @@ class CheckView(NamedTuple):
 class CheckService:
     """The operations on checks. Writes raise ``ArtemisError`` if they fail, and return the revision."""
 
-    def __init__(self, node: ReplicatedRegistry, validator: WriteValidator, consistency: ReadConsistency) -> None:
+    def __init__(
+        self, node: ReplicatedRegistry, validator: WriteValidator, consistency: ReadConsistency, missed: MissedRenewals
+    ) -> None:
         self._node = node
         self._validator = validator
         self._consistency = consistency
+        self._missed = missed
         self._reports = Batcher[TtlResult, Reported](
             node, lambda results, _: ReportTtl(results), Reported, TTL_BATCH_MAX
         )
@@ -67,19 +72,24 @@ class CheckService:
         self._authorize(call, key)
         if len(note.encode(errors="replace")) > NOTE_BYTES_MAX:
             raise InvalidInput("note", f"must not exceed {NOTE_BYTES_MAX} bytes")
+        # The report of a failure would not have kept the instance listed.
+        renewals = [] if verdict == "failing" else [Renewal(key, lease=False, checks=True, check_name=name)]
+        with self._missed.recording(call, lambda: renewals):
+            return await self._commit_report(call, key, name, TtlResult(key, name, verdict, note))
+
+    async def _commit_report(self, call: CallContext, key: InstanceKey, name: str | None, result: TtlResult) -> int:
         if (record := self._node.registry.find(key)) is None or not _has_ttl_check(record, name):
             # Only names that are stored may join a batch: an oversized one would fail the reports of others.
-            await self._consistency.wait(ReadOptions("linearizable", 0, None, call.deadline.remaining_ms()))
+            await self._consistency.wait(ReadOptions("linearizable", 0, None, call.deadline))
             if (record := self._node.registry.find(key)) is None or not _has_ttl_check(record, name):
                 raise self._no_ttl_check(key, name)
-        result = TtlResult(key, name, verdict, note)
         if len(key.region_id) + len(key.service_id) + len(key.instance_id) > SHARED_KEY_CHARACTERS_MAX:
             outcome = await commit(self._node, call, ReportTtl((result,)), Reported)
             position = 0
         else:
-            timeout_ms = call.deadline.remaining_ms()
-            patience = patience_s(call.idle_s, timeout_ms, self._unchanged_for_ms(record, result))
-            outcome, position = await self._reports.commit([result], timeout_ms, patience)
+            left = call.deadline.remaining(self._node)
+            patience = patience_s(call.idle_s, left.timeout_ms, self._unchanged_for_ms(record, result))
+            outcome, position = await self._reports.commit([result], left, patience)
         if position in outcome.skipped:
             raise self._no_ttl_check(key, name)
         return outcome.revision

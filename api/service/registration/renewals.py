@@ -55,7 +55,10 @@ class RenewalResult(Struct, frozen=True, gc=False):
 
 
 class RenewalBatcher:
-    """The heartbeat batcher of a node. Its methods raise ``ArtemisError``."""
+    """The heartbeat batcher of a node. Its methods raise ``ArtemisError``.
+
+    ``left`` is the result of ``Deadline.remaining``.
+    """
 
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
@@ -66,7 +69,7 @@ class RenewalBatcher:
         self,
         keys: list[InstanceKey],
         conditions: Sequence[Condition],
-        timeout_ms: int,
+        left: Deadline,
         idle_s: float = 0.0,
         *,
         may_repeat: bool = False,
@@ -79,40 +82,40 @@ class RenewalBatcher:
         registry = self._node.registry
         records = self._renewable_by_id(keys, conditions)
         if records is None:
-            return await self._renew_by_key(keys, conditions, timeout_ms)
+            return await self._renew_by_key(keys, conditions, left)
 
         # Without RenewGroups, a command renews the other leases of a heartbeat even if one is gone.
         is_atomic = len(keys) == 1 or registry.log_format >= RenewGroups.since_format
         leases = _leases_of(records) if may_repeat and is_atomic else None
         lease_ids = [record.lease_id for record in records]
         expires_at_ms = min([record.deadline_ms for record in records])
-        patience = patience_s(idle_s, timeout_ms, expires_at_ms - registry.clock_ms)
+        patience = patience_s(idle_s, left.timeout_ms, expires_at_ms - registry.clock_ms)
         loop = asyncio.get_running_loop()
         started = loop.time()
-        outcome, first = await self._batcher.commit(lease_ids, timeout_ms, patience)
+        outcome, first = await self._batcher.commit(lease_ids, left, patience)
         if all_renewed(outcome, first, len(lease_ids)):
             return RenewalResult(outcome.revision, leases=leases)
 
         # A lease id is gone. This node may only have been behind: an instance that has registered again at another
         # node has a new one. The key says whether the instance still exists.
-        remaining_ms = max(1, timeout_ms - int((loop.time() - started) * 1000))
+        deadline = Deadline(left.timeout_ms, lambda: loop.time() - started, left.extension_ms_max)
         try:
-            return await self._renew_by_key(keys, conditions, remaining_ms)
+            return await self._renew_by_key(keys, conditions, deadline)
         except Unavailable as exc:
             if is_atomic:
                 raise
             raise Unavailable(exc.message, definite=False) from exc  # the other leases are renewed already
 
-    async def renew_session(self, lease_id: int, expires_at_ms: int, timeout_ms: int, idle_s: float = 0.0) -> bool:
+    async def renew_session(self, lease_id: int, expires_at_ms: int, left: Deadline, idle_s: float = 0.0) -> bool:
         """Renew the lease of a session, which never gets another id. Returns whether it still exists."""
-        patience = patience_s(idle_s, timeout_ms, expires_at_ms - self._node.registry.clock_ms)
+        patience = patience_s(idle_s, left.timeout_ms, expires_at_ms - self._node.registry.clock_ms)
         # Apart from the heartbeats of instances, whose command may be RenewGroups: that knows no leases of sessions.
-        outcome, position = await self._batcher.commit([lease_id], timeout_ms, patience, kind="sessions")
+        outcome, position = await self._batcher.commit([lease_id], left, patience, kind="sessions")
         return all_renewed(outcome, position, 1)
 
-    def open_batch(self, timeout_ms: int, loop: asyncio.AbstractEventLoop) -> Batch[int, Renewed]:
+    def open_batch(self, left: Deadline, loop: asyncio.AbstractEventLoop) -> Batch[int, Renewed]:
         """A batch with room, for heartbeats that ``Pacer.defer`` adds just before the proposal."""
-        return self._batcher.open_batch(timeout_ms, loop)
+        return self._batcher.open_batch(left, loop)
 
     def _shared_command(self, lease_ids: tuple[int, ...], sizes: list[int]) -> Renew | RenewGroups:
         """The command of a batch. ``sizes``: how many of the leases belong to each heartbeat."""
@@ -140,7 +143,7 @@ class RenewalBatcher:
         return records
 
     async def _renew_by_key(
-        self, keys: list[InstanceKey], conditions: Sequence[Condition], timeout_ms: int
+        self, keys: list[InstanceKey], conditions: Sequence[Condition], deadline: Deadline
     ) -> RenewalResult:
         """Renew instances in a command of their own, which tells exactly which of them are missing."""
         # A copy counts as missing unless its renewal is conditional. "Must not exist" keeps it from being renewed.
@@ -148,7 +151,7 @@ class RenewalBatcher:
         copies -= {condition.position for condition in conditions}
         absent = [Condition(position, epoch=0) for position in sorted(copies)]
         command = Renew(keys=tuple(keys), conditions=(*conditions, *absent))
-        outcome = await commit(self._node, CallContext(Deadline(timeout_ms)), command, Renewed)
+        outcome = await commit(self._node, CallContext(deadline), command, Renewed)
         refused = [conflict for conflict in outcome.refused if conflict.position not in copies]
         return RenewalResult(outcome.revision, sorted(copies.union(outcome.missing_keys)), refused)
 

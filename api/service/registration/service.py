@@ -19,6 +19,7 @@ from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import ReadConsistency
 from artemis.api.service.errors import NotFound, PermissionDenied, Rejected
 from artemis.api.service.registration.input_warnings import WarningReason, remember_ignored
+from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import RenewalBatcher, RenewedLeases
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer
@@ -38,6 +39,7 @@ from artemis.api.service.writes.upgrade import wait_for_log_format
 from artemis.catalog.commands import Condition, Register, Registration, Unregister
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
+from artemis.evidence import Renewal
 from artemis.health.commands import CheckedRegistration, RegisterChecked
 from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition, address_fields
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, identity
@@ -69,7 +71,12 @@ class RegistrationService:
     """
 
     def __init__(
-        self, node: ReplicatedRegistry, settings: HttpSettings, validator: WriteValidator, consistency: ReadConsistency
+        self,
+        node: ReplicatedRegistry,
+        settings: HttpSettings,
+        validator: WriteValidator,
+        consistency: ReadConsistency,
+        missed: MissedRenewals,
     ) -> None:
         self._node = node
         self._settings = settings
@@ -79,6 +86,7 @@ class RegistrationService:
         """The region of instances whose client names none."""
         self.warnings = Counter[WarningReason]()
         """How often each kind of warning was sent."""
+        self.missed = missed
         self.renewals = RenewalBatcher(node)
 
     async def register(
@@ -102,12 +110,13 @@ class RegistrationService:
         key = await _idempotency_key(call.request_id, "register", specs, expected_revision)
         conditions = _conditions(accepted, expected_revision)
         command: Register | RegisterChecked
-        if CheckedRegistration in map(type, registrations):
-            await wait_for_log_format(self._node, call.deadline)  # the format decides how they are stored
-            command = self.command(registrations, conditions)
-        else:
-            command = Register(tuple(registrations), conditions)
-        outcome = await commit(self._node, call, command, Registered, key)
+        with self.missed.recording(call, lambda: self.missed.of_registration(map(_key_of, accepted))):
+            if CheckedRegistration in map(type, registrations):
+                await wait_for_log_format(self._node, call.deadline)  # the format decides how they are stored
+                command = self.command(registrations, conditions)
+            else:
+                command = Register(tuple(registrations), conditions)
+            outcome = await commit(self._node, call, command, Registered, key)
 
         if not outcome.refused:
             return WriteResult(failures, outcome.revision, len(accepted), first_epoch=outcome.lease_ids[0])
@@ -158,7 +167,6 @@ class RegistrationService:
         self, call: CallContext, items: Sequence[WriteItem], policy: WritePolicy, expected_revision: int | None = None
     ) -> WriteResult:
         """Renew the leases of instances. ``not-found`` always comes from the log, never from this node's state."""
-        timeout_ms = call.deadline.remaining_ms()
         accepted, failures = self._validator.partition(items, policy, call.principal, renewal=True)
         if not accepted:
             return self._nothing_accepted(failures)
@@ -166,7 +174,9 @@ class RegistrationService:
         keys = [identity(item.region_id, item.service_id, item.instance_id) for item in accepted]
         conditions = _conditions(accepted, expected_revision)
         may_repeat = call.may_repeat and not failures
-        result = await self.renewals.renew(keys, conditions, timeout_ms, call.idle_s, may_repeat=may_repeat)
+        with self.missed.recording(call, lambda: map(Renewal, keys)):
+            left = call.deadline.remaining(self._node)
+            result = await self.renewals.renew(keys, conditions, left, call.idle_s, may_repeat=may_repeat)
 
         for position in result.missing:
             failures.append(ItemFailure(accepted[position], "not-found", RE_REGISTER))

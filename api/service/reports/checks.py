@@ -59,7 +59,7 @@ async def list_checks(registry: Registry, query: CheckQuery) -> CheckPage:
 
     # One row more than the limit tells whether there is a next page.
     rows = await first_rows([matching], cursor_of, query.after, query.limit + 1, descending=False)
-    probers = registry.health.probers(registry.clock_ms)
+    probers = registry.health.probers(registry.expiry_clock_ms)
     views = [
         view_of(check, instance, probers)
         async for chunk in slices(rows[: query.limit], MEDIUM_BATCH_SIZE)

@@ -249,7 +249,7 @@ class Diagnosis:
         """Why a starting check has no verdict yet, as a sentence to append."""
         if not check.definition.is_probed:
             return " The instance has not reported yet."
-        if not self._registry.health.probers(self._registry.clock_ms):
+        if not self._registry.health.probers(self._registry.expiry_clock_ms):
             return " No member probes now; see check_networks."
         return "" if check.suspect is None else f" It failed at {check.suspect}, which no other member has confirmed."
 

@@ -6,25 +6,20 @@ measured over time. ``Deployment.findings`` returns the whole list.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
-from heapq import nlargest
-from itertools import islice
 from math import ceil
 from typing import Literal
 
 import msgspec
 
-from artemis.api.service.text import counted, shown
-from artemis.catalog.tombstones import Loss
+from artemis.api.service.text import counted
 from artemis.consensus.status import MemberList, NodeStatus
-from artemis.health.table import NODES
-from artemis.registry import Registry
 
-LOST_SERVICE_MS = 3_600_000
-"""How long a service is reported after it has lost its last instance."""
-LOST_SERVICES_MAX = 50
 SYNC_MS_MAX = 2_000
 """A quorum that depends on a slower disk may fail to elect a leader or to commit in time."""
+ROUND_TRIP_MS_MAX = 2_200
+"""Staleness is proven by two round trips, so members with slower links are at risk of exceeding ``BEHIND_SECONDS``."""
 CERTIFICATE_WARNING_S = 14 * 86_400
 
 Severity = Literal["critical", "error", "warning"]
@@ -38,6 +33,14 @@ class HealthFinding(msgspec.Struct, frozen=True):
     message: str
     member: str | None = None
     service: str | None = None
+
+
+def slow_links(status: NodeStatus) -> Iterator[tuple[str, str, int]]:
+    """Yield the two members and the round trip of each slow link. The member with more slow links comes first."""
+    counts = Counter(name for link in status.slow_links for name in (link.one, link.other))
+    for link in status.slow_links:
+        member, other = sorted((link.one, link.other), key=lambda name: -counts[name])
+        yield member, other, link.round_trip_ms
 
 
 def member_findings(status: NodeStatus, members: MemberList) -> Iterator[HealthFinding]:
@@ -57,6 +60,10 @@ def member_findings(status: NodeStatus, members: MemberList) -> Iterator[HealthF
     for name, sync_ms in syncs_ms.items():
         if sync_ms > SYNC_MS_MAX:
             yield HealthFinding("disk-stalled", severity(name), f"a write to its disk took {sync_ms:,} ms", name)
+    for member, other, round_trip_ms in slow_links(status):
+        if round_trip_ms > ROUND_TRIP_MS_MAX:
+            text = f"its link to {other} is too slow for a quorum: a round trip takes {round_trip_ms:,} ms"
+            yield HealthFinding("link-stalled", severity(member, other), text, member)
 
     heard = {own, *(peer.node_id for peer in status.peers if peer.connected and peer.serves)}
     for peer in status.peers:
@@ -80,43 +87,6 @@ def member_findings(status: NodeStatus, members: MemberList) -> Iterator[HealthF
             for other in sorted(heard.intersection(peer.unheard)):
                 text = f"it hears nothing from {other}, which is running: their link is broken"
                 yield HealthFinding("link-broken", severity(name, other), text, name)
-
-
-def lost_services(registry: Registry, now_ms: int) -> list[Loss]:
-    """The services whose last instance has recently expired or was removed by a check, the latest first."""
-
-    def losses() -> Iterator[Loss]:
-        for service_id, loss in reversed(registry.tombstones.losses.items()):
-            is_recent = now_ms - loss.tombstone.at_ms < LOST_SERVICE_MS
-            if not is_recent:
-                return
-            if service_id != NODES and registry.whole_service(service_id) is None:
-                yield loss
-
-    return list(islice(losses(), LOST_SERVICES_MAX))
-
-
-def _expired_services(registry: Registry, now_ms: int) -> list[str]:
-    """The services whose instances are all hidden by expired TTL checks, as those of Consul are, the latest first."""
-    found = []
-    for service_id, expired in registry.health.census.expired.items():
-        if now_ms - expired.at_ms < LOST_SERVICE_MS:
-            service = registry.whole_service(service_id)
-            if service is not None and len(service) == expired.number:
-                found.append((expired.at_ms, service_id))
-    return [service_id for _, service_id in nlargest(LOST_SERVICES_MAX, found)]
-
-
-def service_findings(registry: Registry, now_ms: int) -> Iterator[HealthFinding]:
-    """Yield a finding for each of the ``lost_services``, and for each service whose TTL checks have all expired."""
-    for loss in lost_services(registry, now_ms):
-        service_id = loss.tombstone.key.service_id
-        how = "expired" if loss.tombstone.because == "expired" else "was removed by a failing check"
-        text = f"service {shown(service_id)} has no instances: the last one {how}"
-        yield HealthFinding("service-lost", "error", text, service=service_id)
-    for service_id in _expired_services(registry, now_ms):
-        text = f"service {shown(service_id)} has no listed instances: the TTL checks of all of them have expired"
-        yield HealthFinding("service-lost", "error", text, service=service_id)
 
 
 def certificate_findings(member: str, remaining_s: float) -> Iterator[HealthFinding]:

@@ -11,9 +11,10 @@ from artemis.api.service.discovery.routing import Router
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_checks
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
-from artemis.api.service.reports.health import HealthFinding, lost_services, member_findings, service_findings
+from artemis.api.service.reports.health import HealthFinding, member_findings
 from artemis.api.service.reports.history import History, HistoryQuery, read_history
 from artemis.api.service.reports.inventory import InventoryQuery
+from artemis.api.service.reports.lost_services import service_findings
 from artemis.api.service.reports.machines import MachineCounts, list_machines
 from artemis.api.service.reports.region_findings import region_findings
 from artemis.api.service.reports.sorting import Cursor
@@ -97,10 +98,6 @@ class ReportService:
             yield HealthFinding("protection", "warning", text)
         for code, text in region_warnings(state.stale_imports or (), state.failover_count, state.failover_services):
             yield HealthFinding(code, "warning", text)
-
-    def lost_services(self) -> list[str]:
-        """The ids of the services with the finding ``service-lost``, spelled as they were registered if known."""
-        return [loss.spelling for loss in lost_services(self._node.registry, self._clock.now_ms())]
 
     async def leases(
         self, service_ids: Iterable[str], *, legacy: bool

@@ -215,7 +215,7 @@ def _next_primary(registry: Registry, service_id: str, pulled_out: Target) -> st
     if election is None or election.kind != "lock":
         return None
     # The successor may already hold the lock when the effect is measured.
-    candidates = primaries.candidates(service_id, registry.log_format)
+    candidates = primaries.candidates(service_id, registry)
     for key in islice(chain([election.primary], candidates), HEAVY_BATCH_SIZE):
         record = None if key is None else catalog.find_own(key)
         if record is None or catalog.is_pulled_out(record):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from artemis import formats
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.clock import WallClock
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.errors import PermissionDenied, Rejected
@@ -198,7 +198,7 @@ class TrafficService:
 
     async def catch_up(self, call: CallContext) -> None:
         """Wait until this node has applied every acknowledged write."""
-        await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+        await read_barrier(self._node, call.deadline)
 
     def is_retry(self, call: CallContext, intent: Intent) -> bool:
         """Whether an earlier attempt of this request has been applied."""
@@ -259,10 +259,14 @@ class TrafficService:
     @asynccontextmanager
     async def _editing_lock(self, call: CallContext) -> AsyncIterator[None]:
         # One at a time: concurrent commands would be checked against the same state, and applied in the same entry.
+        deadline = call.deadline.started()
+        is_acquired = False
         try:
-            async with asyncio.timeout(call.deadline.remaining_ms() / 1000):
-                await self._editing.acquire()
-        except TimeoutError:
+            while not is_acquired:  # the deadline may have moved during the wait
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(deadline.remaining_ms(self._node) / 1000):
+                        is_acquired = await self._editing.acquire()
+        except Unavailable:
             message = "the deadline passed while waiting for other management changes"
             raise Unavailable(message, definite=True) from None
         try:

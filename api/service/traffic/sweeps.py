@@ -33,12 +33,11 @@ async def wait_for_sweep(
     Raises ``Unavailable`` at the deadline. The error is never definite, because the change is stored.
     """
     queued = sweep_of(node.registry).queued
+    deadline = deadline.started()
     try:
-        if sweep_of(node.registry).finished < queued:
-            async with asyncio.timeout(deadline.remaining_ms() / 1000):
-                while sweep_of(node.registry).finished < queued:  # noqa: ASYNC110 (the state has no events)
-                    await asyncio.sleep(POLL_S)
-    except (TimeoutError, Unavailable):
+        while sweep_of(node.registry).finished < queued:  # noqa: ASYNC110 (the state has no events)
+            await asyncio.sleep(min(POLL_S, deadline.remaining_ms(node) / 1000))
+    except Unavailable:
         message = "the change is stored, but has not been applied to all of its instances yet"
         raise Unavailable(message, definite=False) from None
     return node.registry.revision

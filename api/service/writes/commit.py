@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.errors import NotFound, PreconditionFailed, Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.refusals import error_for
@@ -76,7 +76,7 @@ async def update(
         except (NotFound, PreconditionFailed):
             if is_current:
                 raise
-            await node.barrier(timeout_ms=call.deadline.remaining_ms())
+            await read_barrier(node, call.deadline)
         is_current = True
     raise Unavailable("other clients keep changing the same data; nothing was written", definite=True)
 
@@ -112,4 +112,7 @@ async def _commit_optimistic(
 def _propose(
     node: ReplicatedRegistry, call: CallContext, command: Command, key: RequestId | None
 ) -> Awaitable[Outcome]:
-    return node.propose(command, request=key, timeout_ms=call.deadline.remaining_ms(), address=call.address)
+    left = call.deadline.remaining(node)
+    return node.propose(
+        command, request=key, timeout_ms=left.timeout_ms, extension_ms_max=left.extension_ms_max, address=call.address
+    )

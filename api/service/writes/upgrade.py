@@ -12,7 +12,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from artemis.api.service.context import CallContext, Deadline
+from artemis.api.service.context import CallContext, Deadline, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import earlier_result, has_conflict
@@ -41,11 +41,11 @@ async def wait_for_log_format(node: ReplicatedRegistry, deadline: Deadline) -> N
     """
     if node.registry.log_format >= LOG_FORMAT:
         return
-    await node.barrier(timeout_ms=deadline.remaining_ms())
+    await read_barrier(node, deadline)
     # A new cluster has a leader as soon as a quorum runs, but a format only when every member has reported its version.
     # One that stays away must not block the others, which then use the oldest format until it appears.
     clock = asyncio.get_running_loop().time
-    give_up_at = clock() + min(NEW_CLUSTER_WAIT_S, deadline.remaining_ms() / 2_000)
+    give_up_at = clock() + min(NEW_CLUSTER_WAIT_S, deadline.remaining_ms(node) / 2_000)
     while _is_forming(node) and clock() < give_up_at:  # noqa: ASYNC110 (the state has no events)
         await asyncio.sleep(POLL_S)
 
@@ -83,10 +83,12 @@ async def step_by_step(
     for number, step in enumerate(transaction.steps, 1):
         is_last = number == len(transaction.steps)
         try:
+            left = call.deadline.remaining(node)
             outcome = await node.propose(
                 _with_conditions(step, untested),
                 request=key if is_last else None,
-                timeout_ms=call.deadline.remaining_ms(),
+                timeout_ms=left.timeout_ms,
+                extension_ms_max=left.extension_ms_max,
                 address=call.address,
             )
             if isinstance(outcome, Refused | Transacted | Aborted):

@@ -72,6 +72,7 @@ class Specification:
     ) -> None:
         self.revision = 0
         self.clock_ms = 0
+        self._grace_ms = 0
         self.members: dict[str, Member] = {}
         self.changes: list[InstanceChange] = []
         self.settings = ProtectionSettings()
@@ -102,6 +103,7 @@ class Specification:
     def advance(self, entry: Entry) -> None:
         """The first part of an entry: its clock, by which remembered requests are forgotten, and its format."""
         self.clock_ms = max(self.clock_ms, entry.clock_ms)
+        self._grace_ms = entry.grace_ms
         self._log_format = max(self._log_format, entry.format)
         oldest_ms = self.clock_ms - self._request_window_ms
         self._answered = {name: each for name, each in self._answered.items() if each[1] >= oldest_ms}
@@ -133,9 +135,10 @@ class Specification:
         """The last part of an entry: whoever's lease is over, goes or is held."""
         self._look()
         rows = self._rows.values()
+        expired_ms = max(0, self.clock_ms - self._grace_ms)
         overdue = [(row.held_until_ms, row.lease_id, row) for row in rows if row.held_until_ms is not None]
-        ending = [row for until_ms, _, row in sorted(overdue) if until_ms <= self.clock_ms][: self._evictions_max]
-        due = [row for row in rows if row.held_until_ms is None and row.ends_at_ms <= self.clock_ms]
+        ending = [row for until_ms, _, row in sorted(overdue) if until_ms <= expired_ms][: self._evictions_max]
+        due = [row for row in rows if row.held_until_ms is None and row.ends_at_ms <= expired_ms]
         due.sort(key=lambda row: (row.ends_at_ms, row.lease_id))
         due = due[: self._evictions_max - len(ending)]
         protectable = [row for row in due if row.renewed_at_ms > row.granted_at_ms or self._log_format < 3]

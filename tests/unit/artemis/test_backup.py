@@ -24,7 +24,7 @@ from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.registry import Registry
-from tests.simulation.disk import SimDisk
+from tests.simulation.harness.disk import SimDisk
 from tests.support.backups import LABEL, busy, saved
 from tests.support.http import ADMIN, NOW_MS, Api
 from tests.support.loopback import LoopbackCluster

@@ -36,7 +36,7 @@ from artemis.model import Instance, NativeRegistration, encode_instance
 from artemis.outcomes import Outcome
 from artemis.registry import Registry
 from artemis.transactions import CONDITIONS, STEPS
-from tests.simulation.disk import SimDisk
+from tests.simulation.harness.disk import SimDisk
 from tests.support.replica import Replica, frozen_bytes, instance, register
 
 GOLDEN = Path(__file__).with_name("formats.txt")

@@ -64,6 +64,7 @@ FIRING = {
     "ArtemisNoSpareCapacity": {'artemis_limit_projected_ratio{setting="connections_max",of="node"}': "0.5 0.95x30"},
     "ArtemisFewFilesLeft": {"process_open_fds": "5 95x30", "process_max_fds": "100x30"},
     "ArtemisServiceLost": {'artemis_finding{code="service-lost",severity="error",service="orders"}': "_ 1x30"},
+    "ArtemisLossesDropped": {'artemis_finding{code="losses-dropped",severity="warning"}': "_ 1x30"},
     "ArtemisMemberProblem": {'artemis_finding{code="member-silent",severity="critical",member="n2"}': "_ 1x30"},
     "ArtemisMemberWarning": {'artemis_finding{code="cpu-headroom",severity="warning",member="n1"}': "_ 1x30"},
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 from artemis.catalog.commands import Renew
 from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.proposals import PendingProposals, ProposalBatcher
 from artemis.consensus.settings import Limits
 from artemis.registry import Registry
@@ -22,7 +23,7 @@ def entries(commands_per_node: int, leases_each: int) -> list[bytes]:
         session = PendingProposals(node, 1, AppliedState(Registry(), 0.0), limits)
         for _ in range(commands_per_node):
             renew = Renew(lease_ids=tuple(range(lease_id, lease_id + leases_each)))
-            session.add(renew, None, FOREVER_MS, 1e9, lambda result: None)
+            session.add(renew, None, FOREVER_MS, Deadline(1e9), lambda result: None)
             lease_id += leases_each
         batcher.add(node, 1, session.take_unsent((1, "n1", 1), 0.0))
     made = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -90,6 +91,30 @@ def test_no_lease_ends_before_its_ttl_in_real_time(steps: list[tuple[float, floa
             renewals.append((now, stamp + ttl_ms + STAMP_ERROR_MS))
             now += commit / (1 + extra)
         clock.on_committed(first, now)
+
+
+@settings(max_examples=examples(300), deadline=None)
+@given(st.lists(st.tuples(st.floats(0.0, 2.0), st.integers(0, 3), st.sampled_from([0, 300, 1500, 6000])), max_size=40))
+def test_no_stamp_errs_by_more_than_its_bound_while_the_grace_changes(steps: list[tuple[float, int, int]]) -> None:
+    clock, now, committed = LeaseClock(0, 0.0, 0.0, now=0.0), 0.0, 0
+    stamps: list[tuple[float, int]] = []
+    for index, (pause, commits, grace_ms) in enumerate(steps, start=1):
+        now += pause
+        committed = min(index - 1, committed + commits)
+        clock.on_committed(committed, now)
+        clock.grace_ms = grace_ms
+        stamp = clock.stamp(now, index)
+        assert all(stamp - earlier <= (now - at) * 1000 + STAMP_ERROR_MS + 1 for at, earlier in stamps)
+        stamps.append((now, stamp))
+
+
+@pytest.mark.parametrize(("commit_seconds", "counted_ms"), [(2.0, 2000), (4.0, STAMP_ERROR_MS)])
+def test_the_wait_for_a_commit_counts_only_within_the_grace(commit_seconds: float, counted_ms: int) -> None:
+    clock = LeaseClock(0, 0.0, 0.0, now=0.0)
+    clock.grace_ms = 3000
+    first = clock.stamp(0.25, index=1)
+    clock.on_committed(1, 0.25 + commit_seconds)
+    assert clock.stamp(0.25 + commit_seconds, index=2) - first == pytest.approx(counted_ms, abs=1)
 
 
 Term = tuple[float, list[tuple[float, float]], int, float]

@@ -9,6 +9,7 @@ import pytest
 from artemis.catalog.commands import Unregister
 from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.proposals import GATHER_STEPS, PendingProposals, ProposalBatcher
 from artemis.consensus.settings import Limits
 from artemis.deduplication import RequestId
@@ -31,7 +32,7 @@ def propose(
     target: PendingProposals, results: Results, deadline: float = 10.0, request: RequestId | None = None
 ) -> None:
     sink: Callable[[Outcome | ArtemisError], None] = results.append
-    target.add(COMMAND, request, 1000, deadline, sink)
+    target.add(COMMAND, request, 1000, Deadline(deadline), sink)
 
 
 def sequence(batch: list[tuple[int, bytes]]) -> list[int]:

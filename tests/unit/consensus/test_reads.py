@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from artemis.consensus.deadline import Deadline
 from artemis.consensus.reads import RESEND_SECONDS, ROUNDS_IN_FLIGHT_MAX, ReadBarriers, ReadIndexQueue
 from artemis.errors import ArtemisError, Unavailable
 
@@ -58,7 +59,7 @@ def test_a_question_is_repeated_and_any_answer_to_it_counts() -> None:
 
 def test_a_read_question_is_repeated_until_the_leader_answers_it() -> None:
     reads, done = ReadBarriers(10, 0), list[ArtemisError | None]()
-    reads.join(10.0, done.append)
+    reads.join(Deadline(10.0), done.append)
     number = reads.start(0.0)
     assert number is not None
     assert reads.due_for_resend(RESEND_SECONDS) == [number]
@@ -70,8 +71,8 @@ def test_a_read_question_is_repeated_until_the_leader_answers_it() -> None:
 
 def test_an_answer_to_an_earlier_life_of_the_node_counts_for_nothing() -> None:
     earlier, reads, done = ReadBarriers(10, 1_000), ReadBarriers(10, 2_000), list[ArtemisError | None]()
-    earlier.join(1.0, done.append)
-    reads.join(1.0, done.append)
+    earlier.join(Deadline(1.0), done.append)
+    reads.join(Deadline(1.0), done.append)
     asked_before = earlier.start(0.0)
     assert reads.start(0.0) is not None
     assert asked_before is not None
@@ -83,18 +84,18 @@ def test_an_answer_to_an_earlier_life_of_the_node_counts_for_nothing() -> None:
 def test_rounds_whose_reads_all_gave_up_make_room() -> None:
     reads, done = ReadBarriers(10, 0), list[ArtemisError | None]()
     for _ in range(ROUNDS_IN_FLIGHT_MAX):
-        reads.join(1.0, done.append)
+        reads.join(Deadline(1.0), done.append)
         assert reads.start(0.0) is not None
     reads.expire(1.0)
     assert len(done) == ROUNDS_IN_FLIGHT_MAX
     assert reads.due_for_resend(2.0) == []
-    reads.join(3.0, done.append)
+    reads.join(Deadline(3.0), done.append)
     assert reads.start(2.0) is not None
 
 
 def test_reads_are_released_when_the_confirmed_index_is_applied() -> None:
     reads, done = ReadBarriers(10, 0), list[ArtemisError | None]()
-    reads.join(1.0, done.append)
+    reads.join(Deadline(1.0), done.append)
     number = reads.start(0.0)
     assert number is not None
     reads.release(99)
@@ -109,7 +110,7 @@ def test_reads_are_released_when_the_confirmed_index_is_applied() -> None:
 
 def test_a_restart_needs_a_fresh_round_and_ignores_the_old_answer() -> None:
     reads, done = ReadBarriers(10, 0), list[ArtemisError | None]()
-    reads.join(1.0, done.append)
+    reads.join(Deadline(1.0), done.append)
     first = reads.start(0.0)
     reads.restart()
     assert first is not None
@@ -125,9 +126,9 @@ def test_a_restart_needs_a_fresh_round_and_ignores_the_old_answer() -> None:
 
 def test_a_read_whose_time_is_up_is_refused_definitely() -> None:
     reads, done = ReadBarriers(10, 0), list[ArtemisError | None]()
-    reads.join(1.0, done.append)
+    reads.join(Deadline(1.0), done.append)
     reads.start(0.0)
-    reads.join(2.0, done.append)
+    reads.join(Deadline(2.0), done.append)
     reads.expire(1.0)
     (error,) = done
     assert isinstance(error, Unavailable)
@@ -138,9 +139,9 @@ def test_a_read_whose_time_is_up_is_refused_definitely() -> None:
 def test_rounds_and_waiters_are_bounded() -> None:
     reads, done = ReadBarriers(1, 0), list[ArtemisError | None]()
     for _ in range(ROUNDS_IN_FLIGHT_MAX):
-        reads.join(1.0, done.append)
+        reads.join(Deadline(1.0), done.append)
         assert reads.start(0.0) is not None
-    reads.join(1.0, done.append)
+    reads.join(Deadline(1.0), done.append)
     assert reads.start(0.0) is None, "the next read waits for a round to end"
     with pytest.raises(Unavailable, match="too many reads"):
-        reads.join(1.0, done.append)
+        reads.join(Deadline(1.0), done.append)

@@ -6,7 +6,7 @@ import pytest
 
 from artemis.consensus import rollback_detection
 from artemis.errors import DataDamaged
-from tests.simulation.disk import SimDisk
+from tests.simulation.harness.disk import SimDisk
 
 OWNER = bytes(range(16))
 

@@ -153,6 +153,6 @@ def test_a_stop_that_ends_before_the_tick_is_none() -> None:
 def test_a_request_has_its_deadline_and_a_tick_at_it() -> None:
     loop = Loop()
     loop.timer.set(float("inf"))
-    assert loop.timer.deadline(50) == pytest.approx(100.05)
+    assert loop.timer.deadline(50).at == pytest.approx(100.05)
     loop.run_until(100.1)
     assert loop.ticks == [pytest.approx(100.05 + LATE_SECONDS)]

@@ -1,5 +1,6 @@
 """The ports that the harness gives to its servers."""
 
+import os
 import socket
 from contextlib import ExitStack
 
@@ -18,3 +19,11 @@ def test_ports_are_given_again_while_some_stay_in_use():
         given = [free_ports(1)[0] for _ in range(2 * 65_536 // HARNESSES)]
     assert set(given).isdisjoint(in_use)
     assert len(set(given[:20])) == 20
+
+
+def test_processes_whose_ids_have_the_same_remainder_get_different_shares(monkeypatch):
+    (own,) = free_ports(1)
+    other_pid = os.getpid() + HARNESSES
+    monkeypatch.setattr(os, "getpid", lambda: other_pid)
+    (other,) = free_ports(1)
+    assert own % HARNESSES != other % HARNESSES

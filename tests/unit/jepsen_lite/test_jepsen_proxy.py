@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
 from jepsen_lite.cluster import HOST
 from jepsen_lite.proxy import Proxies
+from tests.support.links import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.tools]
 DEADLINE_S = 10.0
@@ -83,6 +85,23 @@ async def test_a_dial_into_a_cut_succeeds_and_arrives_after_the_heal() -> None:
         assert await far[0].readexactly(5) == b"knock"
         for _, writer in (first, second, far):
             writer.close()
+
+
+async def test_a_delay_adds_latency_and_keeps_reading() -> None:
+    proxies, clock = Proxies(["a", "b"]), asyncio.get_running_loop().time
+    async with joined(proxies) as (near, arrived):
+        far = await arrived.get()
+        proxies.delay("a", ["b"], 0.1)
+        started = clock()
+        await passes(near, far, b"ping")
+        await passes(far, near, b"pong")
+        assert clock() - started >= 0.1
+        proxies.delay("a", ["b"], 3_600)
+        for data in (b"first", b"second"):
+            near[1].write(data)
+            await eventually(partial(proxies.tapes["a", "b"][0].endswith, data))
+        near[1].close()
+        far[1].close()
 
 
 async def test_an_end_that_leaves_takes_the_other_with_it() -> None:

@@ -81,11 +81,11 @@ LAYERS = {
     DOMAIN: (
         "backup",
         "snapshot",
-        "registry",
+        "registry evidence",
         "state commands",
         "transactions",
         "parts",
-        "ownership",
+        "ownership losses",
         "keys",
         "coordination",
         "regions",
@@ -107,13 +107,15 @@ LAYERS = {
         "dispatch applier",
         "member_changes joins",
         "leadership membership",
-        "bootstrap snapshotting reads proposals reachability",
+        "bootstrap snapshotting reads proposals reachability succession",
+        "pace",
+        "response_times",
         "digests rollback_detection identities backpressure",
         "applied_state raft",
         "durability",
         "storage transport timer",
         "environment",
-        "messages status settings lease_clock tls",
+        "messages status settings deadline lease_clock tls",
         "members",
         "credentials",
     ),
@@ -131,6 +133,7 @@ LAYERS = {
         "http jobs",
         "server",
         "service",
+        "load",
         "config",
     ),
     PROTOCOLS: (
@@ -150,8 +153,8 @@ LAYERS = {
         "native writes",
         "context validation",
         "access checks spelling",
-        "clock limits pacing placement slicing waiters",
-        "bounded_cache endpoints errors operations overload processes replicated_registry text work",
+        "clock pacing placement slicing waiters",
+        "bounded_cache endpoints errors operations replicated_registry text work",
         "json_depth",
     ),
     CLIENT: (
@@ -182,7 +185,7 @@ INTERFACES = {"Generic", "Protocol", "asyncio.Protocol", "httpx.Auth", "Adapter"
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
-    "api/server/scheduler.py:_metered": "passes everything on to the coroutine that it wraps, as yield from does",
+    "api/load/queue.py:metered": "passes everything on to the coroutine that it wraps, as yield from does",
     "api/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
     "client/discovery/followed.py:_read": "a user's transport may raise anything, and the background watch tries again",
     "client/runtime/base.py:attempt": "a user's transport or callback may raise anything, and no task may end for it",
@@ -193,10 +196,11 @@ BROAD_EXCEPTS = {
 
 
 CACHES = {
+    "artemis/machines.py:origin_of": "1,024 addresses",
     "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
     "api/service/access/auth.py:__init__": "4,096 addresses",
     "api/jobs/checks/connections.py:__init__": "50,000 addresses",
-    "api/service/limits.py:__init__": "4,096 addresses",
+    "api/load/limits.py:__init__": "4,096 addresses",
     "api/http/cache.py:cached_header_test": "does not keep long headers",
     "api/config/machine.py:this_machine": "one value",
     "api/config/table.py:_fields": "by class",
@@ -205,7 +209,7 @@ CACHES = {
     "api/protocols/dialects/snake.py:snake": "by names in the code",
     "api/protocols/dns/access.py:__init__": "4,096 addresses",
     "api/protocols/openapi/schemas.py:response_of": "by class",
-    "api/server/scheduler.py:__init__": "4,096 addresses",
+    "api/load/queue.py:__init__": "4,096 addresses",
     "api/protocols/artemis/status/lease_report.py:_second": "4,096 numbers",
     "client/aiohttp.py:_connect_timeout": "64 timeouts",
     "client/aiohttp.py:_least": "64 timeouts",
@@ -421,7 +425,7 @@ WIRE_MODULES = (
     *("artemis.api.http", "artemis.api.protocols", "artemis.api.server"),
 )
 SERVICE_MAY_IMPORT = {
-    "artemis.api.service.limits": "the memory limit and client addresses, which have no HTTP in them",
+    "artemis.api.load.limits": "the memory limit and client addresses, which have no HTTP in them",
     "api/service/access/audit.py:orjson": "the format of its log file",
 }
 
@@ -442,7 +446,7 @@ def test_protocols_reach_consensus_only_through_the_service_layer() -> None:
         f"{name_of(path)}:{node.lineno}"
         for path in sources("api/protocols")
         for node in ast.walk(parsed(path))
-        if is_call_of(node, "propose", "barrier", "applied")
+        if is_call_of(node, "propose", "barrier", "read_barrier", "applied")
         or (is_call_of(node, "change_members") and not ast.unparse(node.func).endswith(".cluster.change_members"))
     ]
     assert not wrong

@@ -13,6 +13,7 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.consensus.lease_clock import STEP_MAX_MS
+from artemis.consensus.pace import FAST_SECONDS
 from artemis.consensus.proposals import CLOCK_BEHIND_MS
 from artemis.consensus.readiness import BEHIND_SECONDS
 from artemis.consensus.settings import Timing
@@ -108,7 +109,7 @@ def test_a_sentence_without_a_test_is_seen(text: str, found: list[str]) -> None:
         ("tests/unit/project/test_guarantees.py::exists", False),
         ("tests/unit/project/test_guarantees.py", False),
         ("tests/unit/test_no_such_file.py::test_x", False),
-        ("tests/simulation/directed.py::test_x", False),
+        ("tests/simulation/harness/directed.py::test_x", False),
     ],
 )
 def test_a_citation_of_nothing_is_seen(citation: str, there: bool) -> None:
@@ -130,7 +131,7 @@ def test_numbers_are_those_of_the_code() -> None:
         f"{limits.change_bytes_max // 2**20} MiB",
         f"{http.request_timeout_ms:,} ms unless",
         f"older than {BEHIND_SECONDS} s",
-        f"less than {LEASE_STAMP_ERROR_MS} ms",
+        f"less than {FAST_SECONDS * 1000:.0f} ms",
         f"beyond {LEASE_STAMP_ERROR_MS} ms",
         f"{limits.evictions_max:,} leases that expire at once",
         f"{protection.leases_min} leases or more, and over {protection.share_percent} %",

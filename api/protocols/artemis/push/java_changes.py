@@ -17,11 +17,11 @@ from starlette.types import Message
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket
+from artemis.api.load.limits import LimitReached
 from artemis.api.protocols.artemis.push.java_messages import change_message, read_subscription, reload_message
 from artemis.api.protocols.artemis.push.reloads import ReloadCause, ReloadQueue
 from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, PushSession, PushSessions, SessionEnd
 from artemis.api.service.discovery.feed import Behind, Subscription
-from artemis.api.service.limits import LimitReached
 from artemis.changes import Change, InstanceChange
 
 

@@ -18,6 +18,8 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.json_bounds import VALUES_PER_INSTANCE, bounded
 from artemis.api.http.responses import Code
 from artemis.api.http.sockets import ApiSocket
+from artemis.api.load.limits import LimitReached
+from artemis.api.load.queue import Client
 from artemis.api.protocols.artemis.push.java_messages import heartbeat_responses
 from artemis.api.protocols.artemis.push.sessions import PushSession, PushSessions
 from artemis.api.protocols.artemis.registry.routes import JAVA_POLICY, NO_INSTANCES
@@ -29,8 +31,7 @@ from artemis.api.service import operations
 from artemis.api.service.access.auth import Principal
 from artemis.api.service.access.rate_limits import LIMITED
 from artemis.api.service.context import CallContext, Deadline
-from artemis.api.service.limits import Client, LimitReached
-from artemis.errors import ArtemisError, Unavailable
+from artemis.errors import ArtemisError
 
 WAITING_MAX = 4
 """Maximum number of queued heartbeats per session. A client sends one every 5 s."""
@@ -88,7 +89,8 @@ class HeartbeatSocket:
     async def _respond(self, session: PushSession, message: Message, idle_s: float) -> None:
         try:
             principal = session.socket.verify()  # its token may have changed while the heartbeat was queued
-            for number, response in enumerate(await self._responses(message, principal, idle_s)):
+            address = None if session.socket.client is None else session.socket.client.host
+            for number, response in enumerate(await self._responses(message, principal, address, idle_s)):
                 if number:
                     # The client registers missing instances in its receiving thread and reads no pong meanwhile.
                     await session.caught_up()
@@ -96,7 +98,9 @@ class HeartbeatSocket:
         finally:
             self._resources.memory.release(session.socket.client_key, len(message["text"]))
 
-    async def _responses(self, message: Message, principal: Principal | None, idle_s: float) -> list[bytes]:
+    async def _responses(
+        self, message: Message, principal: Principal | None, address: str | None, idle_s: float
+    ) -> list[bytes]:
         text: str = message["text"]
         if text.strip() == "null":
             return self._failed("bad-request", "request is null")
@@ -107,12 +111,11 @@ class HeartbeatSocket:
         if not body.instances and not body.keys:
             return self._failed("bad-request", NO_INSTANCES)
         try:
-            deadline = Deadline(self._settings.heartbeat_timeout_ms, message.get(ELAPSED))
-            call = CallContext(deadline, principal, idle_s=idle_s)
+            timeout_ms_max = self._deps.settings.request_timeout_ms_max
+            deadline = Deadline.default(self._settings.heartbeat_timeout_ms, timeout_ms_max, message.get(ELAPSED))
+            call = CallContext(deadline, principal, address, idle_s=idle_s)
             result = await self._registration.renew(call, body.items, JAVA_POLICY)
         except ArtemisError as exc:
-            if isinstance(exc, Unavailable):
-                self._resources.pressure.on_heartbeat_failed(self._settings.heartbeat_timeout_ms)
             refusal = refusal_for(self._deps, exc, "registry")
             return self._failed(refusal.code, refusal.message)
         self._sessions.heartbeats["partial_fail" if result.failures else "success"] += 1

@@ -12,6 +12,7 @@ from typing import NoReturn
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket
+from artemis.api.load.limits import LimitReached
 from artemis.api.protocols.artemis.push.rust_messages import (
     PONG,
     acknowledgement,
@@ -23,7 +24,6 @@ from artemis.api.protocols.artemis.push.rust_messages import (
 )
 from artemis.api.protocols.artemis.push.sessions import PushSession, PushSessions
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
-from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import is_blank
 from artemis.changes import Change
 from artemis.model import canonical

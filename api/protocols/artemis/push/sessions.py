@@ -12,7 +12,7 @@ Reading never waits for work. The server answers pings only while messages are b
 after a second without a pong.
 
 Sending waits for a slow client, and holds one batch meanwhile. A send that finds room in the socket's buffer does not
-yield, so ``SendThrottle`` limits all sessions together. Without it, a thousand instances that expire in one entry would
+yield, so sessions take turns in the work queue. Without that, a thousand instances that expire in one entry would
 send a million messages to a thousand subscribers in a row. No pong or heartbeat would get through, and the cluster
 would elect a new leader.
 
@@ -23,7 +23,7 @@ reconnect, are rejected here, and move to another node.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from http import HTTPStatus
@@ -42,6 +42,7 @@ from starlette.websockets import WebSocketDisconnect
 
 from artemis.api.config.settings import PushSettings
 from artemis.api.http.sockets import ApiSocket, SocketStalled, text_frame
+from artemis.api.load.queue import ITEMS_PER_STEP, Account, WorkQueue
 from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -55,42 +56,7 @@ CloseReason = Literal["gone", "lifetime", "slow", "not-current", "behind", "bina
 SessionTask = Coroutine[Any, Any, "SessionEnd"]
 """A task of a session. The first one that returns ends the session."""
 
-SEND_BATCH_SIZE = 128
-"""About 4 ms of sending."""
 SWEEP_S = 0.5
-
-
-class SendThrottle:
-    """Limits the number of messages that all sessions together send per event-loop iteration."""
-
-    def __init__(self, batch_size: int = SEND_BATCH_SIZE) -> None:
-        self._batch_size = batch_size
-        self._remaining = batch_size
-        self._waiting: deque[asyncio.Future[None]] = deque()
-        self._scheduled = False
-
-    async def acquire(self) -> None:
-        """Wait until one more message may be sent. Callers are served in order."""
-        if not self._scheduled:
-            self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._refill)
-        if self._remaining and not self._waiting:
-            self._remaining -= 1
-            return
-        waiter = asyncio.get_running_loop().create_future()
-        self._waiting.append(waiter)
-        await waiter
-
-    def _refill(self) -> None:
-        self._remaining = self._batch_size
-        while self._remaining and self._waiting:
-            waiter = self._waiting.popleft()
-            if not waiter.done():
-                self._remaining -= 1
-                waiter.set_result(None)
-        self._scheduled = bool(self._waiting)
-        if self._scheduled:
-            asyncio.get_running_loop().call_soon(self._refill)
 
 
 class SessionEnd(NamedTuple):
@@ -115,13 +81,12 @@ INTERNAL_ERROR = SessionEnd("fault", WS_1011_INTERNAL_ERROR, "internal error; se
 class PushSession:
     """An accepted WebSocket of a Java or Rust client. Its methods raise the errors of ``ApiSocket``."""
 
-    def __init__(
-        self, socket: ApiSocket, kind: SessionKind, throttle: SendThrottle, sent: Counter[SessionKind]
-    ) -> None:
+    def __init__(self, socket: ApiSocket, kind: SessionKind, account: Account, sent: Counter[SessionKind]) -> None:
         """``sent`` counts the messages of all sessions."""
         self.socket = socket
         self.kind = kind
-        self._throttle = throttle
+        self._account = account
+        self._messages = 0
         self._sent = sent
         self._ended: asyncio.Future[SessionEnd] = asyncio.get_running_loop().create_future()
 
@@ -138,8 +103,10 @@ class PushSession:
         return end
 
     async def send(self, text: bytes) -> None:
-        """Send a text message, subject to the throttle and to backpressure from the client."""
-        await self._throttle.acquire()
+        """Send a text message, subject to the work queue and to backpressure from the client."""
+        self._messages += 1
+        if self._messages % ITEMS_PER_STEP == 0 and self.kind in PUSHED_KINDS:
+            await self._account.turn()
         await self.socket.wait_writable()
         self.socket.write_frame(text_frame(text))
         self._sent[self.kind] += 1
@@ -188,7 +155,7 @@ class PushSession:
 class PushSessions:
     """The open sessions of a node, and their metrics."""
 
-    def __init__(self, node: ReplicatedRegistry, settings: PushSettings) -> None:
+    def __init__(self, node: ReplicatedRegistry, settings: PushSettings, queue: WorkQueue) -> None:
         self._node = node
         self._session_s = settings.session_ms / 1000
         self._denied: dict[SessionKind, frozenset[str]] = {
@@ -200,7 +167,7 @@ class PushSessions:
         self._open: dict[PushSession, float] = {}
         """The event-loop time at which each session was accepted."""
         self._sweeping = False
-        self._throttle = SendThrottle()
+        self._account = Account(queue, "change")
         self.sent: Counter[SessionKind] = Counter()
         self.opened: Counter[SessionKind] = Counter()
         self.closed: Counter[tuple[SessionKind, CloseReason]] = Counter()
@@ -218,7 +185,7 @@ class PushSessions:
         self._check_admission(socket, kind)
         await socket.accept()
         loop = asyncio.get_running_loop()
-        session = PushSession(socket, kind, self._throttle, self.sent)
+        session = PushSession(socket, kind, self._account, self.sent)
         self.opened[kind] += 1
         self._open[session] = loop.time()
         if not self._sweeping:

@@ -24,7 +24,7 @@ from artemis.api.cli import tools
 from artemis.api.config import sources
 from artemis.api.config.table import ConfigError
 from artemis.api.mirror.connections import artemis_client
-from artemis.api.server.handshakes import TLS_REQUIRED
+from artemis.api.server.statuses import TLS_REQUIRED
 from artemis.client import ArtemisClient, AsyncArtemisClient, InvalidInput, Refused, RetryPolicy, Unavailable
 from artemis.consensus.tls.connection import TlsConnection
 from tests.support.access import SERVICES, Site

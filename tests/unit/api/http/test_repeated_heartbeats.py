@@ -5,86 +5,18 @@ import re
 from functools import partial, wraps
 from unittest.mock import patch
 
-import orjson
 import pytest
 from msgspec.structs import replace
-from prometheus_client import CollectorRegistry
-from uvicorn.server import ServerState
 
-from artemis.api.app import create_app
-from artemis.api.config.settings import AccessSettings, HttpSettings
-from artemis.api.http.repeats import ANSWERED_PER_ITERATION
-from artemis.api.server.backlog import ITERATION_SECONDS
-from artemis.api.server.http_protocol import HttpProtocol
-from artemis.api.server.lifecycle import uvicorn_config
-from artemis.api.server.request_age import RequestAgeTracker
+from artemis.api.config.settings import AccessSettings
+from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S
 from artemis.api.service.access.auth import digest_of
 from artemis.api.service.pacing import PATIENCE_S_MAX
 from artemis.auth.tokens import PutToken, Token
 from artemis.model import key_of
-from tests.support.http import NOW_MS
-from tests.support.loopback import LoopbackCluster
+from tests.support.open_connections import IDLE_S, LOOKUP, Server, heartbeat
 from tests.support.replica import instance, register, unregister
-from tests.support.transports import ToldTransport
 from tests.support.virtual_time import run
-
-IDLE_S = 7.0
-LOOKUP = b"GET /api/discovery/service?serviceId=orders HTTP/1.1\r\nhost: a\r\n\r\n"
-
-
-def heartbeat(*names, headers=b"", **fields):
-    common = {"regionId": "lab", "zoneId": "zone1", "serviceId": "orders", "url": "http://a", **fields}
-    body = orjson.dumps({"instances": [{"instanceId": name, **common} for name in names]})
-    head = b"POST /artemis/api/registry/heartbeat.json HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n"
-    return b"%b%bcontent-length: %d\r\n\r\n%b" % (head, headers, len(body), body)
-
-
-class Server:
-    def __init__(self, **settings):
-        self.cluster, self.metrics, self.settings = LoopbackCluster(), CollectorRegistry(), HttpSettings(**settings)
-        self.node = self.cluster["n1"]
-        self.app = create_app(self.node, self.settings, now_ms=lambda: NOW_MS, metrics=self.metrics)
-        tracker = RequestAgeTracker(asyncio.get_running_loop().time)  # error messages name the time that was left
-        self.config = uvicorn_config(
-            self.app,
-            connections_max=1_000,
-            keep_alive_s=60,
-            shutdown_timeout_s=1,
-            age_tracker=tracker,
-            clock=tracker.now,
-        )
-        self.connections = []
-
-    async def commit(self, command):
-        await self.node.propose(command, timeout_ms=1_000)
-
-    async def connect(self, request, *names, ttl_ms=20_000):
-        """Register instances, and return a connection on which ``request`` is a repeat."""
-        await self.commit(register(*(instance("orders", name) for name in names), ttl_ms=ttl_ms))
-        connection = HttpProtocol(config=self.config, server_state=ServerState(), app_state={})
-        connection.connection_made(ToldTransport())
-        self.connections.append(connection)
-        await self.send(connection, request)
-        connection.transport.written = b""
-        return connection
-
-    async def send(self, connection, request, idle_s=0.0):
-        await asyncio.sleep(idle_s)
-        connection.transport.written = b""
-        connection.data_received(request)
-        await asyncio.sleep(0.05)
-        return connection.transport.written
-
-    async def begin_period(self):
-        """Let the connections idle, and then commit a heartbeat of another client."""
-        await asyncio.sleep(IDLE_S)
-        await self.connect(heartbeat("first"), "first")
-        self.node.proposed.clear()
-
-    async def close(self):
-        for connection in self.connections:
-            connection.connection_lost(None)
-        await asyncio.sleep(1)
 
 
 def virtual(story):
@@ -97,7 +29,7 @@ def responses(connection):
 
 @virtual
 async def test_repeats_share_one_command_and_need_no_handler():
-    server, names = Server(), [f"i{number}" for number in range(2 * ANSWERED_PER_ITERATION + 5)]
+    server, names = Server(), [f"i{number}" for number in range(2 * ITEMS_PER_STEP + 5)]
     connections = await asyncio.gather(*(server.connect(heartbeat(name), name) for name in names))
     await server.begin_period()
     cycles = [connection.cycle for connection in connections]
@@ -245,7 +177,7 @@ async def test_a_stall_ages_a_repeat_but_does_not_send_it_to_the_handler(stall_s
     server.config.age_tracker.rewind(server.config.age_tracker.now() - stall_s)
     assert b'"errorCode":"%b"' % code in await server.send(connection, heartbeat("a"))
     assert connection.cycle is cycle
-    assert server.app.resources.pressure.failed_heartbeats == (0 if code == b"success" else 1)
+    assert len(server.app.resources.pressure.delayed.renewals) == (0 if code == b"success" else 1)
     await server.close()
 
 
@@ -254,10 +186,47 @@ async def test_a_stall_ages_a_repeat_but_does_not_send_it_to_the_handler(stall_s
 async def test_only_a_heartbeat_outlasts_its_timeout_in_the_backlog(operation, code):
     server = Server()
     connection = await server.connect(LOOKUP, "a")
-    loop, backlog = asyncio.get_running_loop(), server.config.scheduler.backlog
+    loop, queue = asyncio.get_running_loop(), server.config.resources.queue
     with patch.object(loop, "call_soon", partial(loop.call_later, 5)):  # the next iteration is that far away
-        backlog.record_step(ITERATION_SECONDS)
+        queue.spend(ITERATION_S)
     connection.data_received(heartbeat("a").replace(b"heartbeat", operation))
     await asyncio.sleep(6)
     assert b'"errorCode":"%b"' % code in connection.transport.written
+    await server.close()
+
+
+@pytest.mark.parametrize("is_scarce", [False, True])
+@pytest.mark.parametrize("backlog_s", [0.5, 1.5])
+@pytest.mark.parametrize("names_timeout", [False, True])
+@virtual
+async def test_repeats_beyond_the_capacity_of_a_starved_process_are_shed(names_timeout, backlog_s, is_scarce):
+    server, headers = Server(), b"x-artemis-timeout-ms: 2000\r\n" if names_timeout else b""
+    requests = {name: heartbeat(name, headers=headers) for name in "abcd"}
+    connections = {name: await server.connect(request, name) for name, request in requests.items()}
+    await server.begin_period()
+    share, tracker = server.config.resources.queue.cpu_share, server.config.age_tracker
+    share.value, share.is_scarce = 0.0012, is_scarce
+    for name, request in requests.items():
+        with patch.object(tracker, "stalled_s", return_value=backlog_s if name == "a" else 0.0):
+            connections[name].data_received(request)
+    await asyncio.sleep(3)
+    is_shed = is_scarce and names_timeout and backlog_s > 1
+    assert [responses(connections[name]) for name in "abc"] == [1] * 3
+    assert connections["d"].transport.written.startswith(b"HTTP/1.1 503" if is_shed else b"HTTP/1.1 200")
+    assert bool(server.config.resources.pressure.turned_away) == is_shed
+    assert not server.app.state.repeater.unanswered
+    await server.close()
+
+
+@pytest.mark.parametrize(("is_scarce", "timeout_ms"), [(False, 300), (True, 1_800)])
+@virtual
+async def test_a_wait_for_scarce_cpu_does_not_shorten_the_timeout_of_a_repeat(is_scarce, timeout_ms):
+    server = Server()
+    connection = await server.connect(heartbeat("a"), "a")
+    await asyncio.sleep(IDLE_S)
+    server.config.resources.queue.cpu_share.is_scarce = is_scarce
+    server.config.age_tracker.rewind(server.config.age_tracker.now() - 1.5)
+    with patch.object(server.node, "propose", wraps=server.node.propose) as propose:
+        await server.send(connection, heartbeat("a"))
+    assert propose.call_args.kwargs["timeout_ms"] == pytest.approx(timeout_ms, abs=10)
     await server.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from artemis.api.jobs.capacity import PER_CLIENT, WARN_FROM, project, worst
-from artemis.api.service.limits import ResourceLimits
+from artemis.api.load.limits import ResourceLimits
 from artemis.consensus.messages import MemberLoad
 
 VOTERS = ("n1", "n2", "n3")

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from artemis.api.jobs.rebalancing import MOVED_MAX, WARM_UP_S, Peer, plan_move
+from artemis.api.load.limits import MoveRequest, ResourceLimit
 from artemis.api.server.mover import ConnectionMover
-from artemis.api.service.limits import MoveRequest, ResourceLimit
 from artemis.client.connection.nodes import NodeSelector
 from artemis.consensus.messages import MemberLoad
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from typing import Any
 
 import orjson
@@ -11,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.api.load.queue import ITEMS_PER_STEP, SLICE_STEPS_MAX, Account, WorkQueue
 from artemis.api.protocols.artemis.push import rust_messages
 from artemis.api.protocols.artemis.push.java_messages import (
     change_message,
@@ -18,7 +20,7 @@ from artemis.api.protocols.artemis.push.java_messages import (
     read_subscription,
     reload_message,
 )
-from artemis.api.protocols.artemis.push.sessions import SendThrottle
+from artemis.api.protocols.artemis.push.sessions import PushSession
 from artemis.api.service.registration.service import RE_REGISTER
 from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change
@@ -232,25 +234,29 @@ def test_a_rust_reload_is_an_instance_strict_readers_accept() -> None:
 
 
 def test_pushes_share_each_turn_of_the_loop_with_everything_else() -> None:
-    """Ten senders that never wait for their clients: what else wants to run gets its turn between their messages."""
+    """Senders that never wait for their clients."""
+
+    class Socket:
+        async def wait_writable(self):
+            pass
+
+        def write_frame(self, frame):
+            pass
 
     async def story() -> list[int]:
-        pace = SendThrottle(batch_size=4)
-        sent = 0
-        seen: list[int] = []
+        account, sent, seen = Account(WorkQueue(), "change"), Counter(), [0]
 
         async def sender() -> None:
-            nonlocal sent
-            for _ in range(20):
-                await pace.acquire()
-                sent += 1
+            session = PushSession(Socket(), "discovery", account, sent)
+            for _ in range(200):
+                await session.send(b"")
 
         tasks = [asyncio.ensure_future(sender()) for _ in range(10)]
         while not all(task.done() for task in tasks):
             await asyncio.sleep(0)
-            seen.append(sent)
+            seen.append(sent.total())
         return seen
 
     seen = asyncio.run(story())
-    assert seen[-1] == 200
-    assert max(later - earlier for earlier, later in itertools.pairwise(seen)) <= 8
+    assert seen[-1] == 2_000
+    assert max(later - earlier for earlier, later in itertools.pairwise(seen)) <= SLICE_STEPS_MAX * ITEMS_PER_STEP

@@ -7,6 +7,7 @@ import orjson
 import pytest
 
 from artemis.api.config.settings import AccessSettings
+from artemis.api.service.context import Deadline
 from artemis.errors import Unavailable
 from tests.support.http import snake_instance
 from tests.support.linked_regions import World
@@ -72,7 +73,7 @@ def test_whole_exports_are_frozen_sliced_and_limited(world):
     layer = eu.app.state.deps.layer
 
     def whole(name):
-        return world.loop.run_until_complete(layer.exports.whole(layer.regions.exports()[name], 1_000))
+        return world.loop.run_until_complete(layer.exports.whole(layer.regions.exports()[name], Deadline(1_000)))
 
     first = whole("us")
     with pytest.raises(Unavailable, match="busy"):

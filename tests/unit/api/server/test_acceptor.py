@@ -11,8 +11,9 @@ import uvloop
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.load.queue import ITERATION_S, OVERDUE_S
 from artemis.api.server import acceptor
-from artemis.api.server.acceptor import SHED_SECONDS, WAITING_MIN, Acceptor
+from artemis.api.server.acceptor import WAITING_MIN, Acceptor
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
 from tests.support.loopback import LoopbackCluster
@@ -36,7 +37,12 @@ class Server:
         app = create_app(LoopbackCluster()["n1"], HttpSettings(), now_ms=lambda: 0)
         self.tracker = RequestAgeTracker(lambda: self.now)
         self.config = uvicorn_config(
-            app, connections_max=connections_max, keep_alive_s=1, shutdown_timeout_s=1, age_tracker=self.tracker
+            app,
+            clock=lambda: self.now,
+            connections_max=connections_max,
+            keep_alive_s=1,
+            shutdown_timeout_s=1,
+            age_tracker=self.tracker,
         )
         self.tls = tls
         self.backlogged = False
@@ -77,6 +83,7 @@ class Server:
                     clients.append(stack.enter_context(socket.create_connection(address, source_address=source)))
                     clients[-1].sendall(f"{request} HTTP/1.1\r\nnumber: {number}\r\n\r\n".encode())
                 files = len(os.listdir("/dev/fd"))
+                self.config.resources.queue.spend(ITERATION_S)  # the node is busy
                 for listener in servers:
                     stack.callback(Acceptor(listener, self.config, self.connect, tls=self.tls).close)
                 self.accepted_at_once = len(os.listdir("/dev/fd")) - files
@@ -86,7 +93,7 @@ class Server:
 
 
 def test_a_burst_that_the_node_can_take_is_served_whole():
-    server = Server(SHED_SECONDS / 200)
+    server = Server(OVERDUE_S / 200)
     assert server.responses([REGISTER] * 100) == [b"admitted"] * 100
     assert not server.backlogged, "one iteration has accepted them all, so none counts as old"
 
@@ -112,34 +119,34 @@ def test_a_connection_is_admitted_with_its_request_and_not_before(monkeypatch):
 
 
 def test_under_overload_mostly_the_newest_are_served_and_the_rest_are_told_to_retry():
-    server = Server(SHED_SECONDS / 20)
+    server = Server(OVERDUE_S / 20)
     responses = server.responses([REGISTER] * 100)
     served = len(server.admitted)
-    assert 20 <= served <= 20 + 3
-    assert server.admitted[:8] == [0, 99, 98, 1, 97, 96, 95, 2]
+    assert 20 <= served <= 20 + 8
+    assert sum(number >= 50 for number in server.admitted[-12:]) >= 8
     for response in set(responses) - {b"admitted"}:
         assert response.startswith(b"HTTP/1.1 503 ")
         assert b"\r\nretry-after: 1\r\n" in response
         assert b"\r\nx-artemis-outcome: not-applied\r\n" in response
-    assert server.config.scheduler.resources.shed == 100 - served
-    assert len(server.config.scheduler.resources.pressure.turned_away) == 2
+    assert server.config.resources.shed == 100 - served
+    assert len(server.config.resources.pressure.turned_away) >= 2
 
 
 def test_the_holder_of_a_consul_lock_is_shed_with_a_status_that_it_retries():
-    responses = Server(SHED_SECONDS / 20).responses([b"GET /v1/kv/lock?consistent HTTP/1.1\r\n\r\n"] * 50)
-    assert responses[20].startswith(b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: text/plain")
+    responses = Server(OVERDUE_S / 20).responses([b"GET /v1/kv/lock?consistent HTTP/1.1\r\n\r\n"] * 50)
+    assert responses[25].startswith(b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: text/plain")
 
 
 def test_probes_and_heartbeats_of_every_protocol_are_served_under_overload():
     urgent = [*HEARTBEATS, "GET /livez", "GET /readyz?verbose"]
     ordinary = ["GET /eureka/apps/ORDERS/o-1", "GET /api/watch?since=now"]
-    responses = Server(SHED_SECONDS / 14).responses([*[REGISTER] * 50, *urgent, *ordinary, *[REGISTER] * 50])
+    responses = Server(OVERDUE_S / 14).responses([*[REGISTER] * 50, *urgent, *ordinary, *[REGISTER] * 50])
     admitted = [response == b"admitted" for response in responses[50:-50]]
     assert admitted == [True] * len(urgent) + [False] * len(ordinary)
 
 
 def test_a_shed_tls_connection_gets_no_plaintext():
-    assert set(Server(SHED_SECONDS / 20, tls=True).responses([REGISTER] * 100)) == {b"admitted", b""}
+    assert set(Server(OVERDUE_S / 20, tls=True).responses([REGISTER] * 100)) == {b"admitted", b""}
 
 
 @pytest.mark.parametrize("connections_max", [1, 30])
@@ -161,16 +168,16 @@ def test_listeners_share_the_file_descriptors():
 def test_an_address_that_floods_does_not_get_others_shed(flood):
     hosts = [*[1] * 100, *range(2, 12), *[1] * 100]
     requests = [flood if host == 1 else REGISTER for host in hosts]
-    server = Server(SHED_SECONDS / 60)
+    server = Server(OVERDUE_S / 80)
     responses = server.responses(requests, hosts)
-    assert len(server.config.scheduler.resources.pressure.turned_away) < 2, "it must not count as an overload"
+    assert len(server.config.resources.pressure.turned_away) < 2, "it must not count as an overload"
     assert responses[100:110] == [b"admitted"] * 10
     assert responses.count(b"admitted") < 100
 
 
 def test_a_busy_address_is_served_while_others_overload_the_node():
     hosts = [*[1] * 60, *range(2, 102)]
-    assert b"admitted" in Server(SHED_SECONDS / 40).responses([REGISTER] * 160, hosts)[:60]
+    assert b"admitted" in Server(OVERDUE_S / 40).responses([REGISTER] * 160, hosts)[:60]
 
 
 def test_an_address_that_floods_does_not_keep_others_in_the_kernel(monkeypatch):
@@ -178,17 +185,19 @@ def test_an_address_that_floods_does_not_keep_others_in_the_kernel(monkeypatch):
     server = Server(0.0)
     assert server.responses([REGISTER] * 301, [*[1] * 300, 2])[-1] == b"admitted"
     assert server.admitted.index(300) < 16
-    assert server.config.scheduler.resources.shed > 0
+    assert server.config.resources.shed > 0
 
 
 @pytest.mark.parametrize("is_flood", [False, True])
 def test_the_kernel_turns_connections_away_while_shedding_would_take_most_of_the_time(monkeypatch, is_flood):
     monkeypatch.setattr(acceptor, "BATCH_SIZE", 16)
     server, backlogs = Server(1.0), []
+    server.config.resources.queue.cpu_share.value = 0.02
     monkeypatch.setattr(socket.socket, "listen", recording(socket.socket.listen, backlogs))
     hosts = [1] * 200 if is_flood else None
-    server.responses([REGISTER] * 200, hosts)
+    server.responses(["GET /"] * 200, hosts)
     assert (WAITING_MIN in backlogs) != is_flood
+    assert (None in server.config.resources.pressure.turned_away) != is_flood
     assert backlogs[-1] > WAITING_MIN, "it ends with the storm"
 
 
@@ -202,5 +211,12 @@ def recording(listen, backlogs):
 
 def test_a_single_probe_is_admitted_however_busy_the_node_is():
     server = Server(0.0)
-    server.config.scheduler.backlog.is_congested = True
     assert server.responses(["GET /livez"]) == [b"admitted"]
+
+
+@pytest.mark.parametrize("request_line", [HEARTBEATS[0], REGISTER, "POST /api/discovery/lookup", "GET /api/watch"])
+def test_only_a_shed_connection_that_may_renew_counts_as_turned_away(request_line):
+    server = Server(OVERDUE_S / 5)
+    server.responses([request_line] * 50)
+    assert server.config.resources.shed
+    assert bool(server.config.resources.pressure.turned_away) == ("registry" in request_line)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from artemis.api.load.limits import ResourceLimits
 from artemis.api.server.connection_limiter import REFUSED_MAX, ConnectionLimiter
-from artemis.api.service.limits import ResourceLimits
 from tests.support.transports import ToldTransport
 
 A, B, C = ("10.0.0.1", 1), ("10.0.0.2", 1), ("10.0.0.3", 1)

@@ -12,8 +12,8 @@ import trustme
 from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
+from artemis.api.load.queue import ITERATION_S, OVERDUE_S
 from artemis.api.server import slow_clients
-from artemis.api.server.backlog import ITERATION_SECONDS, SHED_SECONDS
 from artemis.api.server.connection_limiter import ALWAYS_SERVED
 from artemis.api.server.extensions import WHOLE_RESPONSE
 from artemis.api.server.http_cycle import COPIED_BYTES_MAX, RequestCycle
@@ -32,7 +32,7 @@ from tests.support import sockets
 from tests.support.client_tls import server_side
 from tests.support.cycles import freed_at_once
 from tests.support.sockets import until
-from tests.support.transports import PEER, ToldTransport, WorkClock
+from tests.support.transports import ToldTransport, WorkClock
 
 PIECE = 1_000
 END = b"\r\n\r\n"
@@ -55,8 +55,8 @@ class Scene:
         )
         config.load()
         self._config = config
-        self.scheduler = config.scheduler
-        self.resources = config.scheduler.resources
+        self.queue = config.resources.queue
+        self.resources = config.resources
         self.limiter = config.limiter
         self.connect()
 
@@ -327,14 +327,14 @@ def test_the_timer_of_an_earlier_answer_does_not_close_a_connection_that_is_in_u
 @pytest.mark.parametrize("size", [0, 2 * SMALL_BYTES])
 def test_requests_of_a_greedy_client_wait_for_its_turn(size: int) -> None:
     async def story(scene: Scene) -> None:
-        scene.clock.exhaust(scene.scheduler)
+        scene.clock.exhaust(scene.queue)
         scene.sent(b"GET /x HTTP/1.1\r\nx: %b\r\n\r\n" % (b"a" * size), 3 * SMALL_BYTES)
         greedy = scene.protocol
         scene.connect()
         scene.sent(b"GET /livez HTTP/1.1\r\n\r\n", PIECE)
         await until(lambda: scene.answered == 1)
         assert scene.requests == ["/livez"]
-        assert scene.resources.waits > 0
+        assert scene.queue.throttled_steps > 0
         scene.clock.work(1.0)
         await until(lambda: scene.answered == 2)
         greedy.connection_lost(None)
@@ -458,36 +458,52 @@ def test_a_client_that_is_asked_to_move_gets_its_response_and_then_the_connectio
     play(story)
 
 
-@pytest.mark.parametrize(("waited_s", "order"), [(0.0, "012345"), (SHED_SECONDS, "53021")])
-def test_a_congested_server_prefers_probes_and_requests_that_can_still_succeed(waited_s, order):
+@pytest.mark.parametrize("has_left", [False, True])
+@pytest.mark.parametrize("waited_s", [OVERDUE_S / 2, OVERDUE_S])
+@pytest.mark.parametrize("kind", ["renewal", "request"])
+def test_only_an_overdue_request_whose_client_has_left_is_refused_unread(kind, waited_s, has_left):
     async def story(scene):
-        scene.scheduler.backlog.record_step(ITERATION_SECONDS)
-        connections = []
-        for path in [*"012345", "livez"]:
-            scene.connect()
-            scene.sent(b"GET /%b HTTP/1.1\r\n\r\n" % path.encode(), PIECE)
-            connections.append(scene.protocol)
-        connections[4].eof_received()
-        scene.clock.work(waited_s)
-        await until(lambda: all(connection.transport.written for connection in connections))
-        assert scene.requests == [f"/{path}" for path in ("livez", *order)]
-        assert (b"not-applied" in connections[4].transport.written) == ("4" not in order)
-        assert bool(scene.resources.pressure.turned_away) == bool(waited_s)
-        for connection in connections[:-1]:
-            connection.connection_lost(None)
+        scene.protocol.config.kind_of = lambda *_: kind
+        scene.sent(b"GET / HTTP/1.1" + END, PIECE)
+        asyncio.get_running_loop().call_soon(scene.clock.work, waited_s)
+        scene.queue.spend(ITERATION_S)
+        if has_left:
+            scene.protocol.eof_received()
+        await until(lambda: scene.transport.written)
+        is_refused = has_left and waited_s == OVERDUE_S
+        assert (b"not-applied" in scene.transport.written) == is_refused == (not scene.requests)
+        assert bool(scene.resources.pressure.turned_away) == (is_refused and kind == "renewal")
 
     play(story)
 
 
-@pytest.mark.parametrize(("waited_s", "clients"), [(SHED_SECONDS / 2, []), (SHED_SECONDS, [bytes((127, 0, 0, 1))])])
-def test_an_overdue_request_is_a_sign_of_overload_while_it_still_waits(waited_s, clients):
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_busy_server_closes_an_abandoned_connection_later(is_busy):
     async def story(scene):
-        scene.scheduler.backlog.record_step(ITERATION_SECONDS)
-        scene.sent(b"GET / HTTP/1.1" + END, PIECE)
-        scene.clock.work(waited_s)
-        (load,) = await scene.resources.rebalance_and_measure(None)
-        assert (scene.requests, load.pressure.turned_away) == ([], clients)
-        await until(lambda: scene.answered == 1)
+        scene.queue.spend(ITERATION_S if is_busy else 0)
+        stays_open = scene.protocol.eof_received()
+        assert stays_open == is_busy
+        await until(lambda: scene.transport.closing == is_busy)
+
+    play(story)
+
+
+@pytest.mark.parametrize("is_scarce", [False, True])
+@pytest.mark.parametrize("stage", ["silent", "queued", "begun"])
+@pytest.mark.parametrize("waited_s", [0.02, 1.0])
+def test_a_tls_client_that_leaves_counts_as_turned_away_only_if_the_server_delayed_it(stage, is_scarce, waited_s):
+    async def story(scene):
+        scene.queue.cpu_share.is_scarce = is_scarce
+        begun = asyncio.Event()
+        if stage != "silent":
+            scene.protocol.queue_handshake(begun.set)
+        if stage == "begun":
+            await begun.wait()
+        scene.protocol._opened_at = scene.protocol.config.age_tracker.now() - waited_s
+        scene.protocol.connection_lost(None)
+        is_delayed = stage == "queued" or (stage == "begun" and is_scarce)
+        assert bool(scene.resources.pressure.turned_away) == (is_delayed and waited_s == 1.0)
+        scene.connect()
 
     play(story)
 
@@ -512,10 +528,25 @@ def test_the_encryption_of_a_large_response_is_charged_to_its_client():
             tls.data_received(outgoing.read())
             incoming.write(tcp.written)
 
-        tcp.write = lambda data: scene.clock.work(ITERATION_SECONDS / 4)
+        tcp.write = lambda data: scene.clock.work(ITERATION_S)
         tls.writelines([b"a" * (CHUNK_BYTES + 1)])
         await until(lambda: scene.clock.now > 0)
-        assert scene.scheduler.account(PEER).is_heavy
+        assert scene.protocol.accounts["request"].heavy_until > scene.clock.now
         tls.abort()
+
+    play(story)
+
+
+@pytest.mark.parametrize("size", [0, 2 * SMALL_BYTES], ids=["parsed", "unparsed"])
+def test_a_lost_connection_leaves_nothing_in_the_work_queue(size):
+    async def story(scene):
+        scene.clock.exhaust(scene.queue)
+        scene.sent(b"GET /x HTTP/1.1\r\nx: %b\r\n\r\n" % (b"a" * size), 3 * SMALL_BYTES)
+        await until(lambda: scene.queue.throttled_steps)
+        scene.protocol.connection_lost(None)
+        assert not any(scene.queue._lanes.values())
+        await until(lambda: not scene.protocol.tasks)
+        assert scene.requests == []
+        scene.connect()
 
     play(story)

@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.api.load.meter import INTERVAL_S, QUIET_INTERVAL_S
 from artemis.api.server.request_age import GAP_SECONDS, RequestAgeTracker
-from artemis.api.server.stalls import INTERVAL_S, QUIET_INTERVAL_S
 from artemis.api.service.context import Deadline
 from artemis.errors import Unavailable
+from tests.support.loopback import LoopbackCluster
 
 
 @dataclass(eq=False)
@@ -144,8 +145,9 @@ def test_a_request_that_began_before_a_stall_is_as_old_as_the_stall() -> None:
 
 
 def test_a_budget_is_what_the_age_leaves() -> None:
-    assert Deadline(1_800).remaining_ms() == 1_800
-    assert Deadline(1_800, lambda: 0.5).remaining_ms() == 1_300
+    node = LoopbackCluster()["n1"]
+    assert Deadline(1_800).remaining_ms(node) == 1_800
+    assert Deadline(1_800, lambda: 0.5).remaining_ms(node) == 1_300
     with pytest.raises(Unavailable, match="1800 ms old") as refused:
-        Deadline(1_800, lambda: 1.8).remaining_ms()
+        Deadline(1_800, lambda: 1.8).remaining_ms(node)
     assert refused.value.definite

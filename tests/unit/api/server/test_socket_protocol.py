@@ -55,7 +55,7 @@ class Scene:
             self._app, connections_max=10, keep_alive_s=5, shutdown_timeout_s=1, clock=self.clock, worked=self.clock
         )
         config.load()
-        self.scheduler = config.scheduler
+        self.queue = config.resources.queue
         self.memory = config.limiter.memory
         self.protocol = SocketProtocol(config=config, server_state=ServerState(), app_state={})
         self.protocol.connection_made(self.transport)
@@ -174,7 +174,7 @@ def test_a_client_may_leave_before_its_handshake_is_parsed() -> None:
 
 def test_messages_of_a_greedy_client_wait_for_its_turn() -> None:
     async def story(scene: Scene) -> None:
-        scene.clock.exhaust(scene.scheduler)
+        scene.clock.exhaust(scene.queue)
         scene.protocol.data_received(frame(0x81, b"hi"))
         for _ in range(9):
             await asyncio.sleep(0)
@@ -208,7 +208,7 @@ def test_reading_goes_on_whatever_has_paused_it(padding: int, steps: list[str | 
             if isinstance(step, int):
                 arrive(step)
             elif step == "greedy":
-                scene.clock.exhaust(scene.scheduler)
+                scene.clock.exhaust(scene.queue)
             elif step == "stall" and scene.transport.written:
                 scene.protocol.pause_writing()
             else:
@@ -328,7 +328,9 @@ def test_sockets_opened_together_are_not_pinged_together() -> None:
     assert times[-1] - times[0] > 0.2 * socket_protocol.PING_SECONDS
 
 
-def test_thousands_of_frames_at_once_are_parsed_in_parts_and_nothing_is_read_meanwhile() -> None:
+def test_thousands_of_frames_at_once_are_parsed_in_parts_and_nothing_is_read_meanwhile(monkeypatch):
+    monkeypatch.setattr("artemis.api.load.queue.SLICE_STEPS_MAX", 1)  # steps take no time on the clock of this test
+
     async def story(scene: Scene) -> None:
         pings = 10_000
         scene.protocol.data_received(PING * pings)
@@ -336,7 +338,7 @@ def test_thousands_of_frames_at_once_are_parsed_in_parts_and_nothing_is_read_mea
         while done < pings:
             await asyncio.sleep(0)
             before, done = done, len(scene.transport.written) // len(PONG)
-            assert done - before <= socket_protocol.BYTES_PER_ITERATION / len(PING) + 1
+            assert done - before <= socket_protocol.BYTES_PER_STEP / len(PING) + 1
             assert scene.transport.reading == (done == pings)
         assert scene.transport.written == PONG * pings
 
@@ -388,7 +390,7 @@ def test_fragments_of_any_size_are_one_message_and_empty_ones_cost_nothing() -> 
     async def story(scene: Scene) -> None:
         scene.protocol.data_received(frame(0x01, b"h"))
         for _ in range(5):
-            scene.protocol.data_received(frame(0x00, b"") * (socket_protocol.BYTES_PER_ITERATION // 6))
+            scene.protocol.data_received(frame(0x00, b"") * (socket_protocol.BYTES_PER_STEP // 6))
         assert [len(kept) for kept in scene.protocol.frames] == [1]
         scene.protocol.data_received(frame(0x00, "\u00e9".encode()[:1]))
         scene.protocol.data_received(frame(0x80, "\u00e9".encode()[1:]))

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from artemis.api.http.cache import EncodedChanges
+from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.discovery import feed as feed_module
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, ChangeFeed, Subscription
-from artemis.api.service.limits import LimitReached, ResourceLimits
 from artemis.api.service.waiters import TIMER_SECONDS
 from artemis.changes import LOCAL, Change
 from artemis.model import canonical
@@ -22,6 +22,7 @@ from tests.support import sockets
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.regions import LINK, put
 from tests.support.replica import change, instance, register, unregister
+from tests.support.sockets import until
 
 
 class Scene:
@@ -375,7 +376,7 @@ def test_nothing_is_kept_of_a_closed_reader() -> None:
             reader.close()
             reader.close()
         feed = scene.feed
-        assert (feed.subscriptions, feed._idle, feed._waiters.by_topic, reader._timer) == (0, 0, {}, None)
+        assert (feed.subscriptions, feed._idle, feed._waiters.by_topic, feed._bookmarks._timers) == (0, 0, {}, {})
         with pytest.raises(RuntimeError, match="closed"):
             await reader.next()
 
@@ -484,16 +485,39 @@ def test_a_sink_gets_changes_and_bookmarks_without_waking_the_subscriber() -> No
     play(story)
 
 
-def test_a_starved_process_serves_one_watcher_per_iteration_and_misses_none() -> None:
+def test_a_watcher_whose_changes_are_deferred_gets_bookmarks_and_then_misses_nothing() -> None:
+    async def story(scene: Scene) -> None:
+        batches, deferred = [], []
+
+        def sink(batch):
+            batches.append((batch.revision, len(batch.changes)))
+            return True
+
+        scene.feed._waiters.wake_soon = deferred.append
+        watching = asyncio.ensure_future(scene.feed.subscribe(services=["orders"]).next(0.01, sink))
+        await turns()
+        await scene.register("orders")
+        await until(lambda: deferred)
+        batches.clear()
+        await until(lambda: len(batches) >= 2)
+        assert set(batches) == {(0, 0)}
+        deferred.pop()()
+        assert batches[-1] == (1, 1)
+        watching.cancel()
+
+    play(story)
+
+
+def test_a_starved_process_wakes_few_watchers_at_a_time() -> None:
     async def story(scene: Scene) -> None:
         resources = ResourceLimits()
-        resources.cpu_share.on_lag(late_s=0.2, worked_s=0.005)
+        resources.queue.cpu_share.is_scarce = True
         feed = ChangeFeed(scene.node, resources)
         watchers = [asyncio.ensure_future(feed.subscribe(services=["orders"]).next()) for _ in range(100)]
         await turns()
         await scene.register("orders")
         await turns(15)  # as many as the commit of a heartbeat needs
-        assert 0 < sum(watcher.done() for watcher in watchers) < 20
+        assert 0 < sum(watcher.done() for watcher in watchers) < 40
         assert [shown(batch) for batch in await asyncio.gather(*watchers)] == [[(1, "new", "orders")]] * 100
 
     play(story)

@@ -1,69 +1,15 @@
-"""Findings about lost services, slow disks, CPU and certificates."""
+"""Findings about slow disks, CPU and certificates."""
 
 import pytest
 from click.testing import CliRunner
 from cryptography import x509
 from msgspec.structs import replace
 
-from artemis import snapshot
 from artemis.api.cli.tls import tls
 from artemis.api.config.machine import cpu_cores
-from artemis.api.jobs.slowness import SAMPLES, CpuUsage, SlowMembers
-from artemis.api.service.overload import Pressure
-from artemis.api.service.reports.health import LOST_SERVICE_MS, LOST_SERVICES_MAX, service_findings
-from artemis.catalog import tombstones
-from tests.support.checks import TTL, CheckedReplica
+from artemis.api.jobs.slowness import SAMPLES, SlowMembers
+from artemis.api.load.verdict import CpuUsage, Pressure
 from tests.support.loopback import LoopbackCluster
-from tests.support.replica import Replica, frozen_bytes, instance, unregister
-
-
-def lost(replica, now_ms=0):
-    found = list(service_findings(replica.registry, now_ms))
-    assert found == list(service_findings(snapshot.decode(frozen_bytes(replica.registry)), now_ms))
-    return [each.service for each in found]
-
-
-def expire(replica, service):
-    replica.register(instance(service_id=service, instance_id="short"), ttl_ms=1000)
-    replica.step(replica.clock_ms + 20_000)
-
-
-def test_a_service_is_lost_only_if_its_last_instance_expired():
-    replica = Replica()
-    expire(replica, "orders")
-    assert lost(replica) == ["orders"]
-    assert lost(replica, LOST_SERVICE_MS) == []
-    replica.register(instance(service_id="orders"), ttl_ms=600_000)
-    assert lost(replica) == []
-    expire(replica, "orders")
-    assert lost(replica) == []
-    replica.propose(unregister(instance(service_id="orders")))
-    assert lost(replica) == []
-
-
-def test_a_service_is_lost_while_the_ttl_checks_of_all_its_instances_are_expired():
-    replica, first, second = CheckedReplica(), instance(instance_id="a"), instance(instance_id="b")
-    replica.add(first, replace(TTL, initial="passing"))
-    replica.add(second, replace(TTL, initial="passing", ttl_ms=30_000))
-    replica.step(20_000)
-    assert (replica.listed(), lost(replica)) == (["b"], [])
-    replica.step(40_000)
-    assert (replica.listed(), lost(replica)) == ([], ["orders"])
-    assert lost(replica, LOST_SERVICE_MS) == []
-    replica.report(first)
-    assert lost(replica) == []
-    replica.propose(unregister(first, second))
-    assert lost(replica) == []
-    assert not replica.registry.health.census.expired
-
-
-def test_lost_services_are_bounded(monkeypatch):
-    monkeypatch.setattr(tombstones, "ROWS_MAX", 60)
-    replica = Replica()
-    for number in range(70):
-        expire(replica, f"s{number}")
-    assert lost(replica) == [f"s{69 - number}" for number in range(LOST_SERVICES_MAX)]
-    assert len(replica.registry.tombstones.losses) == 60
 
 
 @pytest.mark.parametrize(("flag", "code"), [("slow_disk", "disk-slow"), ("short_of_cpu", "cpu-short")])

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from artemis.api.service.context import Deadline
 from artemis.api.service.registration import renewals
 from artemis.api.service.registration.renewals import RenewalBatcher
 from artemis.catalog.commands import Condition, Register, Registration, Renew, RenewGroups, Unregister
@@ -39,7 +40,7 @@ async def test_heartbeats_of_one_turn_are_one_command_and_each_learns_what_is_mi
     node.follows = False  # it still knows the two that end now
     await cluster["n2"].propose(Unregister((keys[7], keys[21])), timeout_ms=BUDGET_MS)
     beats = RenewalBatcher(node)
-    answers = await asyncio.gather(*(beats.renew(keys[at : at + 3], (), BUDGET_MS) for at in range(0, 30, 3)))
+    answers = await asyncio.gather(*(beats.renew(keys[at : at + 3], (), Deadline(BUDGET_MS)) for at in range(0, 30, 3)))
     assert [list(answer.missing) for answer in answers] == [[], [], [1], [], [], [], [], [0], [], []]
     shared, *again = node.proposed
     assert isinstance(shared, RenewGroups)
@@ -52,9 +53,9 @@ async def test_a_heartbeat_with_another_budget_or_a_condition_has_its_own_comman
     keys = await registered(node, 3)
     beats = RenewalBatcher(node)
     await asyncio.gather(
-        beats.renew([keys[0]], (), BUDGET_MS),
-        beats.renew([keys[1]], (), BUDGET_MS // 10),
-        beats.renew([keys[2]], (Condition(0, revision=3),), BUDGET_MS),
+        beats.renew([keys[0]], (), Deadline(BUDGET_MS)),
+        beats.renew([keys[1]], (), Deadline(BUDGET_MS // 10)),
+        beats.renew([keys[2]], (Condition(0, revision=3),), Deadline(BUDGET_MS)),
     )
     assert sorted(len(command.lease_ids) for command in node.proposed if isinstance(command, Renew)) == [0, 1, 1]
 
@@ -66,7 +67,7 @@ async def test_commands_are_bounded_and_a_client_that_gives_up_takes_nobody_with
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 20)
     beats = RenewalBatcher(node)
-    tasks = [asyncio.create_task(beats.renew([key], (), BUDGET_MS)) for key in keys]
+    tasks = [asyncio.create_task(beats.renew([key], (), Deadline(BUDGET_MS))) for key in keys]
     await asyncio.sleep(0)
     tasks[0].cancel()
     answers = await asyncio.gather(*tasks[1:])
@@ -79,7 +80,9 @@ async def test_all_learn_whether_the_renewal_may_have_happened() -> None:
     keys = await registered(node, 2)
     beats = RenewalBatcher(node)
     node.loses_answers = 1
-    answers = await asyncio.gather(*(beats.renew([key], (), BUDGET_MS) for key in keys), return_exceptions=True)
+    answers = await asyncio.gather(
+        *(beats.renew([key], (), Deadline(BUDGET_MS)) for key in keys), return_exceptions=True
+    )
     assert [isinstance(answer, Unavailable) and answer.definite for answer in answers] == [False, False]
 
 
@@ -87,7 +90,7 @@ async def test_a_heartbeat_that_a_stall_made_too_old_is_not_sent(monkeypatch: py
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 1)
     loop = asyncio.get_running_loop()
-    beat = asyncio.create_task(RenewalBatcher(node).renew(keys, (), BUDGET_MS))
+    beat = asyncio.create_task(RenewalBatcher(node).renew(keys, (), Deadline(BUDGET_MS)))
     await asyncio.sleep(0)
     now = loop.time
     monkeypatch.setattr(loop, "time", lambda: now() + BUDGET_MS / 1000)
@@ -109,7 +112,8 @@ async def test_a_session_is_renewed_beside_any_heartbeat(log_format, instances):
     cluster.advance(3_000)
     beats = RenewalBatcher(node)
     exists, heartbeat = await asyncio.gather(
-        beats.renew_session(session.lease_id, deadline_ms, BUDGET_MS), beats.renew(keys, (), BUDGET_MS)
+        beats.renew_session(session.lease_id, deadline_ms, Deadline(BUDGET_MS)),
+        beats.renew(keys, (), Deadline(BUDGET_MS)),
     )
     assert exists
     assert node.registry.sessions.find("s").deadline_ms >= deadline_ms + 3_000

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from artemis.api.service.context import Deadline
 from artemis.api.service.pacing import PATIENCE_S_MAX
 from artemis.api.service.registration.renewals import RenewalBatcher
 from artemis.catalog.commands import Register, Registration
@@ -46,7 +47,7 @@ class Fleet:
     async def renew(self, key, idle_s, *, after_s=0.0, timeout_ms=TIMEOUT_MS):
         await asyncio.sleep(after_s)
         began = asyncio.get_running_loop().time()
-        assert not (await self.batcher.renew([key], (), timeout_ms, idle_s)).missing
+        assert not (await self.batcher.renew([key], (), Deadline(timeout_ms), idle_s)).missing
         self.delays.append(delay := asyncio.get_running_loop().time() - began)
         return delay
 

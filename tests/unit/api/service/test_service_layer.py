@@ -146,7 +146,7 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
     node = LoopbackCluster()["n1"]
     layer, target = layer_of(node), Target("instance", "lab", "orders", name="i1")
     await layer.registration.register(call(), [spec(), spec("i2"), spec("i3", status="DOWN")], POLICY)
-    since = await layer.watches.wait_for_revision("now", 1_000)
+    since = await layer.watches.wait_for_revision("now", Deadline(1_000))
     by = layer.traffic.author(call(), "ann", "a test")
     with layer.watches.subscribe(since, frozenset(["orders"]), None, reloads=False) as watch:
         await layer.traffic.pull_out(call(), target, by)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from artemis.consensus.messages import PreVoteGranted, PreVoteRequest, TermHint, VoteGranted, VoteRequest
 from artemis.consensus.settings import Timing
 from tests.support.member import Member
@@ -52,16 +54,32 @@ def test_no_campaign_without_a_majority_of_prevotes() -> None:
     assert all(isinstance(message, PreVoteRequest) for _, message in member.take_sent())
 
 
-def test_a_grant_of_an_earlier_round_counts_for_nothing() -> None:
+@pytest.mark.parametrize(("hears_a_leader", "role"), [(False, "candidate"), (True, "follower")])
+def test_a_late_grant_counts_unless_a_leader_was_heard_meanwhile(hears_a_leader: bool, role: str) -> None:
     member = Member()
     member.time += 5
     member.core.tick()
+    if hears_a_leader:
+        member.core.elections.on_leader_contact()
     member.time += 5
     member.core.tick()
     requests = [message for _, message in member.take_sent() if isinstance(message, PreVoteRequest)]
     member.core.elections.on_prevote_granted("n2", PreVoteGranted(0, requests[0].round))
     member.core.tick()
+    assert member.role() == role
+
+
+def test_a_grant_that_its_voter_has_stopped_repeating_counts_for_nothing() -> None:
+    member = Member(("n1", "n2", "n3", "n4", "n5"))
+    for voter in ("n2", "n3"):
+        member.time += 5
+        member.core.tick()
+        member.core.elections.on_prevote_granted(voter, PreVoteGranted(0, 1))
+    member.core.tick()
     assert member.role() == "follower"
+    member.core.elections.on_prevote_granted("n2", PreVoteGranted(0, 1))
+    member.core.tick()
+    assert member.role() == "candidate"
 
 
 def test_one_voter_heard_twice_does_not_elect() -> None:

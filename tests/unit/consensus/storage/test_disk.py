@@ -15,7 +15,7 @@ import pytest
 
 from artemis.consensus.environment import Disk
 from artemis.consensus.storage.disk import FileDisk, ThreadDiskQueue
-from tests.simulation.disk import Crashed, SimDisk, StepQueue
+from tests.simulation.harness.disk import Crashed, SimDisk, StepQueue
 
 
 @pytest.fixture(params=["files", "simulated"])

@@ -11,7 +11,7 @@ from artemis.consensus.storage import records
 from artemis.consensus.storage.journal import SLICE_ENTRIES_MAX, Journal
 from artemis.consensus.storage.records import COMMAND_BYTES_MAX
 from artemis.errors import DataDamaged, InvalidInput
-from tests.simulation.disk import Crashed, SimDisk, StepQueue
+from tests.simulation.harness.disk import Crashed, SimDisk, StepQueue
 
 FIRST = "journal-000000000001.log"
 

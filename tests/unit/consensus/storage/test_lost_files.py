@@ -11,7 +11,7 @@ import pytest
 from artemis.consensus.storage.disk import FileDisk
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.storage.segments import segment_name, write_atomically
-from tests.simulation.disk import StepQueue
+from tests.simulation.harness.disk import StepQueue
 
 SEGMENT = segment_name(1)
 ACCIDENTS = {

@@ -9,7 +9,7 @@ import pytest
 
 from artemis.consensus.storage.snapshot_store import SnapshotHeader, SnapshotStore
 from artemis.errors import DataDamaged, InvalidInput
-from tests.simulation.disk import Crashed, SimDisk, StepQueue
+from tests.simulation.harness.disk import Crashed, SimDisk, StepQueue
 
 Result = SnapshotHeader | BaseException
 

@@ -8,6 +8,7 @@ import itertools
 import random
 import weakref
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -22,6 +23,7 @@ from artemis.consensus.transport.handshake import NONCE_BYTES, PROCESS_MARK
 from artemis.consensus.transport.inbound import InboundConnection
 from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
+from jepsen_lite.proxy import Proxies
 from tests.support.links import RUNNERS, SECRET, Nodes, Run, closed_by_peer, eventually, hint, run_clean
 
 Mode = Literal["off", "accept", "send", "require"]
@@ -197,3 +199,20 @@ def test_a_member_that_shows_a_certificate_of_another_one_gets_no_proof(run: Run
             assert not nodes.links["n1"].connected("n2")
 
     run(scenario)
+
+
+@pytest.mark.slow
+def test_members_connect_with_default_settings_at_a_round_trip_of_two_seconds(member: Member) -> None:
+    async def scenario() -> None:
+        # n1 dials with TLS, and n2 with only the secret.
+        async with Nodes(
+            "n1", "n2", started=(), tls={"n1": member("n1", "send"), "n2": member("n2", "accept")}
+        ) as nodes:
+            with closing(Proxies(["n1", "n2"])) as proxies:
+                proxies.delay("n1", ["n2"], 2.0)
+                proxies.start({name: port for name, (_, port) in nodes.members.items()})
+                for (name, peer), port in proxies.ports.items():
+                    await nodes.start(name, members={**nodes.members, peer: ("127.0.0.1", port)})
+                await nodes.all_up()
+
+    run_clean(RUNNERS[1], scenario)

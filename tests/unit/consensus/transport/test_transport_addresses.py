@@ -15,7 +15,7 @@ from artemis.consensus.transport.settings import TransportSettings
 from tests.support.links import RUNNERS, Nodes, eventually, hint, run_clean
 
 STALE = "127.0.0.9"
-PATIENT = TransportSettings(connect_s=600, handshake_s=600)
+PATIENT = TransportSettings(connect_s=600, attempt_s=600, handshake_s=600)
 """With these timeouts, a test hangs if an attempt at a stale address has to end before the next one starts."""
 
 
@@ -160,3 +160,27 @@ def test_learned_addresses_are_few_and_expire():
 
 def test_an_ipv4_peer_of_a_dual_stack_listener_is_dialed_over_ipv4():
     assert [parse_ip(each) for each in ("::ffff:10.0.0.1", "fd00:0::1", "n2")] == ["10.0.0.1", "fd00::1", None]
+
+
+@pytest.mark.parametrize("answered", [0, 2], ids=["slow link", "healed partition"])
+def test_a_silent_peer_is_dialed_again_while_earlier_attempts_continue(answered, monkeypatch):
+    async def scenario():
+        loop, syn_acks = asyncio.get_running_loop(), []
+        connect = loop.create_connection
+
+        async def connect_late(*arguments):
+            syn_acks.append(syn_ack := loop.create_future())
+            await syn_ack
+            return await connect(*arguments)
+
+        settings = TransportSettings(connect_s=0.01, stagger_s=0.01, redial_max_s=0.05, attempt_s=600)
+        async with Nodes("n1", "n2", settings=settings) as nodes:
+            await nodes.all_up()
+            monkeypatch.setattr(loop, "create_connection", connect_late)
+            nodes.links["n1"]._dialers["n2"].disconnect("the test closes it")
+            await eventually(lambda: len(syn_acks) >= 3)
+            syn_acks[answered].set_result(None)
+            await nodes.all_up()
+            await eventually(lambda: all(each.done() for each in syn_acks))
+
+    run_clean(asyncio.Runner, scenario)

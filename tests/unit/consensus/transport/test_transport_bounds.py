@@ -136,7 +136,7 @@ def test_a_listener_that_does_not_answer_in_time_is_given_up(run: Run) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2", started=()) as nodes:
             nodes.sockets["n2"].listen()
-            await nodes.start("n1", settings=TransportSettings(handshake_s=0.1))
+            await nodes.start("n1", settings=TransportSettings(attempt_s=0.1))
             await eventually(lambda: nodes.links["n1"].counters.lost["handshake_time"] >= 1)
             assert nodes.told["n1"].events == []
 

@@ -1,0 +1,63 @@
+"""``artemis lost`` and ``dismiss``."""
+
+from __future__ import annotations
+
+import click
+
+from artemis.api.cli.api_client import need_leader, read, write
+from artemis.api.cli.options import CliCommand, single_option
+from artemis.api.cli.output import CommandError, duration, printable, show, table, time_of, warn
+from artemis.model import canonical
+
+BATCH_SIZE = 100
+"""The most services that one request may dismiss."""
+
+
+@click.command(cls=CliCommand, short_help="List the services that lost all instances.")
+@click.argument("text", default="")
+def lost(text: str) -> None:
+    """List the services that lost all their instances within the last hour, or those whose name contains TEXT.
+
+    LIVED is the time for which the service was alive, the longest first. PEAK is the most instances that it had.
+
+    Example: artemis lost pay
+    """
+    result = read("lost-services", text=text, limit=1000)
+    rows = [
+        (
+            row["service_id"],
+            duration(row["lifetime_ms"]),
+            row["peak_instances"],
+            row["because"],
+            time_of(row["at"]),
+            row["instance_id"],
+        )
+        for row in result["services"]
+    ]
+    show(result, table(("SERVICE", "LIVED", "PEAK", "CAUSE", "TIME", "LAST INSTANCE"), *rows))
+
+
+@click.command(cls=CliCommand, short_help="Stop reporting that a service is lost.")
+@click.argument("services", metavar="[SERVICE]...", nargs=-1)
+@single_option("--prefix", metavar="TEXT", strict=True, help="All lost services whose name begins with TEXT.")
+def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
+    """End the finding service-lost for each SERVICE. If the service returns and is lost again, it is reported again.
+
+    Example: artemis dismiss --prefix batch-
+    """
+    if bool(services) == bool(prefix):
+        raise click.UsageError("give either SERVICE or --prefix")
+    wanted = list(map(canonical, services))
+    if prefix:
+        need_leader()
+        rows = read("lost-services", text=prefix, limit=1000)["services"]
+        wanted = [row["service_id"] for row in rows if row["service_id"].startswith(canonical(prefix))]
+    dismissed: list[str] = []
+    for start in range(0, len(wanted), BATCH_SIZE):
+        reply = write("lost-services/dismiss", {"service_ids": wanted[start : start + BATCH_SIZE]})
+        dismissed += reply.content["dismissed"]
+    if not dismissed:
+        raise CommandError("no such service is reported as lost; see artemis lost", code="not-found")
+    show({"dismissed": dismissed}, [printable(f"dismissed the loss of {name}") for name in dismissed])
+    for name in sorted(set(wanted) - set(dismissed)):
+        warn(f"{name!r} is not reported as lost.")

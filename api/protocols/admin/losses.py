@@ -1,0 +1,45 @@
+"""``…/api/lost-services``: list and dismiss the services with the finding ``service-lost``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.cursors import decode_cursor, encode_cursor
+from artemis.api.protocols.admin.reports import DEFAULT_LIMIT
+from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.common.responses import respond
+from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.reports.inventory import ROWS_MAX
+from artemis.model import canonical
+
+
+class Dismissal(Struct, frozen=True, forbid_unknown_fields=True):
+    """The services whose loss is expected."""
+
+    service_ids: Annotated[tuple[str, ...], Meta(min_length=1, max_length=100)]
+
+
+async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List the lost services whose id contains ``text``, the most established first."""
+    given = read_parameters(request.query, ("text", "after", "limit", *READ_PARAMETERS))
+    limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
+    after = decode_cursor(given.get("after", "[]"))
+
+    async def query() -> Fields:
+        page, cursor = await deps.layer.losses.page(canonical(given.get("text")), after, limit)
+        return {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)}
+
+    return await report(deps, request, query)
+
+
+async def dismiss(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Dismiss losses, and respond with the services that had one."""
+    body = await parse_body(request, deps.settings, Dismissal)
+    call = call_context(request, deps.options.write(request))
+    dismissed = await deps.layer.losses.dismiss(call, body.service_ids)
+    return respond(deps.node, request, {"dismissed": dismissed}, "linearizable")

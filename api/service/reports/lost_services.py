@@ -1,0 +1,123 @@
+"""The finding ``service-lost``: which losses a status shows, the complete list, and dismissing them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from heapq import nsmallest
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.clock import WallClock
+from artemis.api.service.context import CallContext
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.reports.sorting import Cursor, first_rows
+from artemis.api.service.text import counted, shown
+from artemis.api.service.writes.commit import commit
+from artemis.api.service.writes.retries import idempotency_key
+from artemis.losses import RETENTION_MS, DismissLosses, LossCause, ServiceLoss
+from artemis.model import DEADLINE_MS_MAX, canonical
+from artemis.outcomes import Reported
+from artemis.registry import Registry
+
+LOST_SERVICES_MAX = 50
+"""A status shows this many of the most established services, and as many of the latest others."""
+
+_SAFE_IN_SHELL = re.compile(r"\w[\w.:/-]{0,99}", re.ASCII)
+_DESCRIPTIONS: dict[LossCause, str] = {
+    "expired": "has no instances: the last one expired",
+    "check-removed": "has no instances: the last one was removed by a failing check",
+    "checks-expired": "has no listed instances: the TTL checks of all of them have expired",
+}
+
+
+class LostService(Struct):
+    """A lost service, with the key of the instance that it lost last. The ids are in lower case."""
+
+    region_id: str
+    service_id: str
+    instance_id: str
+    because: LossCause
+    at: Annotated[int, Meta(description="Milliseconds since 1970.")]
+    lifetime_ms: Annotated[int, Meta(description="From its first registration to its last sign of life.")]
+    peak_instances: int
+
+
+def featured(losses: Sequence[ServiceLoss]) -> list[ServiceLoss]:
+    """Choose the losses that a status shows, from all of them in order of time."""
+    established = nsmallest(LOST_SERVICES_MAX, losses, key=ServiceLoss.rank)
+    chosen = {loss.key for loss in established}
+    latest = [loss for loss in reversed(losses[-2 * LOST_SERVICES_MAX :]) if loss.key not in chosen]
+    return established + latest[:LOST_SERVICES_MAX]
+
+
+def service_findings(registry: Registry, now_ms: int) -> Iterator[HealthFinding]:
+    """Yield a finding for each of the ``featured`` losses, and others that say what is missing."""
+    losses = registry.losses.current(now_ms, registry)
+    listed = featured(losses)
+    for loss in listed:
+        service_id = loss.key.service_id
+        text = f"service {shown(service_id)} {_DESCRIPTIONS[loss.because]}"
+        if registry.log_format >= DismissLosses.since_format:
+            argument = service_id if _SAFE_IN_SHELL.fullmatch(service_id) else "SERVICE"
+            text += f"; if that is expected, run 'artemis dismiss {argument}'"
+        yield HealthFinding("service-lost", "error", text, service=service_id)
+    if more := len(losses) - len(listed):
+        text = f"{counted(more, 'more service')} lost all instances; 'artemis lost' lists them"
+        yield HealthFinding("more-services-lost", "error", text)
+    dropped_at_ms = registry.losses.dropped_at_ms
+    if dropped_at_ms is not None and now_ms - dropped_at_ms < RETENTION_MS:
+        text = "too many services were lost, so the shortest-lived ones are not reported; see 'artemis history'"
+        yield HealthFinding("losses-dropped", "warning", text)
+
+
+class LossService:
+    """Lists and dismisses lost services."""
+
+    def __init__(self, node: ReplicatedRegistry, authorizer: Authorizer, clock: WallClock) -> None:
+        self._node = node
+        self._authorizer = authorizer
+        self._clock = clock
+
+    def current(self) -> list[ServiceLoss]:
+        """All reported losses, the oldest first."""
+        registry = self._node.registry
+        return registry.losses.current(self._clock.now_ms(), registry)
+
+    async def page(self, text: str, after: Cursor, limit: int) -> tuple[list[LostService], Cursor | None]:
+        """One page of the lost services whose id contains ``text``, by rank, and the cursor of the next."""
+
+        def cursor_of(loss: ServiceLoss) -> Cursor | None:
+            if text not in loss.key.service_id:
+                return None
+            # Cursors compare as text, so the numbers must be positive and equally long.
+            return *[f"{number + DEADLINE_MS_MAX:020}" for number in loss.rank()], loss.key.service_id
+
+        found = await first_rows([self.current()], cursor_of, after, limit + 1, descending=False)
+        following = found[limit - 1][0] if len(found) > limit else None
+        return [_row(loss) for _, loss in found[:limit]], following
+
+    async def dismiss(self, call: CallContext, service_ids: Sequence[str]) -> list[str]:
+        """Dismiss the losses of services, and return the ids of those that had one. Raises ``ArtemisError``."""
+        command = DismissLosses(tuple(map(canonical, service_ids)))
+        call.describe = lambda: {"services": list(command.service_ids)}
+        for service_id in command.service_ids:
+            self._authorizer.require_service(call.principal, service_id)
+        outcome = await commit(self._node, call, command, Reported, idempotency_key(call.request_id, command))
+        skipped = set(outcome.skipped)
+        return [service_id for position, service_id in enumerate(command.service_ids) if position not in skipped]
+
+
+def _row(loss: ServiceLoss) -> LostService:
+    return LostService(
+        region_id=loss.key.region_id,
+        service_id=loss.key.service_id,
+        instance_id=loss.key.instance_id,
+        because=loss.because,
+        at=loss.at_ms,
+        lifetime_ms=loss.lifetime_s * 1000,
+        peak_instances=loss.peak_instances,
+    )

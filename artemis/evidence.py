@@ -1,0 +1,63 @@
+"""What a member knows about the heartbeats that it has missed, and which leases and checks that concerns.
+
+Evidence names instances by key, because a member that lags may not know an instance, or know an outdated lease id. The
+leader translates it into the subjects of a report (``leases/overload.py``). So unknown instances never reach the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from artemis.health.table import NODES
+from artemis.leases.overload import ALL, Cause, Subject
+from artemis.model import CheckStatus, InstanceKey
+from artemis.state import RegistryState
+
+
+class Renewal(NamedTuple):
+    """What a request would have renewed of one instance, or of one node (``node_key``)."""
+
+    key: InstanceKey
+    lease: bool = True
+    checks: bool = False
+    check_name: str | None = None
+    """Limits ``checks`` to the TTL check with this name."""
+
+    def subjects(self, registry: RegistryState) -> Iterator[Subject]:
+        """Yield those of its leases and TTL checks that exist."""
+        statuses: list[CheckStatus] = []
+        if (record := registry.find(self.key)) is not None:
+            if self.lease and not record.permanent:
+                yield "lease", record.lease_id
+            if record.health is not None:
+                statuses += record.health.checks
+        elif self.key.service_id == NODES and (node := registry.nodes.get(self.key.instance_id)) is not None:
+            statuses += [check.status for check in node.checks if check.status is not None]
+        for status in statuses:
+            if self.checks and status.type == "ttl" and self.check_name in (None, status.name):
+                yield "check", status.id
+
+
+class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """What one member may have missed in the last few seconds."""
+
+    cause: Cause
+    renewals: tuple[Renewal, ...] = ()
+    origins: tuple[int, ...] = ()
+    """The clients (``origin_of``) of which it may have missed any heartbeat."""
+    everything: bool = False
+
+    def subjects(self, registry: RegistryState) -> Iterator[Subject]:
+        """Yield what has to be held."""
+        if self.everything:
+            yield ALL
+        for origin in self.origins:
+            yield "origin", origin
+        # An instance of unknown origin may be at any address. But one that floods a healthy member must not hold it.
+        if self.origins and self.cause != "throttled":
+            yield "origin", None
+        for renewal in self.renewals:
+            yield from renewal.subjects(registry)

@@ -1,0 +1,317 @@
+"""The services that have lost all their instances without unregistering them, for the finding ``service-lost``.
+
+A batch job that exits without unregistering is such a loss too, and only an operator can tell it from an outage. So
+operators can dismiss a loss, and each loss records how established its service was, by which lists are ranked.
+Tombstones cannot serve for this: any removals push them out. The bounds here are part of the log format.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
+from typing import Literal
+from zlib import crc32
+
+import msgspec
+from msgspec.structs import replace
+
+from artemis.catalog.alarms import node_name_of
+from artemis.catalog.part import Catalog
+from artemis.catalog.tombstones import Tombstones
+from artemis.health.part import Health
+from artemis.leases.table import renewed_ms
+from artemis.model import Cause, Instance, InstanceKey, Record, canonical
+from artemis.nodes.registrations import consul_id, decode
+from artemis.outcomes import Reported
+from artemis.part import Command, Part, Section, SectionReader, State
+
+RETENTION_MS = 3_600_000
+"""How long a loss is reported, on the wall clock."""
+ROWS_MAX = 10_000
+BYTES_MAX = 4 * 1024 * 1024
+EXPIRIES_MAX = 1_000
+"""Old losses that one entry forgets."""
+
+LossCause = Literal["expired", "check-removed", "checks-expired"]
+"""``checks-expired``: the instances are still registered, but expired TTL checks hide all of them."""
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+class DismissLosses(Command, frozen=True, tag=160):
+    """Stop reporting the current losses of services (canonical ids). ``Reported.skipped`` has those without one."""
+
+    since_format = 9
+    service_ids: tuple[str, ...]
+
+    def work(self) -> int:
+        return len(self.service_ids)
+
+
+class ServiceLoss(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The loss of one service."""
+
+    key: InstanceKey
+    """The instance that was lost last."""
+    spelling: str
+    """The service id as it was registered."""
+    because: LossCause
+    at_ms: int
+    """Wall clock in milliseconds since 1970."""
+    lifetime_s: int = 0
+    """Time from the first registration of the service to its last sign of life."""
+    peak_instances: int = 1
+    consul_id: str = ""
+    """Consul's API names an instance by this id and one of ``hosts``, without its service. All are canonical."""
+    hosts: tuple[str, ...] = ()
+    dismissed: bool = False
+
+    def rank(self) -> tuple[int, int, int]:
+        """Sorts the most established service first. Among equals, a later loss does not displace an earlier one."""
+        return -self.lifetime_s, -self.peak_instances, self.at_ms
+
+
+class _Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """What the replaced, removed and failed instances of a service have shown. Times are on the lease clock."""
+
+    since_ms: int
+    seen_ms: int
+    peak_instances: int
+
+
+class Losses(Part):
+    """The part that holds the losses. It decides at the end of each entry, when the health of all records is final."""
+
+    name = "losses"
+    since_format = DismissLosses.since_format
+    commands = (DismissLosses,)
+
+    def __init__(self, state: State) -> None:
+        self._catalog = state.part(Catalog)
+        self._health = state.part(Health)
+        self._by_service = OrderedDict[str, ServiceLoss]()
+        """The oldest first. Includes dismissed ones."""
+        self._lifetimes: dict[str, _Lifetime] = {}
+        """Only of services that have instances."""
+        self._to_review: dict[str, tuple[Record, Cause | None]] = {}
+        """By service: the last record that was stored, or removed for a cause. Empty between entries."""
+        self.dropped_at_ms: int | None = None
+        """Wall clock of the latest loss that was dropped for lack of room."""
+        self._size_bytes = 0
+        self.checksum = 0
+
+    # Queries
+
+    def current(self, now_ms: int, state: State) -> list[ServiceLoss]:
+        """The losses to report, the oldest first."""
+        is_stored = state.log_format >= self.since_format
+        found = []
+        for loss in self._by_service.values() if is_stored else self._derived(state):
+            if loss.dismissed or now_ms - loss.at_ms >= RETENTION_MS:
+                continue
+            # The instances of another region may stand in.
+            if not self._catalog.copies.failover_count or self._has_only_expired(loss.key.service_id):
+                found.append(loss)
+        return found
+
+    def is_last_removed(self, key: InstanceKey) -> bool:
+        """Whether unregistering an instance that is already gone would dismiss a loss."""
+        loss = self._by_service.get(key.service_id)
+        return loss is not None and loss.key == key and loss.because != "checks-expired" and not loss.dismissed
+
+    def with_consul_id(self, service_id: str) -> list[ServiceLoss]:
+        """The losses whose last instance is gone, and had this id in Consul's API."""
+        wanted = canonical(service_id)
+        return [
+            each for each in self._by_service.values() if each.consul_id == wanted and self.is_last_removed(each.key)
+        ]
+
+    def _has_only_expired(self, service_id: str) -> bool:
+        expired = self._health.census.expired.get(service_id, 0)
+        return len(self._catalog.index.service(service_id) or ()) == expired
+
+    def _derived(self, state: State) -> list[ServiceLoss]:
+        """The losses that follow from tombstones and checks, for the formats that do not store them."""
+        found = []
+        for service_id, each in state.part(Tombstones).losses.items():
+            if not self._catalog.index.service(service_id):
+                tombstone = each.tombstone
+                because: LossCause = "expired" if tombstone.because == "expired" else "check-removed"
+                found.append(ServiceLoss(tombstone.key, each.spelling, because, tombstone.at_ms))
+        for service_id in filter(self._has_only_expired, self._health.census.expired):
+            record = max(self._own_records(service_id), key=_expired_at_ms)
+            found.append(ServiceLoss(record.key, service_id, "checks-expired", _expired_at_ms(record)))
+        return sorted(found, key=lambda loss: (loss.at_ms, loss.key.service_id))
+
+    def _own_records(self, service_id: str) -> Iterator[Record]:
+        return (record for record in self._catalog.index.service(service_id) or () if record.source == "own")
+
+    # Dismissing
+
+    def execute(self, command: DismissLosses, state: State) -> Reported:
+        skipped = []
+        for position, service_id in enumerate(command.service_ids):
+            loss = self._by_service.get(service_id)
+            if loss is None or loss.dismissed:
+                skipped.append(position)
+            else:
+                self._put(replace(loss, dismissed=True))
+        if len(skipped) < len(command.service_ids):
+            state.next_revision()  # so that a read at another member can wait for the dismissal
+        return Reported(state.revision, tuple(skipped))
+
+    def on_unregister_missing(self, key: InstanceKey) -> None:
+        # Only the last instance counts. Cleaning up after one that died earlier says nothing about the service.
+        if self.is_last_removed(key):
+            self._put(replace(self._by_service[key.service_id], dismissed=True))
+
+    # Following the instances
+
+    def on_stored(self, former: Record | None, record: Record, instance: Instance | None, state: State) -> None:
+        if state.log_format < self.since_format:
+            return
+        service_id = record.service_id
+        if record.health is not None or service_id in self._by_service:
+            self._to_review[service_id] = record, None
+        if former is None:
+            return
+        if instance is not None:
+            self._note_alive(former, state.clock_ms)
+        elif former.health is not None and former.health.verdict in ("passing", "warning"):
+            # Noted when a check stops passing, so that neither a hold nor the wait for removal counts as lifetime.
+            for check in self._health.checks_of(record):
+                if check.verdict in ("held", "failing") and (check.reported or check.definition.is_probed):
+                    silent_ms = check.definition.ttl_ms if check.status.reason == "expired" else None
+                    self._note_alive(record, state.clock_ms - max(0, silent_ms or 0))
+
+    def on_remove(self, record: Record, cause: Cause, state: State) -> None:
+        if state.log_format >= self.since_format:
+            self._note_alive(record, record.granted_ms if record.permanent else renewed_ms(record))
+            self._to_review[record.service_id] = record, cause
+
+    def _note_alive(self, record: Record, seen_ms: int) -> _Lifetime:
+        """Extend the lifetime of a service by that of one instance, so that it outlasts rolling deployments."""
+        service_id = record.service_id
+        known = self._lifetimes.get(service_id) or _Lifetime(record.granted_ms, record.granted_ms, 1)
+        count = len(self._catalog.index.service(service_id) or ())
+        lifetime = _Lifetime(
+            min(known.since_ms, record.granted_ms), max(known.seen_ms, seen_ms), max(known.peak_instances, count)
+        )
+        self._lifetimes[service_id] = lifetime
+        return lifetime
+
+    def advance(self, state: State) -> None:
+        if state.enters_format(self.since_format):
+            for loss in self._derived(state):
+                # Members that have loaded a snapshot no longer know the spelling.
+                self._put(replace(loss, spelling=loss.key.service_id))
+        if self._to_review:
+            for record, cause in self._to_review.values():
+                self._review(record, cause, state)
+            self._to_review.clear()
+        if self._by_service:
+            self._forget_old(state.at_ms)
+            self._make_room()
+
+    def _review(self, record: Record, cause: Cause | None, state: State) -> None:
+        """Begin or end the loss of the service of ``record``."""
+        service_id = record.service_id
+        former = self._by_service.get(service_id)
+        expired_count = self._health.census.expired.get(service_id, 0)
+        own_count = len(self._catalog.index.service(service_id) or ())
+        if self._catalog.copies.failover_count:
+            own_count = len(list(islice(self._own_records(service_id), expired_count + 1)))
+
+        if own_count == 0:
+            self._drop(service_id)
+            if cause in ("expired", "check-removed"):
+                loss = self._new_loss(record, "expired" if cause == "expired" else "check-removed", state.at_ms)
+                # The removal of instances whose checks had expired continues the same loss.
+                self._put(replace(loss, dismissed=former is not None and former.dismissed))
+            self._lifetimes.pop(service_id, None)
+        elif own_count == expired_count:
+            if former is None:
+                last = max(self._own_records(service_id), key=_expired_at_ms)
+                at_ms = state.at_ms if cause in ("expired", "check-removed") else _expired_at_ms(last)
+                self._put(self._new_loss(last, "checks-expired", at_ms))
+        elif former is not None:
+            self._drop(service_id)
+            if former.because != "checks-expired":  # a service in a crash loop keeps its rank
+                since_ms = max(0, state.clock_ms - former.lifetime_s * 1000)
+                self._lifetimes[service_id] = _Lifetime(since_ms, state.clock_ms, former.peak_instances)
+
+    def _new_loss(self, record: Record, because: LossCause, at_ms: int) -> ServiceLoss:
+        lifetime = self._note_alive(record, record.granted_ms)
+        instance = record.instance
+        name = consul_id(instance)
+        hosts = [node_name_of(instance), canonical(instance.ip)]
+        registration = decode(record.native)
+        if registration is not None and registration.service is not None:
+            name = registration.service.id
+            hosts.append(canonical(registration.agent))
+        return ServiceLoss(
+            key=record.key,
+            spelling=instance.service_id,
+            because=because,
+            at_ms=at_ms,
+            lifetime_s=(lifetime.seen_ms - lifetime.since_ms + 999) // 1000,
+            peak_instances=lifetime.peak_instances,
+            consul_id=canonical(name),
+            hosts=tuple(dict.fromkeys(filter(None, hosts))),
+        )
+
+    # The table
+
+    def _forget_old(self, now_ms: int) -> None:
+        for _ in range(min(EXPIRIES_MAX, len(self._by_service))):
+            oldest = next(iter(self._by_service.values()))
+            if now_ms - oldest.at_ms < RETENTION_MS:
+                return
+            self._drop(oldest.key.service_id)
+
+    def _make_room(self) -> None:
+        """Drop dismissed losses, then those of the lowest rank. Frees a tenth of the room, because sorting is slow."""
+        if len(self._by_service) <= ROWS_MAX and self._size_bytes <= BYTES_MAX:
+            return
+        ranked = sorted(self._by_service.values(), key=lambda loss: (loss.dismissed, *loss.rank()))
+        while len(ranked) > ROWS_MAX * 9 // 10 or self._size_bytes > BYTES_MAX * 9 // 10:
+            loss = ranked.pop()
+            self._drop(loss.key.service_id)
+            if not loss.dismissed:
+                self.dropped_at_ms = max(self.dropped_at_ms or 0, loss.at_ms)
+
+    def _put(self, loss: ServiceLoss) -> None:
+        self._count(self._by_service.get(loss.key.service_id), -1)
+        self._by_service[loss.key.service_id] = loss
+        self._count(loss, 1)
+
+    def _drop(self, service_id: str) -> None:
+        self._count(self._by_service.pop(service_id, None), -1)
+
+    def _count(self, loss: ServiceLoss | None, sign: int) -> None:
+        if loss is not None:
+            encoded = _encoder.encode(loss)
+            self._size_bytes += sign * len(encoded)
+            self.checksum += sign * crc32(encoded)
+
+    # Digests and snapshots
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        return {"losses": (self.checksum, len(self._lifetimes), self.dropped_at_ms)}
+
+    def freeze(self, state: State) -> Section:
+        head = self.dropped_at_ms, len(self._by_service), len(self._lifetimes)
+        return Section(chain([head], list(self._by_service.values()), self._lifetimes.copy().items()))
+
+    def restore(self, reader: SectionReader, state: State) -> None:
+        self.dropped_at_ms, loss_count, lifetime_count = reader.row(tuple[int | None, int, int])
+        for _ in range(loss_count):
+            self._put(reader.row(ServiceLoss))
+        self._lifetimes = dict(reader.row(tuple[str, _Lifetime]) for _ in range(lifetime_count))
+
+
+def _expired_at_ms(record: Record) -> int:
+    """The wall clock at which the last TTL check of an instance expired."""
+    checks = () if record.health is None else record.health.checks
+    return max((check.at_ms for check in checks if check.reason == "expired"), default=0)

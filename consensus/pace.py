@@ -1,0 +1,130 @@
+"""Derives from the members' response times how long a commit takes, and what that adds to each kind of timeout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+
+from artemis.consensus.environment import Clock
+from artemis.consensus.raft.core import RaftCore
+from artemis.consensus.response_times import Estimate
+from artemis.consensus.timer import SLACK_SECONDS_MAX
+
+FAST_SECONDS = 0.1
+"""The fixed timeouts already allow for commits of this duration, so a faster cluster gets no extra time."""
+
+COMMIT_SECONDS_MAX = 5.0
+"""A longer measurement is an outage rather than a pace. This also bounds how long the extra time takes to decay."""
+
+ALLOWANCE_COMMITS = 6
+"""A write takes up to two commits, and a change of leader in between takes four more."""
+
+GRACE_COMMITS = 3
+"""A renewal takes up to two commits. The third covers their variance."""
+
+DECAY = 0.5
+"""Seconds of extra time that are withdrawn per second. Requests and leases that a slow period has delayed would
+otherwise expire at the moment when it ends."""
+
+
+@dataclass(eq=False, repr=False)
+class Pace:
+    """The extra time that this node currently gives to elections, requests and leases, in seconds."""
+
+    core: RaftCore
+    clock: Clock
+    allowance: float = 0.0
+    """Added to the timeout of a request that has named none."""
+    grace: float = 0.0
+    """How long a commit may take without pausing the lease clock, and by how much expiry is delayed in return."""
+    distance: float = 0.0
+    """This node's round trip to the leader, plus the leader's to a quorum. The applied state is always this old."""
+    _updated_at: float = -inf
+    _entry_slack: float = 0.0
+    _entry_slack_until: float = -inf
+
+    def update(self, estimate: Estimate, *, was_paused: bool) -> None:
+        """Adopt the latest measurements. Call this before deadlines are checked.
+
+        ``was_paused``: this process has just resumed, and reads requests whose clients have long gone elsewhere.
+        """
+        core, now = self.core, self.clock()
+        has_extra = self.allowance or self.grace or self.distance or core.elections.slack or core.elections.vote_seconds
+        if not has_extra and estimate.is_within(FAST_SECONDS):
+            self._updated_at = now
+            return  # the usual case, in which all results below are 0 again
+        if now >= self._entry_slack_until:
+            self._entry_slack = 0.0
+        core.set_slack(self._slack(estimate) + self._entry_slack)
+        # A vote may wait for a running sync, and then needs its own.
+        own_commit = self.commit_seconds(estimate, core.node_id, estimate.longest)
+        core.elections.vote_seconds = _extra(2, own_commit) if own_commit < inf else 0.0
+        decay = DECAY * (now - self._updated_at)
+        self._updated_at = now
+
+        # During an election, any voter that reaches a quorum may win.
+        leaders = [name for name in estimate.members if name in core.voters]
+        if core.leader_id in leaders:
+            leaders = [core.leader_id]
+        longest = []
+        typical = [0.0]
+        distances = [0.0]
+        for leader in leaders:
+            if (commit := self.commit_seconds(estimate, leader, estimate.longest)) < inf:
+                longest.append(commit + estimate.round_trip(leader, core.node_id))
+                typical.append(self.commit_seconds(estimate, leader, estimate.typical))
+                to_quorum = self.commit_seconds(estimate, leader, estimate.link)
+                distances.append(estimate.link(leader, core.node_id) + to_quorum)
+
+        self.distance = _extra(1, max(distances))
+        self.grace = max(_extra(GRACE_COMMITS, max(typical)), self.grace - decay)
+        if longest and not was_paused:
+            self.allowance = max(_extra(ALLOWANCE_COMMITS, max(longest)), self.allowance - decay)
+        else:
+            self.allowance = 0.0  # waiting does not help without a quorum, and an abandoned write must not take effect
+
+    def on_slow_entry(self, seconds: float) -> None:
+        """Allow for an entry that took ``seconds`` to apply. The others apply it too, and may be twice as slow."""
+        elections = self.core.elections
+        other_slack = elections.slack - self._entry_slack
+        timeout = elections.timeout - self._entry_slack
+        self._entry_slack = max(self._entry_slack, 2 * seconds)
+        self._entry_slack_until = max(self._entry_slack_until, self.clock() + seconds + timeout)
+        self.core.set_slack(other_slack + self._entry_slack)
+
+    def commit_seconds(self, estimate: Estimate, leader: str, response: Callable[[str, str], float]) -> float:
+        """Return the ``response`` time of the fastest quorum that includes ``leader``, or infinity if it has none."""
+        followers = sorted(
+            response(leader, name)
+            for name in estimate.members
+            if name != leader and name in self.core.voters and estimate.reaches(leader, name)
+        )
+        needed = self.core.quorum - 1
+        if len(followers) < needed:
+            return inf
+        return max([response(leader, leader), *followers[:needed]])
+
+    def _slack(self, estimate: Estimate) -> float:
+        """Return what election timeouts need for the stalls and links of the fastest quorum that includes this node.
+
+        Healthy members that form a quorum thus replace a stalling leader as quickly as a dead one. Disks do not count,
+        because a member keeps responding while it syncs.
+        """
+        core = self.core
+
+        def delay(_own: str, name: str) -> float:
+            return max(estimate.members[name].slack_ms / 1000, estimate.link(core.node_id, name))
+
+        slack = self.commit_seconds(estimate, core.node_id, delay)
+        if slack == inf:
+            slack = max(delay(core.node_id, name) for name in estimate.members)
+        # A distant leader's first heartbeat follows the vote by a round trip, and jitter delays later ones.
+        leader = core.leader_id or core.voted_for
+        if leader in estimate.members:
+            slack = max(slack, estimate.link(core.node_id, leader))
+        return min(_extra(1, slack), SLACK_SECONDS_MAX)
+
+
+def _extra(count: int, seconds: float) -> float:
+    return count * min(seconds, COMMIT_SECONDS_MAX) if seconds >= FAST_SECONDS else 0.0

@@ -1,0 +1,84 @@
+"""Planted bugs in the replicated state of health checks."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from artemis.health import part, verdicts
+from artemis.health.part import Health
+from artemis.health.table import Timers
+from artemis.health.verdicts import Verdicts
+from artemis.losses import ServiceLoss
+from artemis.model import InstanceHealth, Record
+from tests.simulation.mutants.mutant import Named, mutant
+
+MODEL = Named("property/test_health_model.py::test_the_properties_hold_after_every_entry")
+TESTS = "unit/artemis/health/test_check_state.py::"
+
+
+@mutant("P9", "verdicts.Verdicts.apply_probe", MODEL)
+def believe_one_member(patch: pytest.MonkeyPatch) -> None:
+    guarded = Verdicts.apply_probe
+    patch.setattr(Verdicts, "apply_probe", lambda self, *arguments, alone: guarded(self, *arguments, alone=True))
+
+
+@mutant("P9", "health.part.Health._report", MODEL)
+def apply_stale_results(patch: pytest.MonkeyPatch) -> None:
+    guarded = Health._report
+
+    def careless(self, command, state):
+        results = tuple(replace(each, step=self.table.by_id[each.id].step) for each in command.results)
+        return guarded(self, replace(command, results=results), state)
+
+    patch.setattr(Health, "_report", careless)
+
+
+@mutant("P9", "model.InstanceHealth.hidden", MODEL)
+def let_a_pass_undo_a_pull_out(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(InstanceHealth, "hidden", property(lambda self: self.failing))
+
+
+@mutant("P9", "verdicts.is_silence", MODEL)
+def hold_checks_that_got_an_answer(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(verdicts, "is_silence", lambda reason: True)
+
+
+@mutant("P9", "verdicts.Verdicts._verdict_of_silence", Named(TESTS + "test_silence_beyond_the_allowance_is_held"))
+def never_hold_a_check(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Verdicts, "_verdict_of_silence", lambda self, check, state: "failing")
+
+
+@mutant("P9", "verdicts.Verdicts.removal_suspended", Named(TESTS + "test_mass_silence_removes_nothing"))
+def remove_during_an_outage(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Verdicts, "removal_suspended", False)
+
+
+@mutant("P9", "health.part.Health._put", Named(TESTS + "test_the_same_address_and_checks_keep_their_verdicts"))
+def reset_verdicts_at_each_registration(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(part, "address_fields", lambda instance: object())
+
+
+@mutant("P9", "health.part.Health.restore", MODEL)
+def lose_timers_in_a_snapshot(patch: pytest.MonkeyPatch) -> None:
+    guarded = Health.restore
+
+    def forgetful(self, reader, state):
+        guarded(self, reader, state)
+        self._verdicts.timers = Timers()
+
+    patch.setattr(Health, "restore", forgetful)
+
+
+@mutant("P9", "model.Record.permanent", Named(TESTS + "test_a_permanent_instance_has_no_lease"))
+def give_permanent_instances_a_lease(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Record, "permanent", False)
+
+
+@mutant(
+    "P9",
+    "losses.ServiceLoss.rank",
+    Named("unit/api/service/test_lost_services.py::test_jobs_before_and_after_do_not_displace_an_established_service"),
+)
+def rank_lost_services_by_time_alone(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ServiceLoss, "rank", lambda self: (0, 0, self.at_ms))

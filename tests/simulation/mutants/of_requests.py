@@ -1,0 +1,225 @@
+"""Planted bugs on the way of a request: read barriers, ages, proposals."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+
+from artemis.api.http.repeats import RepeatedHeartbeat, Repeater
+from artemis.api.service.context import Deadline
+from artemis.consensus.dispatch import MessageDispatcher
+from artemis.consensus.engine import Engine
+from artemis.consensus.leadership import Leadership
+from artemis.consensus.messages import Forward, Message, ReadProbeReply, TimeProof
+from artemis.consensus.proposals import PendingProposals
+from artemis.consensus.raft.core import RaftCore
+from artemis.consensus.raft.staleness import StalenessBound
+from artemis.consensus.reads import ReadBarriers, ReadIndexQueue
+from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant
+
+STALE = "is older than|lacks|is gone before|after #"
+
+# reads
+
+
+@mutant("G4", "reads.ReadIndexQueue", Seeds(faults("isolate", "pause", length=2.0, think=0.05), STALE, known=17))
+def read_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
+    def confirm_at_once(self: ReadIndexQueue, commit_index: int, now: float) -> None:
+        callbacks, self._waiting = self._waiting, []
+        for callback in callbacks:
+            callback(commit_index)
+
+    patch.setattr(ReadIndexQueue, "start", confirm_at_once)
+
+
+@mutant("G4", "core.RaftCore.leader_ready", Seeds(faults("kill", every=1.0, latency_max=0.05), STALE, known=3))
+def read_before_the_first_commit(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftCore, "leader_ready", property(lambda self: self.role == "leader"))
+
+
+@mutant(
+    "G4",
+    "dispatch.MessageDispatcher.receive (ReadProbeReply)",
+    Named("simulation/test_worst_moments.py::test_an_answer_to_an_earlier_leadership_confirms_no_read"),
+)
+def count_answers_to_an_earlier_leadership(patch: pytest.MonkeyPatch) -> None:
+    guarded = MessageDispatcher.receive
+
+    def trusting(self: MessageDispatcher, peer: str, message: Message) -> None:
+        if isinstance(message, ReadProbeReply):
+            message = msgspec.structs.replace(message, term=self.core.term)
+        guarded(self, peer, message)
+
+    patch.setattr(MessageDispatcher, "receive", trusting)
+
+
+@mutant(
+    "G4",
+    "reads.ReadBarriers.restart",
+    Named("unit/consensus/test_reads.py::test_a_restart_needs_a_fresh_round_and_ignores_the_old_answer"),
+)
+def keep_a_read_round_across_leaders(patch: pytest.MonkeyPatch) -> None:
+    """Only a unit test minds: a round takes in nobody after it was asked, so an index that the earlier leader had
+    confirmed for it is still one to read at. What it buys is a question at once instead of at the next repetition."""
+    patch.setattr(ReadBarriers, "restart", lambda self: None)
+
+
+@mutant(
+    "G4",
+    "reads.ReadBarriers.release",
+    Seeds(faults("kill", "reset", latency_max=0.05, think=0.05), STALE, known=1),
+)
+def read_before_the_index_is_applied(patch: pytest.MonkeyPatch) -> None:
+    guarded = ReadBarriers.release
+    patch.setattr(ReadBarriers, "release", lambda self, applied_index: guarded(self, 1 << 60))
+
+
+@mutant(
+    "G4",
+    "staleness.StalenessBound.on_append",
+    Named("unit/consensus/raft/test_staleness.py::test_heartbeats_read_after_a_pause_do_not_look_fresh"),
+)
+def count_age_from_arrival(patch: pytest.MonkeyPatch) -> None:
+    guarded = StalenessBound.on_append
+
+    def arrival(self: StalenessBound, leader: str, proof: TimeProof, commit_index: int, now: float) -> None:
+        guarded(self, leader, proof._replace(echo=self._stamp(now)), commit_index, now)
+
+    patch.setattr(StalenessBound, "on_append", arrival)
+
+
+@mutant(
+    "G4",
+    "staleness.StalenessBound.on_reply",
+    Named("unit/consensus/raft/test_staleness.py::test_acknowledgements_read_after_a_pause_do_not_make_a_leader_fresh"),
+)
+def count_a_leaders_age_from_arrival(patch: pytest.MonkeyPatch) -> None:
+    guarded = StalenessBound.on_reply
+
+    def arrival(self: StalenessBound, peer: str, proof: TimeProof, now: float) -> None:
+        guarded(self, peer, proof._replace(echo=self._stamp(now)), now)
+
+    patch.setattr(StalenessBound, "on_reply", arrival)
+
+
+@mutant(
+    "G4",
+    "core.RaftCore._leader_age_us",
+    Named("simulation/test_worst_moments.py::test_a_new_leader_does_not_vouch_for_what_it_has_not_applied"),
+)
+def vouch_before_being_ready(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftCore, "_leader_age_us", lambda self, now: self._staleness.leader_age_us(now))
+
+
+@mutant(
+    "G4",
+    "reads.ReadBarriers (base)",
+    Named("unit/consensus/test_reads.py::test_an_answer_to_an_earlier_life_of_the_node_counts_for_nothing"),
+)
+def number_read_rounds_from_zero(patch: pytest.MonkeyPatch) -> None:
+    guarded = ReadBarriers.__init__
+    patch.setattr(ReadBarriers, "__init__", lambda self, bound, base: guarded(self, bound, 0))
+
+
+# proposals
+
+
+@mutant(
+    "L",
+    "dispatch.MessageDispatcher.receive (Forward)",
+    Named("simulation/test_worst_moments.py::test_what_was_forwarded_for_another_term_is_not_taken"),
+)
+def take_forwards_of_other_terms(patch: pytest.MonkeyPatch) -> None:
+    guarded = MessageDispatcher.receive
+
+    def trusting(self: MessageDispatcher, peer: str, message: Message) -> None:
+        if isinstance(message, Forward):
+            message = msgspec.structs.replace(message, term=self.core.term)
+        guarded(self, peer, message)
+
+    patch.setattr(MessageDispatcher, "receive", trusting)
+
+
+@mutant("L", "proposals.PendingProposals.take_unsent", Seeds(faults("kill", latency_max=0.05, think=0.02), "overtaken"))
+def hand_over_the_newest_first(patch: pytest.MonkeyPatch) -> None:
+    guarded = PendingProposals.take_unsent
+    patch.setattr(PendingProposals, "take_unsent", lambda self, target, now: guarded(self, target, now)[::-1])
+
+
+@mutant("L", "proposals.PendingProposals.take_unsent", Seeds(faults("kill", latency_max=0.05, think=0.02), "overtaken"))
+def hand_a_new_leader_only_what_is_new(patch: pytest.MonkeyPatch) -> None:
+    guarded = PendingProposals.take_unsent
+
+    def going_on(self: PendingProposals, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
+        self._sent_to = target
+        return guarded(self, target, now)
+
+    patch.setattr(PendingProposals, "take_unsent", going_on)
+
+
+@mutant(
+    "L",
+    "proposals.PendingProposals.expire",
+    Seeds(faults("kill", "pause", latency_max=0.05), "definitely failed|lacks", known=10),
+)
+def call_unknown_writes_failed(patch: pytest.MonkeyPatch) -> None:
+    guarded = PendingProposals.expire
+
+    def optimistic(self: PendingProposals, now: float) -> None:
+        for pending in self._pending.values():
+            pending.sent = False
+        guarded(self, now)
+
+    patch.setattr(PendingProposals, "expire", optimistic)
+
+
+@mutant("F", "engine.Engine._guarded", Named("simulation/test_worst_moments.py::test_a_node_whose_apply_raises_stops"))
+def go_on_after_an_exception(patch: pytest.MonkeyPatch) -> None:
+    guarded = Engine._guarded
+
+    def deaf(self: Engine, call: Callable[..., None], *args: Any) -> None:
+        def swallowing() -> None:
+            with contextlib.suppress(Exception):
+                call(*args)
+
+        guarded(self, swallowing)
+
+    patch.setattr(Engine, "_guarded", deaf)
+
+
+@mutant(
+    "P7",
+    "leadership.Leadership.was_stalled",
+    Named("simulation/test_worst_moments.py::test_a_forward_that_waited_for_a_stopped_leader_has_no_effect"),
+)
+def keep_leading_after_a_long_stall(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Leadership, "was_stalled", False)
+
+
+@mutant(
+    "P7",
+    "staleness.StalenessBound.heard_until",
+    Named("simulation/test_worst_moments.py::test_a_forward_that_the_network_held_back_has_no_effect"),
+)
+def rest_the_clock_while_a_link_is_late(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StalenessBound, "heard_until", lambda self, peers: float("inf"))
+
+
+# the fast path
+
+FAST_PATH = Named("property/test_fast_path.py::test_the_fast_path_changes_no_result")
+
+
+@mutant("P4", "repeats.RepeatedHeartbeat.deadline", FAST_PATH)
+def repeat_with_the_first_timeout(patch: pytest.MonkeyPatch) -> None:
+    guarded = RepeatedHeartbeat.__init__
+
+    def storing_the_allowance(self: RepeatedHeartbeat, repeater: Repeater, *args: Any) -> None:
+        guarded(self, repeater, *args)
+        self.deadline = Deadline(self.deadline.extended_ms(repeater._node))
+
+    patch.setattr(RepeatedHeartbeat, "__init__", storing_the_allowance)

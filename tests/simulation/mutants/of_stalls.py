@@ -1,0 +1,119 @@
+"""Planted bugs in the guards that keep slow entries and short stalls from causing an election."""
+
+from __future__ import annotations
+
+import pytest
+
+from artemis.catalog.commands import RenewGroups
+from artemis.consensus.backpressure import LargeWriteQueue
+from artemis.consensus.durability import Durability
+from artemis.consensus.engine import Engine
+from artemis.consensus.leadership import Leadership
+from artemis.consensus.pace import Pace
+from artemis.consensus.proposals import Proposals
+from artemis.consensus.raft.core import RaftCore
+from artemis.consensus.timer import StallDetector
+from artemis.keys.model import WriteKeys
+from tests.simulation.mutants.mutant import Named, mutant
+
+SLOW = "simulation/test_slow_entries.py::test_"
+NO_ELECTION = Named(SLOW + "slow_entries_cause_no_election")
+
+
+@mutant("G5", "engine.Engine._before_large_entry", NO_ELECTION)
+def apply_a_large_entry_before_announcing_its_commit(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Engine, "_before_large_entry", lambda self: None)
+
+
+@mutant("G5", "applier.Applier.apply", Named(SLOW + "a_small_entry_that_deletes_many_keys_causes_no_election"))
+def delete_a_prefix_before_announcing_its_commit(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WriteKeys, "fans_out", lambda self: False)
+
+
+@mutant("G5", "pace.Pace.on_slow_entry", NO_ELECTION)
+def take_members_that_apply_more_slowly_for_dead(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Pace, "on_slow_entry", lambda self, seconds: None)
+
+
+@mutant("G5", "timer.StallDetector.ended", NO_ELECTION)
+def take_a_slow_entry_for_a_paused_process(patch: pytest.MonkeyPatch) -> None:
+    guarded = StallDetector.ended
+    patch.setattr(StallDetector, "ended", lambda self, now, seconds, applying_seconds: guarded(self, now, seconds))
+
+
+@mutant(
+    "G5", "durability.Durability.reason", Named(SLOW + "a_journal_write_that_returned_during_a_slow_entry_is_not_stuck")
+)
+def take_a_slow_entry_for_a_stuck_disk(patch: pytest.MonkeyPatch) -> None:
+    def hasty(self: Durability) -> str | None:
+        started_at = self._sync_started_at
+        return "stuck" if started_at is not None and self.clock() - started_at >= 0.5 else None
+
+    patch.setattr(Durability, "reason", hasty)
+
+
+@mutant("G5", "core.RaftCore.on_stalled", Named(SLOW + "a_leader_survives_its_own_short_stalls"))
+def send_no_heartbeat_after_a_stall(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftCore, "on_stalled", lambda self: None)
+
+
+@mutant("P7", "leadership.Leadership.on_forward", Named(SLOW + "a_forward_that_waited_for_a_slow_entry_has_no_effect"))
+def accept_forwards_that_waited_for_a_slow_entry(patch: pytest.MonkeyPatch) -> None:
+    guarded = Leadership.on_forward
+
+    def careless(self, peer, message):
+        self.timer.stalls.busy_until = float("-inf")
+        guarded(self, peer, message)
+
+    patch.setattr(Leadership, "on_forward", careless)
+
+
+@mutant(
+    "G5",
+    "backpressure.LargeWriteQueue.must_wait",
+    Named(SLOW + "small_writes_pass_large_ones_which_fail_as_not_applied"),
+)
+def propose_large_writes_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LargeWriteQueue, "must_wait", lambda self, size, now: False)
+
+
+@mutant("G5", "proposals.Proposals.propose", Named(SLOW + "large_renewals_pass_large_writes"))
+def queue_heartbeats_behind_large_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RenewGroups, "is_renewal", False)
+
+
+@mutant("G5", "backpressure.LargeWriteQueue.on_slow_entry", Named(SLOW + "a_pause_follows_each_slow_entry"))
+def apply_slow_entries_back_to_back(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LargeWriteQueue, "on_slow_entry", lambda self, seconds, now: None)
+
+
+@mutant("G5", "proposals.Proposals._large_bytes", Named(SLOW + "a_large_write_waits_for_that_of_another_member"))
+def ignore_the_large_writes_of_other_members(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Proposals, "_large_bytes", lambda self: self.pending.large_bytes)
+
+
+@mutant(
+    "G5", "leadership.Leadership._next_entry", Named(SLOW + "no_entry_is_appended_until_an_oversized_one_is_applied")
+)
+def append_behind_an_oversized_entry(patch: pytest.MonkeyPatch) -> None:
+    guarded = Leadership._next_entry
+
+    def careless(self):
+        self._last_entry_bytes = 0
+        return guarded(self)
+
+    patch.setattr(Leadership, "_next_entry", careless)
+
+
+@mutant("G5", "backpressure.LargeWriteQueue.add", Named(SLOW + "the_queue_of_large_writes_is_bounded"))
+def queue_any_number_of_large_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LargeWriteQueue, "add", lambda self, write: self._queue.append(write))
+
+
+@mutant(
+    "G5",
+    "backpressure.LargeWriteQueue.fail_all",
+    Named(SLOW + "waiting_large_writes_fail_as_not_applied_when_their_node_stops"),
+)
+def forget_waiting_writes_at_a_stop(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LargeWriteQueue, "fail_all", lambda self, reason: None)
