@@ -13,6 +13,12 @@ is_running() {
     grep -qs '^State:.[^Z]' "/proc/$1/status"
 }
 
+# Whether the process whose pid is in the file $1 ignores SIGINT. Signals that follow each other closely may arrive in
+# either order, so a script must not send a second one to find that out.
+ignores_sigint() {
+    grep -qs '^SigIgn:.*[2367abef]$' "/proc/$(cat "$1")/status"
+}
+
 # Print whether the process whose pid is in the file $1 runs.
 report() {
     if is_running "$(cat "$1")"; then echo "$1 runs"; else echo "$1 has ended"; fi

@@ -5,7 +5,7 @@ trap : INT
 artemis lock "$NAME" -- sh -c 'echo $$ > job; exec sleep 300' &
 await 'test -s job && grep -q sleep /proc/$(cat job)/comm'
 kill -INT 0
-kill -USR1 $!
+if ignores_sigint job; then kill -USR1 $!; fi
 wait $!
 echo "ended by SIG$(kill -l $?)"
 
