@@ -39,7 +39,7 @@ from artemis.api.server.connection_limiter import refusal_response, shed_respons
 from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE, ClientConnection
 from artemis.api.server.header_cache import HEAD_END
 from artemis.api.server.http_cycle import BoundedFlowControl, RequestCycle
-from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED
+from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED, RequestAge
 from artemis.api.server.runner import RequestRunner
 from artemis.consensus.tls.connection import TlsConnection
 from artemis.consensus.transport.tls import names_of
@@ -98,6 +98,8 @@ class HttpProtocol(HttpToolsProtocol):
     """The parser has reached the end of every request."""
     _age_token = 0.0
     """The result of ``RequestAgeTracker.start`` at the first byte of the request."""
+    _age: RequestAge
+    """The age of the latest request whose head the parser has read."""
     _buffered_elapsed: Callable[[], float] | None = None
     """The age of the bytes being parsed, if they have waited."""
     _is_handshake_delayed = False
@@ -440,6 +442,7 @@ class HttpProtocol(HttpToolsProtocol):
             return  # a WebSocket, or a head that is parsed again without the offer
         url = httptools.parse_url(self.url)
         self.scope.update(path=unquote(url.path.decode("ascii")), raw_path=url.path, query_string=url.query or b"")
+        self._age = self.scope[ELAPSED] = RequestAge(self._elapsed())
         self.cycle = self._new_cycle(self.expect_100_continue, version != "1.0" and parser.should_keep_alive())
         if previous is None or previous.response_complete:
             self._start_asgi_task(self.cycle, self.app)
@@ -471,11 +474,11 @@ class HttpProtocol(HttpToolsProtocol):
         if self.parser.should_upgrade():
             return
         self._between_requests = True
-        self.scope[ELAPSED] = self._elapsed()
+        self._age.elapsed = self._elapsed()
         super().on_message_complete()
 
     def _elapsed(self) -> Callable[[], float]:
-        """The age clock of the request whose last byte has just been parsed."""
+        """The age clock of the request whose head or last byte has just been parsed."""
         elapsed = self._age_tracker.elapsed(self._age_token)
         buffered = self._buffered_elapsed
         return buffered if buffered is not None and buffered() > elapsed() else elapsed
@@ -503,7 +506,7 @@ class HttpProtocol(HttpToolsProtocol):
             if self._eof or self.transport.is_closing():
                 if waited_s >= OVERDUE_S:  # the client has most likely given up; otherwise it learns the outcome
                     refusal = OVERLOADED
-            elif waited_s >= LATE_S and account.kind == "renewal" and ELAPSED in scope:
+            elif waited_s >= LATE_S and account.kind == "renewal" and not cycle.more_body:
                 # Its client still waits, so it is alive. A refusal would cost as much, and bring a retry.
                 elapsed = scope[ELAPSED]
                 scope[ELAPSED] = lambda: elapsed() - waited_s

@@ -51,6 +51,22 @@ CERTIFICATE: Final = "artemis.certificate"
 CallSoon = Callable[[Callable[[], object]], object]
 
 
+class RequestAge:
+    """The value of ``ELAPSED`` for a request whose body may follow its head.
+
+    The application starts at the head, and may copy the scope or keep this value before the body arrives. So the server
+    updates ``elapsed`` at the last byte, instead of replacing the value in its own scope.
+    """
+
+    __slots__ = ("elapsed",)
+
+    def __init__(self, elapsed: Callable[[], float]) -> None:
+        self.elapsed = elapsed
+
+    def __call__(self) -> float:
+        return self.elapsed()
+
+
 class RequestAgeTracker:
     """Computes an upper bound for the age of received data. Without calls of ``tick``, all data counts as new."""
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 
 import pytest
 from websockets.asyncio.client import connect as connect_websocket
@@ -39,8 +41,15 @@ async def status_of(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
     return body, headers
 
 
+@pytest.fixture
+async def cleanup() -> AsyncIterator[AsyncExitStack]:
+    """Closes the connections after a failure too. Otherwise their warnings would fail a later test."""
+    async with AsyncExitStack() as stack:
+        yield stack
+
+
 async def test_old_requests_in_the_sockets_of_a_stopped_node_have_no_effect(
-    cluster: Cluster, calls: Calls, service: str
+    cluster: Cluster, calls: Calls, service: str, cleanup: AsyncExitStack
 ) -> None:
     kept, gone = [f"kept-{number}" for number in range(20)], [f"gone-{number}" for number in range(20)]
     leader = cluster.leader()
@@ -52,7 +61,9 @@ async def test_old_requests_in_the_sockets_of_a_stopped_node_have_no_effect(
         return head(path, body), body
 
     async def connect() -> Stream:
-        return await asyncio.open_connection(HOST, cluster.addresses[frozen].http_port)
+        reader, writer = await asyncio.open_connection(HOST, cluster.addresses[frozen].http_port)
+        cleanup.callback(writer.close)
+        return reader, writer
 
     warm = [await connect() for _ in range(2)]
     for reader, writer in warm:
@@ -63,6 +74,7 @@ async def test_old_requests_in_the_sockets_of_a_stopped_node_have_no_effect(
     await calls.request(frozen, "GET", "/livez")  # by now the node has read the head
 
     beats = await connect_websocket(f"ws://{HOST}:{cluster.addresses[frozen].http_port}{HEARTBEATS}")
+    cleanup.push_async_callback(beats.close)
     beat = instances_body([instance(service, gone[0])]).decode()
     await beats.send(beat)
     assert "success" in str(await beats.recv())
@@ -84,12 +96,10 @@ async def test_old_requests_in_the_sockets_of_a_stopped_node_have_no_effect(
 
     async with asyncio.timeout(SETTLE_S):
         assert "service-unavailable" in str(await beats.recv())
-        await beats.close()
-    for reader, writer in streams:
+    for reader, _ in streams:
         body, headers = await status_of(reader)
         assert b"service-unavailable" in body or b"overloaded with new connections" in body, body
         assert b"x-artemis-outcome: not-applied" in headers, headers
-        writer.close()
     cluster.wait_ready()
     for node in NODES:
         assert await calls.ids(node, service) == set(kept), node

@@ -404,6 +404,8 @@ class ApplyService:
             raise InvalidInput("objects", f"a set may define {OBJECTS_MAX} objects")
         await read_barrier(node, call.deadline)
         await wait_for_log_format(node, call.deadline)
+        # Planning a large set can take longer than the timeout, so each later step gets all the time that is left now.
+        call.deadline = call.deadline.remaining(node)
         if node.registry.log_format < SetOwner.since_format:
             raise Rejected("apply requires version 0.4.0 on every member; finish the upgrade first")
         key = None if request.dry_run else idempotency_key(call.request_id, ("apply", msgspec.json.encode(request)))
