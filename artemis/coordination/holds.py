@@ -2,7 +2,8 @@
 
 Protection and overload keep an instance listed although it is probably dead. That costs callers a retry, whereas a lock
 of the dead stops all who wait for it. So coordination sees what would be true without the hold: a held lease has
-expired, and a held check has failed.
+expired, and a held check has failed. But a lock or the role of primary is taken from a held instance only if another
+can take over, because the instance may be alive after all.
 """
 
 from __future__ import annotations
@@ -48,12 +49,6 @@ def has_held_check(record: Record, state: State) -> bool:
     node = state.part(Nodes).get(node_name_of(record.instance))
     checks = [] if node is None else node.checks_for(record.service_id)
     return any(check.status is not None and check.status.verdict == "held" for check in checks)
-
-
-def is_alive(key: InstanceKey | None, state: State) -> bool:
-    """Whether an instance is available, and does not owe that to a hold."""
-    record = None if key is None else find_unexpired(key, state)
-    return record is not None and state.part(Catalog).is_available(record) and not has_held_check(record, state)
 
 
 def changed_instances(state: State) -> list[InstanceKey]:

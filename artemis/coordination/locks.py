@@ -102,13 +102,20 @@ class Locks(Part):
         return len(self._claims) - len(self._by_token)
 
     def is_eligible(self, claim: Claim, state: State) -> bool:
-        """Whether the instance of a claim, if it has one, allows it to hold the lock."""
+        """Whether a claim may be granted the lock: its instance, if it has one, is suitable and is not held."""
         if claim.instance is None:
             return True
-        if not claim.standby:
-            return holds.is_alive(claim.instance, state)
         record = holds.find_unexpired(claim.instance, state)
-        return record is not None and not self._catalog.is_pulled_out(record)
+        if record is None or not self._has_suitable_instance(claim):
+            return False
+        return claim.standby or not holds.has_held_check(record, state)
+
+    def _has_suitable_instance(self, claim: Claim) -> bool:
+        """Whether the instance of a claim is available, or for a standby, registered and not pulled out."""
+        record = None if claim.instance is None else self._catalog.find_own(claim.instance)
+        if record is None:
+            return False
+        return not self._catalog.is_pulled_out(record) if claim.standby else self._catalog.is_available(record)
 
     def eligible_waiters(self, lock: Lock, state: State) -> Iterator[Claim]:
         """The waiters that could be granted a lock now, the next one first."""
@@ -289,7 +296,9 @@ class Locks(Part):
         is_finished = self._serve_waiters(lock, state)
         for claim in [claim for claim in lock.holders.values() if claim.instance is not None and not claim.revoked]:
             if not self.is_eligible(claim, state):
-                self.revoke(claim, "unavailable", state)
+                # A holder whose instance is only held may be alive. It gives way only to a waiter that can take over.
+                if not self._has_suitable_instance(claim) or any(self.eligible_waiters(lock, state)):
+                    self.revoke(claim, "unavailable", state)
             elif claim.standby and self.is_eligible(started := replace(claim, standby=False), state):
                 self._store(started)
         return is_finished

@@ -200,7 +200,7 @@ class Primaries(Part):
             self._change(service_id, None, state)
             return
         holder = next(iter(lock.holders.values()), None)
-        if holder is None or holder.revoked or not holds.is_alive(holder.instance, state):
+        if holder is None or holder.revoked or not self._is_available(holder.instance):
             self._change(service_id, Election("lock"), state)
         else:
             self._change(service_id, Election("lock", holder.instance, holder.token, holder.since_at_ms), state)

@@ -7,6 +7,8 @@ unmodified code, so a failure is caused by the mutant.
 
 from __future__ import annotations
 
+import inspect
+import textwrap
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -183,3 +185,13 @@ def judge(planted: Mutant, *, known_first: bool = False) -> Verdict:
         by = planted.by
         found, tries = try_seeds(by, known_first=known_first) if isinstance(by, Seeds) else try_test(by)
     return Verdict(planted.name, found, tries, time.monotonic() - started)
+
+
+def rewrite(patch, function, old, new):
+    """Replace text in the source of a method, for a rule that is only a part of it."""
+    source = textwrap.dedent(inspect.getsource(function))
+    if old not in source:
+        raise RuntimeError(f"{function.__qualname__} no longer contains {old!r}")
+    defined = {}
+    exec(source.replace(old, new), function.__globals__, defined)
+    patch.setattr(function, "__code__", defined[function.__name__].__code__)

@@ -1,8 +1,5 @@
 """Planted bugs in the order of work: one for each rule, and some that only the simulated fleet shows."""
 
-import inspect
-import textwrap
-
 from artemis.api.http.repeats import Repeater
 from artemis.api.load.lane import Lane
 from artemis.api.load.meter import CpuShare
@@ -12,7 +9,7 @@ from artemis.api.server.acceptor import Acceptor
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.service.discovery.feed import Subscription
 from artemis.api.service.waiters import WaiterIndex
-from tests.simulation.mutants.mutant import Named, mutant
+from tests.simulation.mutants.mutant import Named, mutant, rewrite
 
 QUEUE = "unit/api/load/test_queue.py::test_"
 METER = "unit/api/load/test_meter.py::test_"
@@ -21,16 +18,6 @@ HTTP = "unit/api/server/test_http_protocol.py::test_"
 REPEATS = "unit/api/http/test_repeated_heartbeats.py::test_"
 FEED = "unit/api/service/test_feed.py::test_"
 FLEET = "simulation/test_overload.py::test_a_scenario_keeps_all_promises"
-
-
-def rewrite(patch, function, old, new):
-    """Replace text in the source of a method, for a rule that is only a part of it."""
-    source = textwrap.dedent(inspect.getsource(function))
-    if old not in source:
-        raise RuntimeError(f"{function.__qualname__} no longer contains {old!r}")
-    defined = {}
-    exec(source.replace(old, new), function.__globals__, defined)
-    patch.setattr(function, "__code__", defined[function.__name__].__code__)
 
 
 @mutant("P4", "meter.CpuShare.on_lag", Named(FLEET + "[cap-0.6]"))

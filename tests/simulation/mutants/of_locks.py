@@ -10,10 +10,13 @@ from artemis.coordination.locks import Lock, Locks
 from artemis.coordination.primaries import Primaries
 from artemis.coordination.sessions import Sessions
 from tests.simulation.harness.locks import LocksRun
-from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant
+from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant, rewrite
 
 MODEL = Named("property/test_coordination_model.py::test_long_runs_reach_every_situation")
 HOLDS = Named("unit/artemis/test_locks_under_protection.py::test_a_holder_loses_everything_as_when_it_dies_alone")
+KEEPS = Named(
+    "unit/artemis/test_locks_under_protection.py::test_a_held_holder_keeps_its_lock_and_role_until_a_waiter_can_take_over"
+)
 
 
 def contention(sees, known=1):
@@ -70,6 +73,11 @@ def protect_the_last_sessions_from_expiry(patch):
 @mutant("Q3", "holds.counts_as_failed", HOLDS)
 def keep_a_session_whose_probed_check_is_held(patch):
     patch.setattr(holds, "counts_as_failed", lambda status, state: status.reason == "expired")
+
+
+@mutant("Q3", "locks.Locks._review", KEEPS)
+def revoke_a_held_holder_although_nobody_can_take_over(patch):
+    rewrite(patch, Locks._review, "any(self.eligible_waiters(lock, state))", "True")
 
 
 @mutant("Q3", "holds.changed_instances", HOLDS)

@@ -123,6 +123,24 @@ def test_a_living_holder_keeps_everything_although_one_prober_reaches_nobody(kin
     assert fleet.owned() == EVERYTHING
 
 
+@pytest.mark.parametrize("successor", ["returns", "arrives"])
+@pytest.mark.parametrize("election", ["cluster", "lock"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_held_holder_keeps_its_lock_and_role_until_a_waiter_can_take_over(kind, election, successor):
+    fleet = Fleet(kind, election)
+    if successor == "arrives":
+        fleet.propose(Release(fleet.lock, "i1"))
+    fleet.run(1, OTHERS)
+    fleet.run(1, FLEET[1:])
+    fleet.run(4, FLEET)
+    assert fleet.owned() == {"lock", "primary"}
+    fleet.run(1, [HOLDER, *OTHERS])
+    if successor == "arrives":
+        assert "lock" in fleet.owned()
+        fleet.propose(Acquire(fleet.lock, "i1", instance=SUCCESSOR.key))
+    assert not fleet.owned()
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_held_waiter_is_granted_the_lock_only_when_it_returns(kind):
     fleet = Fleet(kind)
