@@ -2,12 +2,13 @@
 
 Lookups, heartbeats and registrations are nearly all requests, and the middleware and router would add half to their
 cost. Their frames would also stay in memory for as long as a WebSocket is open. The fast path finds these routes in a
-dictionary and serves them as the router would. It takes only requests that no middleware would touch, so switching it
-off changes nothing but speed and memory.
+dictionary, or in a short list if their path has parameters, and serves them as the router would. It takes only requests
+that no middleware would touch, so switching it off changes nothing but speed and memory.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from http import HTTPStatus
 from typing import NoReturn
@@ -73,6 +74,7 @@ class Application(Starlette):
         declared = list(walk(tree))
         self.api_routes = {path: route for path, route in declared if isinstance(route, ApiRoute) and "{" not in path}
         """The API routes without path parameters, by their full path."""
+        self._has_fast_path = settings.fast_path
         self._fast_routes = {
             path: route for path, route in self.api_routes.items() if route.fast and settings.fast_path
         }
@@ -98,7 +100,7 @@ class Application(Starlette):
             return
         if self.before_request is not None and (waiting := self.before_request()) is not None:
             await waiting
-        route = self._fast_routes.get(scope["path"])
+        route = self._fast_routes.get(scope["path"]) or self._fast_route_with_parameters(scope)
         if route is not None and scope.get("method") in route.methods:
             request = route.new_request(scope, receive, self.resources)
             if not request.summary.is_from_browser and self._needs_no_middleware(scope):
@@ -113,6 +115,24 @@ class Application(Starlette):
         except (HTTPException, LimitReached) as exc:
             rejection = await self._dispatcher.handle_error(HTTPConnection(scope), exc)
             await rejection(scope, receive, send)
+
+    def _fast_route_with_parameters(self, scope: Scope) -> ApiRoute | None:
+        """Find a fast route whose path names what it renews, and put its parameters into the scope."""
+        path = scope["path"]
+        if not self._has_fast_path or "//" in path or (found := self._match(scope.get("method", ""), path)) is None:
+            return None
+        route, match = found
+        if not isinstance(route, ApiRoute) or not route.fast:
+            return None
+        scope["path_params"] = match.groupdict()
+        return route
+
+    def _match(self, method: str, path: str) -> tuple[ApiRoute | SocketRoute, re.Match[str]] | None:
+        """Match a normalized path against the routes of heartbeats and registrations that have path parameters."""
+        for prefix, route in self._renewing_routes.get(method, ()):
+            if path.startswith(prefix) and (match := route.path_regex.match(path[len(prefix) :])):
+                return route, match
+        return None
 
     def _needs_no_middleware(self, scope: Scope) -> bool:
         """Whether a request that is not from a browser may skip the middleware."""
@@ -141,10 +161,10 @@ class Application(Starlette):
             return kind
         if (normalized := normalized_path(path)) != path:
             return self.kind_of(method, normalized)
-        for prefix, route in self._renewing_routes.get(method, ()):
-            if path.startswith(prefix) and route.path_regex.match(path[len(prefix) :]):
-                return route.operation.kind
-        return "request"
+        if (found := self._match(method, path)) is None:
+            return "request"
+        route, _ = found
+        return route.operation.kind
 
     def use(self, settings: HttpSettings) -> None:
         """Apply reloaded settings. Only those that decide who may use the API take effect without a restart."""

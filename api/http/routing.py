@@ -89,7 +89,7 @@ class ApiRoute(Route):
         ``validation_status``: the HTTP status of a ``ValidationError``.
         ``on_rate_limit``: runs instead of the endpoint when the rate limit is exceeded.
         ``json_only``: reject clients that do not accept JSON.
-        ``fast``: serve it on the fast path too. Its path must have no parameters.
+        ``fast``: serve it on the fast path too. Only a heartbeat or registration may have path parameters.
         """
         super().__init__(path, endpoint, methods=methods, name=operation.name)
         self.operation = operation

@@ -18,6 +18,7 @@ from artemis.api.service.operations import Operation
 from tests.support.access import REGISTER, Site, bearer
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
+from tests.support.sample_writes import eureka
 
 LOOKUP = "/artemis/api/discovery/lookup.json"
 ORDERS = {"discoveryConfigs": [{"serviceId": "orders"}]}
@@ -101,6 +102,47 @@ def test_only_plain_requests_of_the_hot_routes_bypass_the_router(monkeypatch, fa
         assert is_routed(path, body, Api(node, HttpSettings(fast_path=False)))
     assert is_routed("/api/registry/unregister", write)
     assert is_routed(LOOKUP, ORDERS, host="localhost", accept_language="en")
+
+
+@pytest.mark.parametrize(
+    ("path", "is_plain"),
+    [
+        ("/eureka/apps/SHOP/s:1", True),
+        ("/eureka/apps/shop/s:1/?status=UP", True),
+        ("/eureka/v2/apps/SHOP/s:1", True),
+        ("/eureka/apps/SHOP/unknown", True),
+        ("/v1/agent/check/pass/service:a/b", True),
+        ("/v1/agent/check/warn/service:a/b?note=slow", True),
+        ("/v1/agent/check/pass/", True),
+        ("/eureka/apps/SHOP/s%3A1", False),
+        ("/eureka/apps/SHOP/s:1/status?value=DOWN", False),
+        ("/v1/agent/check/pass/service:a//b", False),
+        ("/v1/agent/check/passed/service:a/b", False),
+    ],
+)
+def test_a_heartbeat_with_path_parameters_has_the_same_result_without_the_router(
+    monkeypatch, fast_path, path, is_plain
+):
+    routed, original = [], Router.app
+
+    async def recording(self, scope, receive, send):
+        routed.append(scope["path"])
+        await original(self, scope, receive, send)
+
+    def result(settings):
+        node = LoopbackCluster()["n1"]
+        api = Api(node, settings)
+        api.post("/eureka/apps/SHOP", eureka("s:1")).raise_for_status()
+        service = {"ID": "a/b", "Name": "web", "Check": {"TTL": "30s"}}
+        api.send("PUT", "/v1/agent/service/register", body=service).raise_for_status()
+        routed.clear()
+        response = api.send("PUT", path)
+        return response.status_code, response.headers, response.content, node.proposed
+
+    monkeypatch.setattr(Router, "app", recording)
+    expected = result(HttpSettings(consul=True, fast_path=False))
+    assert result(HttpSettings(consul=True)) == expected
+    assert bool(routed) != (is_plain and fast_path)
 
 
 @pytest.mark.parametrize("context", ["/api", "/ui", "/eureka", "/a/b"])

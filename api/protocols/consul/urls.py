@@ -83,7 +83,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
 def _writes(writes: WriteRoutes) -> Iterator[RouteSpec]:
     for verb, status in REPORTS.items():
         handler: Handler = partial(writes.report, status)
-        yield RouteSpec(PUT, f"/agent/check/{verb}{NAME}", handler, operations.CONSUL_REPORT_CHECK)
+        yield RouteSpec(PUT, f"/agent/check/{verb}{NAME}", handler, operations.CONSUL_REPORT_CHECK, fast=True)
     for path, handler in {
         "/agent/service/register": writes.register,
         "/agent/check/register": writes.register_check,

@@ -23,7 +23,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(GET, "/apps/{app}", eureka.application, operations.EUREKA_APP),
         RouteSpec(POST, "/apps/{app}", eureka.register, operations.EUREKA_REGISTER),
         RouteSpec(GET, INSTANCE, eureka.instance, operations.EUREKA_INSTANCE),
-        RouteSpec(PUT, INSTANCE, eureka.renew, operations.EUREKA_RENEW),
+        RouteSpec(PUT, INSTANCE, eureka.renew, operations.EUREKA_RENEW, fast=True),
         RouteSpec(DELETE, INSTANCE, eureka.unregister, operations.EUREKA_UNREGISTER),
         RouteSpec(PUT, f"{INSTANCE}/status", eureka.override_status, operations.EUREKA_SET_STATUS),
         RouteSpec(DELETE, f"{INSTANCE}/status", eureka.remove_override, operations.EUREKA_SET_STATUS),
