@@ -4,7 +4,7 @@ A mass redeploy, or the loss of a member, is a storm of new connections. Accepti
 request costs as much as ten heartbeats. One that has waited for ``OVERDUE_S`` is shed: it gets HTTP 503 with
 ``Retry-After``, without being parsed, or is closed if it uses TLS.
 
-With little CPU, even shedding can take all of it. So when more clients wait than can be admitted in time, the acceptor
+With little CPU, even shedding can take all of it. So when far more clients wait than are admitted in time, the acceptor
 applies *backpressure*: it shortens the kernel's backlog, and accepts only when no connection waits. The kernel ignores
 further attempts, at no cost to this process. But it cannot tell a probe or a flood from other connections.
 """
@@ -34,6 +34,8 @@ WAITING_MIN: Final = 8
 WAITING_MAX: Final = 4_096
 """Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
 KERNEL_BACKLOG: Final = 2048
+SHED_PER_ADMISSION_MAX: Final = 8
+"""Accepting and shedding this many connections costs about as much as serving one."""
 SILENT_SECONDS: Final = 1
 """How long Linux holds back a connection that has sent nothing. Silent connections cost little, so hundreds would be
 admitted in a moment. Their requests could then fill one iteration for longer than an election timeout."""
@@ -45,6 +47,8 @@ class WaitingConnection(NamedTuple):
     """An accepted connection that is not admitted yet."""
 
     accepted_at: float
+    admitted_before: int
+    """How many connections the acceptor had admitted by then."""
     account: Account
     may_renew: bool
     withdraw: Callable[[], None]
@@ -67,6 +71,7 @@ class Acceptor:
         self._waiting = OrderedDict[socket.socket, WaitingConnection]()
         """The oldest first."""
         self._waiting_of = Counter[Account]()
+        self._admitted = 0
         self._has_backpressure = False
         self._emptied_at = 0.0
         self._opening = set[asyncio.Task[object]]()
@@ -152,15 +157,18 @@ class Acceptor:
         if not self._has_backpressure:
             admissible = WAITING_MIN if share.is_scarce else max(BATCH_SIZE, self._queue.clients_max)
             if len(self._waiting_of) > admissible:
-                self._has_backpressure = True
-                # A connection waits in the kernel until those before it are admitted, and must not be stale by then.
-                self._listener.listen(2 if share.is_scarce else WAITING_MIN)
+                self._begin_backpressure()
         elif new_clients < 2:  # the backlog has not refilled while the previous ones waited
             self._has_backpressure = False
             self._listener.listen(KERNEL_BACKLOG)
         else:
             for _ in range(new_clients):  # they stand for those that the kernel has turned away, which are unknown
                 self._config.resources.pressure.on_turned_away(None)
+
+    def _begin_backpressure(self) -> None:
+        self._has_backpressure = True
+        # A connection waits in the kernel until those before it are admitted, and must not be stale by then.
+        self._listener.listen(2 if self._queue.cpu_share.is_scarce else WAITING_MIN)
 
     def _batch_size(self) -> int:
         return max(2 * WAITING_MIN, int(BATCH_SIZE * self._queue.cpu_share.value))
@@ -184,7 +192,7 @@ class Acceptor:
         elif kind in ("probe", "renewal"):
             account = accounts["urgent-connection"]
         withdraw = account.start_later(partial(self._admit, connection, made_after))
-        self._waiting[connection] = WaitingConnection(now, account, kind in MAY_RENEW, withdraw)
+        self._waiting[connection] = WaitingConnection(now, self._admitted, account, kind in MAY_RENEW, withdraw)
         self._waiting_of[account] += 1
         self._config.limiter.waiting += 1
         return account
@@ -213,6 +221,7 @@ class Acceptor:
             self._loop.call_soon(self._listen)
 
     def _open(self, connection: socket.socket, made_after: float) -> None:
+        self._admitted += 1
         self._queue.spend(CONNECTION_S)
         task = self._loop.create_task(self._serve(connection, made_after))
         self._opening.add(task)
@@ -235,6 +244,10 @@ class Acceptor:
             connection, waiting = next(iter(self._waiting.items()))
             if now - waiting.accepted_at < OVERDUE_S:
                 break
+            # The CPU share says nothing about the time that connected clients leave for admissions. This does.
+            admitted = self._admitted - waiting.admitted_before
+            if not self._has_backpressure and len(self._waiting_of) > SHED_PER_ADMISSION_MAX * max(1, admitted):
+                self._begin_backpressure()
             self._shed(connection)
 
     def _shed_flood(self) -> None:

@@ -172,9 +172,22 @@ def take_a_shed_read_for_a_heartbeat(patch):
     rewrite(patch, Acceptor._shed, "waiting.may_renew", "True")
 
 
-@mutant("P4", "acceptor.Acceptor._update_backpressure", Named(FLEET + "[cap-0.4]"))
+@mutant(
+    "P4",
+    "acceptor.Acceptor._begin_backpressure",
+    Named(ACCEPTOR + "the_kernel_turns_connections_away_while_shedding_would_take_most_of_the_time"),
+)
 def never_apply_backpressure(patch):
-    rewrite(patch, Acceptor._update_backpressure, "len(self._waiting_of)", "0")
+    patch.setattr(Acceptor, "_begin_backpressure", lambda _: None)
+
+
+@mutant(
+    "P4",
+    "acceptor.Acceptor._shed_overdue",
+    Named(ACCEPTOR + "a_process_with_a_whole_core_applies_backpressure_if_it_admits_few_of_many_clients"),
+)
+def keep_shedding_many_for_each_admission(patch):
+    rewrite(patch, Acceptor._shed_overdue, "len(self._waiting_of) >", "0 >")
 
 
 @mutant(

@@ -201,6 +201,19 @@ def test_the_kernel_turns_connections_away_while_shedding_would_take_most_of_the
     assert backlogs[-1] > WAITING_MIN, "it ends with the storm"
 
 
+@pytest.mark.parametrize(
+    ("admissions", "hosts", "expected"), [(2, None, True), (30, None, False), (2, [1] * 100, False)]
+)
+def test_a_process_with_a_whole_core_applies_backpressure_if_it_admits_few_of_many_clients(
+    monkeypatch, admissions, hosts, expected
+):
+    server, backlogs = Server(OVERDUE_S / admissions), []
+    monkeypatch.setattr(socket.socket, "listen", recording(socket.socket.listen, backlogs))
+    server.responses(["GET /"] * 100, hosts)
+    assert server.config.resources.shed
+    assert (WAITING_MIN in backlogs) == expected
+
+
 def recording(listen, backlogs):
     def record(listener, backlog):
         backlogs.append(backlog)
