@@ -4,7 +4,7 @@ A mass redeploy, or the loss of a member, is a storm of new connections. Accepti
 request costs as much as ten heartbeats. One that has waited for ``OVERDUE_S`` is shed: it gets HTTP 503 with
 ``Retry-After``, without being parsed, or is closed if it uses TLS.
 
-With little CPU, even shedding can take all of it. So when far more clients wait than are admitted in time, the acceptor
+With little CPU, even shedding can take all of it. So when more clients wait than can be admitted in time, the acceptor
 applies *backpressure*: it shortens the kernel's backlog, and accepts only when no connection waits. The kernel ignores
 further attempts, at no cost to this process. But it cannot tell a probe or a flood from other connections.
 """
@@ -36,6 +36,8 @@ WAITING_MAX: Final = 4_096
 KERNEL_BACKLOG: Final = 2048
 SHED_PER_ADMISSION_MAX: Final = 8
 """Accepting and shedding this many connections costs about as much as serving one."""
+STARVED_SHARE: Final = 0.2
+"""With more of a core, shedding takes little of it. Backpressure would then only slow down a wave of arrivals."""
 SILENT_SECONDS: Final = 1
 """How long Linux holds back a connection that has sent nothing. Silent connections cost little, so hundreds would be
 admitted in a moment. Their requests could then fill one iteration for longer than an election timeout."""
@@ -48,7 +50,8 @@ class WaitingConnection(NamedTuple):
 
     accepted_at: float
     admitted_before: int
-    """How many connections the acceptor had admitted by then."""
+    worked_before_s: float
+    """The connections that the acceptor had admitted by then, and the CPU time that the event loop had used."""
     account: Account
     may_renew: bool
     withdraw: Callable[[], None]
@@ -192,7 +195,9 @@ class Acceptor:
         elif kind in ("probe", "renewal"):
             account = accounts["urgent-connection"]
         withdraw = account.start_later(partial(self._admit, connection, made_after))
-        self._waiting[connection] = WaitingConnection(now, self._admitted, account, kind in MAY_RENEW, withdraw)
+        self._waiting[connection] = WaitingConnection(
+            now, self._admitted, self._queue.worked(), account, kind in MAY_RENEW, withdraw
+        )
         self._waiting_of[account] += 1
         self._config.limiter.waiting += 1
         return account
@@ -244,11 +249,18 @@ class Acceptor:
             connection, waiting = next(iter(self._waiting.items()))
             if now - waiting.accepted_at < OVERDUE_S:
                 break
-            # The CPU share says nothing about the time that connected clients leave for admissions. This does.
-            admitted = self._admitted - waiting.admitted_before
-            if not self._has_backpressure and len(self._waiting_of) > SHED_PER_ADMISSION_MAX * max(1, admitted):
+            if not self._has_backpressure and self._is_shedding_costly(waiting, now):
                 self._begin_backpressure()
             self._shed(connection)
+
+    def _is_shedding_costly(self, overdue: WaitingConnection, now: float) -> bool:
+        """Whether the process has had little CPU while a connection waited, and has admitted few of many clients.
+
+        ``CpuShare`` cannot tell: it sees only late timers, and so misses most of many short stalls.
+        """
+        share = (self._queue.worked() - overdue.worked_before_s) / (now - overdue.accepted_at)
+        admitted = self._admitted - overdue.admitted_before
+        return share < STARVED_SHARE and len(self._waiting_of) > SHED_PER_ADMISSION_MAX * max(1, admitted)
 
     def _shed_flood(self) -> None:
         """Make room at the cost of the client with most connections, which would keep others in the kernel."""

@@ -18,6 +18,7 @@ HTTP = "unit/api/server/test_http_protocol.py::test_"
 REPEATS = "unit/api/http/test_repeated_heartbeats.py::test_"
 FEED = "unit/api/service/test_feed.py::test_"
 FLEET = "simulation/test_overload.py::test_a_scenario_keeps_all_promises"
+STARVED = Named(ACCEPTOR + "a_starved_process_applies_backpressure_if_it_admits_few_of_many_clients")
 
 
 @mutant("P4", "meter.CpuShare.on_lag", Named(FLEET + "[cap-0.6]"))
@@ -181,13 +182,14 @@ def never_apply_backpressure(patch):
     patch.setattr(Acceptor, "_begin_backpressure", lambda _: None)
 
 
-@mutant(
-    "P4",
-    "acceptor.Acceptor._shed_overdue",
-    Named(ACCEPTOR + "a_process_with_a_whole_core_applies_backpressure_if_it_admits_few_of_many_clients"),
-)
+@mutant("P4", "acceptor.Acceptor._is_shedding_costly", STARVED)
 def keep_shedding_many_for_each_admission(patch):
-    rewrite(patch, Acceptor._shed_overdue, "len(self._waiting_of) >", "0 >")
+    patch.setattr(Acceptor, "_is_shedding_costly", lambda *_: False)
+
+
+@mutant("P4", "acceptor.Acceptor._is_shedding_costly", STARVED)
+def apply_backpressure_although_shedding_is_cheap(patch):
+    rewrite(patch, Acceptor._is_shedding_costly, "share < STARVED_SHARE", "True")
 
 
 @mutant(

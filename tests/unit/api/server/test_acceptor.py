@@ -39,6 +39,7 @@ class Server:
         self.config = uvicorn_config(
             app,
             clock=lambda: self.now,
+            worked=lambda: self.now,
             connections_max=connections_max,
             keep_alive_s=1,
             shutdown_timeout_s=1,
@@ -202,12 +203,14 @@ def test_the_kernel_turns_connections_away_while_shedding_would_take_most_of_the
 
 
 @pytest.mark.parametrize(
-    ("admissions", "hosts", "expected"), [(2, None, True), (30, None, False), (2, [1] * 100, False)]
+    ("share", "admissions", "hosts", "expected"),
+    [(0.1, 2, None, True), (0.5, 2, None, False), (0.1, 30, None, False), (0.1, 2, [1] * 100, False)],
 )
-def test_a_process_with_a_whole_core_applies_backpressure_if_it_admits_few_of_many_clients(
-    monkeypatch, admissions, hosts, expected
+def test_a_starved_process_applies_backpressure_if_it_admits_few_of_many_clients(
+    monkeypatch, share, admissions, hosts, expected
 ):
     server, backlogs = Server(OVERDUE_S / admissions), []
+    server.config.resources.queue.worked = lambda: share * server.now  # without a late timer
     monkeypatch.setattr(socket.socket, "listen", recording(socket.socket.listen, backlogs))
     server.responses(["GET /"] * 100, hosts)
     assert server.config.resources.shed
