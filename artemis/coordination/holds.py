@@ -2,8 +2,8 @@
 
 Protection and overload keep an instance listed although it is probably dead. That costs callers a retry, whereas a lock
 of the dead stops all who wait for it. So coordination sees what would be true without the hold: a held lease has
-expired, and a held check has failed. But a lock or the role of primary is taken from a held instance only if another
-can take over, because the instance may be alive after all.
+expired, and a held check has failed. But a held instance may be alive after all. So it keeps or gets a lock or the
+role of primary for as long as no live one waits for it.
 """
 
 from __future__ import annotations

@@ -101,25 +101,31 @@ class Locks(Part):
     def waiter_count(self) -> int:
         return len(self._claims) - len(self._by_token)
 
-    def is_eligible(self, claim: Claim, state: State) -> bool:
-        """Whether a claim may be granted the lock: its instance, if it has one, is suitable and is not held."""
+    def is_eligible(self, claim: Claim) -> bool:
+        """Whether the instance of a claim, if it has one, allows it to hold the lock."""
         if claim.instance is None:
             return True
-        record = holds.find_unexpired(claim.instance, state)
-        if record is None or not self._has_suitable_instance(claim):
-            return False
-        return claim.standby or not holds.has_held_check(record, state)
-
-    def _has_suitable_instance(self, claim: Claim) -> bool:
-        """Whether the instance of a claim is available, or for a standby, registered and not pulled out."""
-        record = None if claim.instance is None else self._catalog.find_own(claim.instance)
+        record = self._catalog.find_own(claim.instance)
         if record is None:
             return False
         return not self._catalog.is_pulled_out(record) if claim.standby else self._catalog.is_available(record)
 
+    def relies_on_hold(self, claim: Claim, state: State) -> bool:
+        """Whether an eligible claim is so only because of a hold. A standby need not pass its checks."""
+        if claim.instance is None:
+            return False
+        record = holds.find_unexpired(claim.instance, state)
+        return record is None or (not claim.standby and holds.has_held_check(record, state))
+
     def eligible_waiters(self, lock: Lock, state: State) -> Iterator[Claim]:
-        """The waiters that could be granted a lock now, the next one first."""
-        return (claim for claim in lock.waiters.values() if self.is_eligible(claim, state))
+        """The waiters that could be granted a lock now, in order, but last those that rely on a hold."""
+        last = []
+        for claim in filter(self.is_eligible, lock.waiters.values()):
+            if self.relies_on_hold(claim, state):
+                last.append(claim)
+            else:
+                yield claim
+        yield from last
 
     def holds(self, condition: HoldsLock, state: State) -> bool:
         claim = self._by_token.get(condition.token)
@@ -193,7 +199,7 @@ class Locks(Part):
         # A release earlier in this entry may have freed the lock. Those who waited for it come first.
         lock = self.by_name.get(command.lock)
         is_free = lock is None or (self._serve_waiters(lock, state) and len(lock.holders) < lock.limit)
-        if is_free and not self.blocked_until_ms and self.is_eligible(claim, state):
+        if is_free and not self.blocked_until_ms and self.is_eligible(claim):
             self._grant(claim, state)
         elif command.queue:
             self._store(claim)
@@ -295,13 +301,24 @@ class Locks(Part):
         """Grant and revoke a lock as its claims and their instances require. Returns False if that is not finished."""
         is_finished = self._serve_waiters(lock, state)
         for claim in [claim for claim in lock.holders.values() if claim.instance is not None and not claim.revoked]:
-            if not self.is_eligible(claim, state):
-                # A holder whose instance is only held may be alive. It gives way only to a waiter that can take over.
-                if not self._has_suitable_instance(claim) or any(self.eligible_waiters(lock, state)):
-                    self.revoke(claim, "unavailable", state)
-            elif claim.standby and self.is_eligible(started := replace(claim, standby=False), state):
+            if not self.is_eligible(claim):
+                self.revoke(claim, "unavailable", state)
+            elif claim.standby and self.is_eligible(started := replace(claim, standby=False)):
                 self._store(started)
+        self._make_room_for_live_waiters(lock, state)
         return is_finished
+
+    def _make_room_for_live_waiters(self, lock: Lock, state: State) -> None:
+        """Revoke holders that rely on a hold. They may be alive, so only as many go as better waiters need a place."""
+        staying = [claim for claim in lock.holders.values() if not claim.revoked]
+        doubtful = [claim for claim in staying if self.relies_on_hold(claim, state)]
+        if not doubtful:
+            return
+        free = lock.limit - len(staying)
+        without_place = list(islice(self.eligible_waiters(lock, state), free, free + len(doubtful)))
+        for holder, waiter in zip(doubtful, without_place, strict=False):
+            if not self.relies_on_hold(waiter, state):
+                self.revoke(holder, "unavailable", state)
 
     def _serve_waiters(self, lock: Lock, state: State) -> bool:
         """Grant the free places of a lock in order. Returns False if the next waiter has to be decided later."""

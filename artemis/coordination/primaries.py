@@ -152,8 +152,11 @@ class Primaries(Part):
         if lock is None:
             self._choose(service_id, target, state)
             return Coordinated(state.revision, True)
-        waiters = self._locks.eligible_waiters(lock, state)
-        self._locks.move_to_front(next(claim for claim in waiters if claim.instance == target))
+        waiters = list(self._locks.eligible_waiters(lock, state))
+        successor = next(claim for claim in waiters if claim.instance == target)
+        if self._locks.relies_on_hold(successor, state) and not self._locks.relies_on_hold(waiters[0], state):
+            return Refused(state.revision, "conflict")  # the live waiter would get the lock instead
+        self._locks.move_to_front(successor)
         if holder is not None:
             self._locks.revoke(holder, "moved", state)
         return Coordinated(state.revision, True)

@@ -75,9 +75,9 @@ def keep_a_session_whose_probed_check_is_held(patch):
     patch.setattr(holds, "counts_as_failed", lambda status, state: status.reason == "expired")
 
 
-@mutant("Q3", "locks.Locks._review", KEEPS)
+@mutant("Q3", "locks.Locks._make_room_for_live_waiters", KEEPS)
 def revoke_a_held_holder_although_nobody_can_take_over(patch):
-    rewrite(patch, Locks._review, "any(self.eligible_waiters(lock, state))", "True")
+    rewrite(patch, Locks._make_room_for_live_waiters, "not self.relies_on_hold(waiter, state)", "True")
 
 
 @mutant("Q3", "holds.changed_instances", HOLDS)

@@ -5,7 +5,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis import snapshot
-from artemis.coordination.commands import Acquire, OpenSession, Release, SetElection
+from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, Release, SetElection
 from artemis.coordination.model import CheckTie, SessionTerms
 from artemis.health.commands import CheckResult, Report
 from artemis.health.definitions import CheckDefinition
@@ -14,6 +14,7 @@ from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.nodes.model import CheckReport, EditNode, NodeCheck, ReportChecks
 from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.outcomes import Refused
 from artemis.transactions import Transaction
 from tests.support.checks import CheckedReplica
 from tests.support.replica import frozen_bytes, instance, renew_keys
@@ -142,14 +143,43 @@ def test_a_held_holder_keeps_its_lock_and_role_until_a_waiter_can_take_over(kind
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_held_waiter_is_granted_the_lock_only_when_it_returns(kind):
+def test_a_held_waiter_comes_last(kind):
+    fleet = Fleet(kind, "lock")
+    alive = OTHERS[-1]
+    fleet.together(OpenSession("i4", 600_000), Acquire(fleet.lock, "i4", instance=alive.key))
+    fleet.run(1, OTHERS[:-1])
+    fleet.run(4, FLEET[1:-1])
+    assert isinstance(fleet.propose(MovePrimary("orders", "i1")), Refused)
+    fleet.propose(Release(fleet.lock, "i0"))
+    assert fleet.registry.primaries.elections["orders"].primary == alive.key
+    fleet.propose(Release(fleet.lock, "i4"))
+    assert fleet.registry.primaries.elections["orders"].primary == SUCCESSOR.key
+
+
+@pytest.mark.parametrize("first", [[HOLDER], [SUCCESSOR], [HOLDER, SUCCESSOR]], ids=["holder", "waiter", "both"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_service_whose_instances_are_all_held_has_a_primary(kind, first):
+    fleet = Fleet(kind, "lock")
+    fleet.run(1, OTHERS)
+    fleet.run(1, first + OTHERS)
+    fleet.run(4, FLEET)
+    if "lock" not in fleet.owned():  # as a campaign does when it is revoked
+        fleet.together(Release(fleet.lock, "i0"), Acquire(fleet.lock, "i0", instance=HOLDER.key))
+    assert fleet.registry.primaries.elections["orders"].primary is not None
+
+
+@pytest.mark.parametrize("kind", ["lease", "http"])
+def test_each_live_waiter_revokes_one_held_holder_of_a_semaphore(kind):
     fleet = Fleet(kind)
+    for who in HOLDER, SUCCESSOR:
+        fleet.propose(Acquire("pool", who.instance_id, limit=2, instance=who.key))
     fleet.run(1, OTHERS)
-    fleet.run(4, FLEET[1:])
-    fleet.propose(Release("cron", "i0"))
-    assert fleet.registry.locks.find("cron", "i1").state == "waiting"
-    fleet.run(1, OTHERS)
-    assert fleet.registry.locks.find("cron", "i1").state == "held"
+    fleet.run(4, FLEET)
+    for waiters in range(4):
+        fleet.run(1, FLEET)
+        holders = fleet.registry.locks.by_name["pool"].holders.values()
+        assert [claim.state for claim in holders].count("held") == max(0, 2 - waiters)
+        fleet.together(OpenSession(f"w{waiters}", 600_000), Acquire("pool", f"w{waiters}", limit=2))
 
 
 @pytest.mark.parametrize(
