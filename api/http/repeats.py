@@ -72,7 +72,7 @@ class RepeatedHeartbeat:
         self.arrived_at = 0.0
         """When the waiting heartbeat arrived, on the clock of the event loop."""
         self.waited_s = 0.0
-        """Its age when it joined a batch."""
+        """The age of the heartbeat when it joined a batch."""
         self.first = 0
         """The position of its first lease in the batch that it has joined."""
 

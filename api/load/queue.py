@@ -4,7 +4,7 @@ Work runs in *steps*: admitting a connection, parsing bytes, running a handler f
 notifying a watcher. On a process that keeps up, a step runs at once. Otherwise these rules apply:
 
 1. **Raft goes first.** Its messages are handled between event-loop iterations, and a commit takes about fifteen of
-   those. So the steps of one iteration have a time budget, which shrinks with the CPU that the process gets.
+   those. So the steps of one iteration have a time limit, which shrinks with the CPU that the process gets.
 2. **Kinds of work share the time by ``WEIGHTS``** (weighted fair queueing), so none starves. Steps that continue work
    weigh twice as much as those that start it, because most of their cost is already paid.
 3. **Clients take turns within a kind**, mostly the newest first once they are late (``lane.py``).

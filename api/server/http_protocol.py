@@ -116,7 +116,7 @@ class HttpProtocol(HttpToolsProtocol):
         self._header_cache = self.config.header_cache
         self.accounts = self.config.accounts_at(self.client)
         self._account = self.accounts["request"]
-        """That of the latest request."""
+        """The account to which the latest request is charged."""
         if isinstance(transport, TlsConnection):
             # Encrypting a large response can cost far more than its handler, which may only read a cache.
             transport.schedule_chunk = self._account.run_later

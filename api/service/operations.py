@@ -49,7 +49,7 @@ class Operation(Struct, frozen=True, kw_only=True):
 
     @property
     def kind(self) -> Kind:
-        """Its priority in the work queue."""
+        """The kind of work, which sets the priority of the operation in the work queue."""
         if self.is_heartbeat:
             return "renewal"
         return "registration" if self.rate_limit == "register" else "request"
