@@ -5,6 +5,7 @@ Messages, timers and disk completions come in; messages, disk jobs and outcomes 
 ``Engine`` builds the components and schedules them. One step runs per event-loop iteration in which something happened,
 however many messages arrived. In a step the Raft core checks elections and commitment, queued proposals become one log
 entry, waiting reads share one ReadIndex round, and the journal starts one sync. Batching therefore needs no timer.
+Only a process that is short of CPU steps more often (``Timer.hurry``).
 """
 
 from __future__ import annotations
@@ -445,7 +446,8 @@ class Engine:
         else:
             self.changes.expire(self._clock())
             self._advance_large_writes()
-        if self.proposals.batcher.in_flight < 2 and len(self.proposals.pending) < 2:
+        is_light = self.proposals.batcher.in_flight < 2 and len(self.proposals.pending) < 2
+        if is_light or self.timer.is_starved:
             # The other members must not wait for the responses and watch messages that this step has made due. Under
             # load they do: a slower pipeline makes larger entries, which cost less for each write.
             self._env.transport.flush()
@@ -560,9 +562,15 @@ class Engine:
         self.timer.tick_early()
         self.after_message()
 
+    def on_read_finished(self) -> None:
+        """Act on the messages of a peer before the rest of this iteration, if that would take long."""
+        self.timer.hurry()
+
     def _on_synced(self) -> None:
         self.core.elections.on_synced()
         self._guarded(self.core.replication.on_synced)
+        if self.timer.is_starved:
+            self._env.transport.flush()  # the acknowledgements that waited for this sync
 
     # -- Raft core callbacks -------------------------------------------------------------------------------------------
 

@@ -46,6 +46,9 @@ class TransportEvents(Protocol):
     def on_message(self, peer: str, message: Message) -> None:
         """Handle a message from the authenticated node ``peer``."""
 
+    def on_read_finished(self) -> None:
+        """The messages of one read from a connection have been delivered. This only lets the engine act sooner."""
+
     def on_connected(self, peer: str) -> None:
         """The outbound connection to ``peer`` is up. Messages sent earlier may have been lost."""
 

@@ -157,7 +157,7 @@ class Leadership:
         """When the leader must next act without any incoming message, in monotonic seconds."""
         due = min(self.read_index.due_at(), self._step_at)
         if self.batcher.in_flight and len(self.batcher):
-            due = min(due, self._last_entry_at + PIPELINE_WAIT_SECONDS)
+            due = min(due, self._overdue_at)
         if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
             due = min(due, self._quiet_until)
         return due if self._transfer is None else min(due, self._transfer.deadline.at)
@@ -243,12 +243,17 @@ class Leadership:
         self._last_entry_at = now
         return entry
 
+    @property
+    def _overdue_at(self) -> float:
+        """When proposals stop waiting for the entries in flight. If stalls make those slow, more would not help."""
+        return self._last_entry_at + PIPELINE_WAIT_SECONDS + self.timer.stalls.slack(self.clock())
+
     def _is_batch_overdue(self, now: float) -> bool:
         """Whether the queued proposals have waited long enough for the entries in flight."""
         if not self.batcher.in_flight or not len(self.batcher) or self.core.alone:
             return False
         # Large entries are slow by themselves, and more of them in flight would only delay the heartbeats.
-        return self._last_entry_bytes < self.limits.large_bytes and now - self._last_entry_at >= PIPELINE_WAIT_SECONDS
+        return self._last_entry_bytes < self.limits.large_bytes and now >= self._overdue_at
 
     # -- leadership transfer -------------------------------------------------------------------------------------------
 

@@ -87,6 +87,8 @@ class RegistryNode:
         self._engine.proposals.propose(
             command, request, timeout_ms, resolve, address, extension_ms_max=extension_ms_max
         )
+        if command.is_renewal:  # it is a batch already, and has waited for that
+            self._engine.timer.hurry()
         return future
 
     def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> asyncio.Future[None]:

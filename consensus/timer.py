@@ -111,7 +111,7 @@ class Timer:
         self.allowance: Callable[[], float] = lambda: 0.0
         """Returns the extra seconds that requests need because the cluster is slow."""
         self.woken = False
-        """True if a step is scheduled for this event loop iteration."""
+        """True if a step is scheduled."""
         self.stopped = False
         self._scheduler = scheduler
         self._clock = clock
@@ -123,15 +123,29 @@ class Timer:
         self._due = self._early_from = float("inf")
 
     def wake(self) -> None:
-        """Schedule one call of ``step`` at the end of this event loop iteration."""
+        """Schedule one call of ``step`` for the next event-loop iteration."""
         if not self.woken and not self.stopped:
             self.woken = True
             self._scheduler.call_soon(self._on_woken)
 
+    @property
+    def is_starved(self) -> bool:
+        """Whether this process keeps stalling, so that each event-loop iteration adds 0.1 s or more to a commit."""
+        return self.stalls.slack(self._clock()) > 0
+
+    def hurry(self) -> None:
+        """Run a scheduled step now if the process is starved. Never call this from within the engine.
+
+        Otherwise waiting is better: all events of an iteration then share one step.
+        """
+        if self.is_starved:
+            self._on_woken()
+
     def _on_woken(self) -> None:
-        self.woken = False
-        if not self.stopped:
-            self._step()
+        if self.woken:
+            self.woken = False
+            if not self.stopped:
+                self._step()
 
     @property
     def is_set(self) -> bool:

@@ -144,7 +144,7 @@ class Repeater:
         if heartbeat.deadline.extension_ms_max or len(self.unanswered) <= self._account.queue.clients_max:
             return False  # a client that names no timeout may wait for much longer
         backlog_s = heartbeat.arrived_at - next(iter(self.unanswered)).arrived_at
-        return 1000 * backlog_s > heartbeat.deadline.timeout_ms * 2 / 3
+        return 1000 * backlog_s > heartbeat.deadline.timeout_ms * 3 / 4
 
     def _join(self) -> None:
         """Add the waiting heartbeats to the proposal that the pacer is about to make."""
@@ -188,16 +188,15 @@ class Repeater:
             if batch is None or len(batch.items) >= BATCH_LEASES_MAX:
                 batch = self._renewals.open_batch(left, self._loop)
                 members = []
-                batch.finished(self._loop).add_done_callback(partial(self._on_finished, batch, members))
+                batch.on_finished.append(partial(self._on_finished, batch, members))
             heartbeat.first = batch.add(heartbeat.leases.ids)
             members.append(heartbeat)
 
-    def _on_finished(self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat], _future: object) -> None:
+    def _on_finished(self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat]) -> None:
         responses: dict[bytes, ApiResponse] = {}
         for start in range(0, len(heartbeats), ITEMS_PER_STEP):
-            self._account.run_later(
-                partial(self._respond, batch, heartbeats[start : start + ITEMS_PER_STEP], responses)
-            )
+            group = heartbeats[start : start + ITEMS_PER_STEP]
+            self._account.run_or_queue(partial(self._respond, batch, group, responses))
 
     def _respond(
         self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat], responses: dict[bytes, ApiResponse]

@@ -86,19 +86,24 @@ class CpuShare:
     def __init__(self) -> None:
         self.value = 1.0
         self.is_scarce = False
-        """Whether the process gets very little CPU, and has recently been stopped for most of the time."""
+        """Whether it is so little that timers are late by a whole interval, and commits by half a second."""
+        self.is_exhausted = False
+        """Whether the latest timer was late too. If not, the process has CPU to spare, however little."""
         self._worked_s = deque([0.0], SHARE_SAMPLES)
-        self._starved_s = deque([0.0], SHARE_SAMPLES)
+        self._waits_s = deque([0.0], SHARE_SAMPLES)
 
     def on_lag(self, late_s: float, worked_s: float) -> None:
         """Record a measurement of the ``StallMonitor``."""
         self._worked_s.append(worked_s)
-        self._starved_s.append(max(0.0, late_s - worked_s - JITTER_S))
+        self._waits_s.append(late_s - worked_s if late_s > JITTER_S else 0.0)
         # A single pause predicts no other, so the longest is ignored.
-        starved_s = sum(self._starved_s) - max(self._starved_s)
+        waits_s = [wait_s for wait_s in sorted(self._waits_s)[:-1] if wait_s > 0]
+        # A timer samples the process: one that finds it stopped stands for its whole interval, with any shorter stalls.
+        starved_s = sum(waits_s) + len(waits_s) * INTERVAL_S
         running_s = sum(self._worked_s) + JITTER_S
         self.value = running_s / (running_s + starved_s)
-        self.is_scarce = self.value < SCARCE_SHARE and starved_s > SHARE_SAMPLES * INTERVAL_S
+        self.is_scarce = self.value < SCARCE_SHARE and sum(waits_s) > SHARE_SAMPLES * INTERVAL_S
+        self.is_exhausted = self.is_scarce and self._waits_s[-1] > 0
 
 
 class StallLog:

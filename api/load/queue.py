@@ -5,10 +5,13 @@ notifying a watcher. On a process that keeps up, a step runs at once. Otherwise 
 
 1. **Raft goes first.** Its messages are handled between event-loop iterations, and a commit takes about fifteen of
    those. So the steps of one iteration have a time limit, which shrinks with the CPU that the process gets.
-2. **Kinds of work share the time by ``WEIGHTS``** (weighted fair queueing), so none starves. Steps that continue work
+2. **``URGENT`` steps skip the queue**, up to a limit of their own. Each iteration in it would bring a timeout closer.
+3. **Kinds of work share the time by ``WEIGHTS``** (weighted fair queueing), so none starves. Steps that continue work
    weigh twice as much as those that start it, because most of their cost is already paid.
-3. **Clients take turns within a kind**, mostly the newest first once they are late (``lane.py``).
-4. **Heavy clients are throttled** while others use the process. Ordering them would not be enough: a request takes
+4. **``DEFERRABLE`` kinds get one step per ``LATE_S`` while a scarce quota is exhausted.** Otherwise they would keep it
+   so, and the process would be stopped whenever a renewal needs it.
+5. **Clients take turns within a kind**, mostly the newest first once they are late (``lane.py``).
+6. **Heavy clients are throttled** while others use the process. Ordering them would not be enough: a request takes
    several iterations, and must not meet a long step in each. Each kind is accounted separately, so a flood of reads
    does not delay the heartbeats or probes from its address.
 """
@@ -45,6 +48,9 @@ WEIGHTS: Final[dict[Kind, float]] = {
     "close": 1,  # closing costs more than serving, so clients that give up would make others give up
     "change": 1,  # changes that wait are delivered together, so the delay saves work
 }
+URGENT: Final = frozenset(("bookmark", "renewal"))
+DEFERRABLE: Final = frozenset(("close", "change"))
+"""No client times out while these wait. That is not true of connections, which may be all that a process serves."""
 MAY_RENEW: Final = frozenset(("renewal", "registration", "handshake"))
 """A member that leaves work of these kinds unread may miss a heartbeat."""
 
@@ -52,6 +58,8 @@ ITERATION_S: Final = 0.016
 """The budget of an iteration on a whole core. It is exceeded by one step. With less, fewer writes share a commit."""
 SLICE_S: Final = 0.002
 """The part of that for steps that have waited. Also the debt at which heavy clients are paused."""
+URGENT_S: Final = 3 * SLICE_S
+"""How long urgent steps may run in each iteration without being queued."""
 SLICE_STEPS_MAX: Final = 16
 """A step that wakes a task is short, but causes more work in the next iteration."""
 ITEMS_PER_STEP: Final = 16
@@ -90,7 +98,7 @@ class WorkQueue:
         """The server sets both: seconds, and CPU seconds of the event loop. Until then, steps take no time."""
         self.cpu_share = CpuShare()
         self.is_congested = False
-        """Whether the budget of this iteration is spent, or steps wait that are not throttled."""
+        """Whether the budget of this iteration is spent, or steps wait that are neither throttled nor deferred."""
         self.may_pause = False
         """Whether ``is_pausing`` held after the last step. If not, nobody needs to ask."""
         self.throttled_steps = 0
@@ -102,6 +110,8 @@ class WorkQueue:
             self._lanes[kind, True, False] = Lane(weight, LATE_S)
             self._lanes[kind, False, True] = Lane(2 * weight * FAIR_SHARE, inf)
             self._lanes[kind, True, True] = Lane(weight * FAIR_SHARE, LATE_S)
+        self._deferrable = {lane for (kind, _, _), lane in self._lanes.items() if kind in DEFERRABLE}
+        self._deferred_until = -inf
         # The lanes that have steps.
         self._light: list[Lane[Account]] = []
         self._heavy: list[Lane[Account]] = []
@@ -111,6 +121,8 @@ class WorkQueue:
         self._timer: asyncio.TimerHandle | None = None
         self._spent_s = 0.0
         """Since the last slice began. That may be several iterations ago, but ending one early costs little."""
+        self._urgent_s = 0.0
+        """The part of that for urgent steps outside the slice."""
         self._charged_to = 0.0
         self._sampled_at = self._sampled_cpu_s = 0.0
         self._debt_s = 0.0
@@ -123,9 +135,9 @@ class WorkQueue:
         return Accounts(self, None) if client is None else self._accounts_of(client)
 
     @property
-    def is_behind(self) -> bool:
-        """Whether work that is not urgent has to be queued."""
-        return self.is_congested or self.cpu_share.is_scarce
+    def may_skip_queue(self) -> bool:
+        """Whether urgent steps run at once. If renewals are queued already, that would only lengthen the iteration."""
+        return self._urgent_s < URGENT_S and not self._lanes["renewal", True, False]
 
     @property
     def clients_max(self) -> float:
@@ -175,7 +187,7 @@ class WorkQueue:
 
     def _serve_slice(self, loop: asyncio.AbstractEventLoop) -> None:
         """Renew the budget, and run waiting steps. Work that they do directly has had its turn, and does not wait."""
-        self._spent_s = 0.0
+        self._spent_s = self._urgent_s = 0.0
         self._is_serving = True
         self.is_congested = False
         try:
@@ -183,11 +195,13 @@ class WorkQueue:
                 self._serve_lane(lane)
         finally:
             self._is_serving = self._is_scheduled = False
-            self.is_congested = bool(self._light) or self._spent_s >= ITERATION_S * self.cpu_share.value
-            if self.is_congested or self._eligible_lanes():
+            lanes = self._eligible_lanes()
+            is_spent = self._spent_s >= ITERATION_S * self.cpu_share.value
+            self.is_congested = is_spent or any(lane in self._light for lane in lanes)
+            if is_spent or lanes:
                 self._schedule(loop)
-            elif self._heavy and self._timer is None:
-                self._timer = loop.call_later(SLICE_S, self._on_timer)
+            elif (self._light or self._heavy) and self._timer is None:
+                self._timer = loop.call_later(min(LATE_S, SLICE_S / self.cpu_share.value), self._on_timer)
 
     def _serve_lane(self, lane: Lane[Account]) -> None:
         slice_s = SLICE_S / 5 if self.cpu_share.is_scarce else SLICE_S
@@ -207,9 +221,12 @@ class WorkQueue:
         self._schedule()
 
     def _eligible_lanes(self) -> list[Lane[Account]]:
+        lanes = self._light
         if self._heavy and not self.is_pausing(self.clock()):
-            return self._light + self._heavy
-        return self._light
+            lanes = lanes + self._heavy
+        if self.cpu_share.is_exhausted and self.clock() < self._deferred_until:
+            lanes = [lane for lane in lanes if lane not in self._deferrable]
+        return lanes
 
     def _serve_step(self, lane: Lane[Account]) -> None:
         now = self.clock()
@@ -220,6 +237,8 @@ class WorkQueue:
         if account.heavy_until > now and waiting is self._light:  # it has become heavy while the step waited
             self._add(account, step, arrived_at, is_new=lane is self._lanes[account.kind, True, False])
             return
+        if lane in self._deferrable:
+            self._deferred_until = now + LATE_S
         step()
         self.charge(account, now)
 
@@ -240,6 +259,8 @@ class WorkQueue:
         if now - self._sampled_at >= SLICE_S:
             seconds = min(seconds, self._sample_cpu(now))  # a CPU limit stops the process in the middle of steps
         self.spend(seconds)
+        if account.kind in URGENT and not self._is_serving:
+            self._urgent_s += seconds
         if account.owner is None:
             return
         # A token bucket, stored as the time at which the client is within its share again.
@@ -297,7 +318,9 @@ class Account:
     def must_wait(self) -> bool:
         """Whether the next step has to be queued."""
         queue = self.queue
-        if queue.is_congested:
+        if queue.is_congested and not (self.kind in URGENT and queue.may_skip_queue):
+            return True
+        if queue.cpu_share.is_exhausted and self.kind in DEFERRABLE:
             return True
         return queue.may_pause and self.heavy_until > (now := queue.clock()) and queue.is_pausing(now)
 
@@ -319,8 +342,8 @@ class Account:
         self.queue.add(self, step, is_new=False)
 
     def run_or_queue(self, step: Step) -> None:
-        """Call ``step`` now if the process keeps up, and queue it otherwise."""
-        if self.queue.is_behind:
+        """Call ``step`` now, or queue it if it has to wait."""
+        if self.must_wait:
             self.run_later(step)
         else:
             self.run(step)

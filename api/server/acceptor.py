@@ -21,7 +21,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from artemis.api.load.queue import CONNECTION_S, MAY_RENEW, OVERDUE_S, Account, Kind
+from artemis.api.load.queue import CONNECTION_S, LATE_S, MAY_RENEW, OVERDUE_S, Account, Kind
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import Peer, shed_response
 
@@ -34,14 +34,10 @@ WAITING_MIN: Final = 8
 WAITING_MAX: Final = 4_096
 """Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
 KERNEL_BACKLOG: Final = 2048
-SHED_PER_ADMISSION_MAX: Final = 8
-"""Accepting and shedding this many connections costs about as much as serving one."""
-STARVED_SHARE: Final = 0.2
-"""With more of a core, shedding takes little of it. Backpressure would then only slow down a wave of arrivals."""
 SILENT_SECONDS: Final = 1
 """How long Linux holds back a connection that has sent nothing. Silent connections cost little, so hundreds would be
 admitted in a moment. Their requests could then fill one iteration for longer than an election timeout."""
-REVIEW_S: Final = 0.1
+REVIEW_S: Final = 0.25
 """The interval at which overdue connections are shed, and a paused listener is tried again."""
 
 
@@ -49,9 +45,6 @@ class WaitingConnection(NamedTuple):
     """An accepted connection that is not admitted yet."""
 
     accepted_at: float
-    admitted_before: int
-    worked_before_s: float
-    """The connections that the acceptor had admitted by then, and the CPU time that the event loop had used."""
     account: Account
     may_renew: bool
     withdraw: Callable[[], None]
@@ -74,16 +67,15 @@ class Acceptor:
         self._waiting = OrderedDict[socket.socket, WaitingConnection]()
         """The oldest first."""
         self._waiting_of = Counter[Account]()
-        self._admitted = 0
         self._has_backpressure = False
-        self._emptied_at = 0.0
+        self._emptied_at = self._refilled_at = 0.0
         self._opening = set[asyncio.Task[object]]()
         self._is_listening = False
         self._timer: asyncio.TimerHandle | None = None
         listener.setblocking(False)
         if sys.platform == "linux":
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_SECONDS)
-        self._listen()
+        self._accept()
 
     def close(self) -> None:
         """Stop listening, and shed the connections that wait. Idempotent."""
@@ -101,31 +93,30 @@ class Acceptor:
         if self._opening:
             await asyncio.wait(self._opening)
 
-    def _listen(self) -> None:
-        if self._listener.fileno() < 0:
-            return
-        if not self._is_listening:
-            self._is_listening = True
+    def _set_listening(self, is_listening: bool) -> None:
+        if is_listening and not self._is_listening:
             self._loop.add_reader(self._listener.fileno(), self._accept)
-        self._accept()
-
-    def _pause_listening(self) -> None:
-        self._is_listening = False
-        self._loop.remove_reader(self._listener.fileno())
+        elif self._is_listening and not is_listening:
+            self._loop.remove_reader(self._listener.fileno())
+        self._is_listening = is_listening
 
     def _accept(self) -> None:
+        if self._listener.fileno() < 0:
+            return
         tracker, limiter = self._config.age_tracker, self._config.limiter
         if limiter.free_files <= 0 < limiter.free_connections:
             # This worker is out of file descriptors, but the node has room: another worker takes the connection.
             tracker.backlogged.discard(self)
-            self._pause_listening()
+            self._set_listening(False)
         elif self._has_backpressure and self._waiting:
             tracker.backlogged.add(self)
-            self._pause_listening()
+            self._set_listening(False)
         else:
+            self._set_listening(True)
             self._accept_batch()
         # Another worker may empty the kernel's backlog, and the poll would not report that.
-        if self._timer is None and (self._waiting or self in tracker.backlogged or not self._is_listening):
+        is_settled = self._is_listening and not (self._waiting or self._has_backpressure or self in tracker.backlogged)
+        if self._timer is None and not is_settled:
             self._timer = self._loop.call_later(REVIEW_S, self._review)
 
     def _accept_batch(self) -> None:
@@ -149,29 +140,29 @@ class Acceptor:
                 continue
             except OSError as exc:  # out of file descriptors or memory: the listener would stay readable
                 logger.warning("cannot accept a connection: %s", exc.strerror)
-                self._pause_listening()
+                self._set_listening(False)
                 break
             clients.add(self._add(connection, peer, now, made_after).owner)
-        self._update_backpressure(len(clients))
+        self._update_backpressure(len(clients), now)
 
-    def _update_backpressure(self, new_clients: int) -> None:
+    def _update_backpressure(self, new_clients: int, now: float) -> None:
         """Clients count rather than connections, so that a flood from one address cannot lock others out."""
         share = self._queue.cpu_share
         if not self._has_backpressure:
-            admissible = WAITING_MIN if share.is_scarce else max(BATCH_SIZE, self._queue.clients_max)
+            # The less CPU a process gets, the larger the part of it that Raft takes. So the share counts twice.
+            admissible = WAITING_MIN if share.is_scarce else max(BATCH_SIZE, self._queue.clients_max * share.value)
             if len(self._waiting_of) > admissible:
-                self._begin_backpressure()
-        elif new_clients < 2:  # the backlog has not refilled while the previous ones waited
-            self._has_backpressure = False
-            self._listener.listen(KERNEL_BACKLOG)
-        else:
+                self._has_backpressure = True
+                self._refilled_at = now
+                # A connection waits in the kernel until those before it are admitted, and must not be stale by then.
+                self._listener.listen(2 if share.is_scarce else WAITING_MIN)
+        elif new_clients > 1:  # the backlog has refilled while the previous ones waited
+            self._refilled_at = now
             for _ in range(new_clients):  # they stand for those that the kernel has turned away, which are unknown
                 self._config.resources.pressure.on_turned_away(None)
-
-    def _begin_backpressure(self) -> None:
-        self._has_backpressure = True
-        # A connection waits in the kernel until those before it are admitted, and must not be stale by then.
-        self._listener.listen(2 if self._queue.cpu_share.is_scarce else WAITING_MIN)
+        elif now - self._refilled_at >= LATE_S:
+            self._has_backpressure = False
+            self._listener.listen(KERNEL_BACKLOG)
 
     def _batch_size(self) -> int:
         return max(2 * WAITING_MIN, int(BATCH_SIZE * self._queue.cpu_share.value))
@@ -195,9 +186,7 @@ class Acceptor:
         elif kind in ("probe", "renewal"):
             account = accounts["urgent-connection"]
         withdraw = account.start_later(partial(self._admit, connection, made_after))
-        self._waiting[connection] = WaitingConnection(
-            now, self._admitted, self._queue.worked(), account, kind in MAY_RENEW, withdraw
-        )
+        self._waiting[connection] = WaitingConnection(now, account, kind in MAY_RENEW, withdraw)
         self._waiting_of[account] += 1
         self._config.limiter.waiting += 1
         return account
@@ -223,10 +212,9 @@ class Acceptor:
         self._open(connection, made_after)
         self._shed_overdue()
         if not self._waiting and (self._has_backpressure or self in self._config.age_tracker.backlogged):
-            self._loop.call_soon(self._listen)
+            self._loop.call_soon(self._accept)
 
     def _open(self, connection: socket.socket, made_after: float) -> None:
-        self._admitted += 1
         self._queue.spend(CONNECTION_S)
         task = self._loop.create_task(self._serve(connection, made_after))
         self._opening.add(task)
@@ -241,7 +229,7 @@ class Acceptor:
     def _review(self) -> None:
         self._timer = None
         self._shed_overdue()
-        self._listen()
+        self._accept()
 
     def _shed_overdue(self) -> None:
         now = self._config.age_tracker.now()
@@ -249,18 +237,7 @@ class Acceptor:
             connection, waiting = next(iter(self._waiting.items()))
             if now - waiting.accepted_at < OVERDUE_S:
                 break
-            if not self._has_backpressure and self._is_shedding_costly(waiting, now):
-                self._begin_backpressure()
             self._shed(connection)
-
-    def _is_shedding_costly(self, overdue: WaitingConnection, now: float) -> bool:
-        """Whether the process has had little CPU while a connection waited, and has admitted few of many clients.
-
-        ``CpuShare`` cannot tell: it sees only late timers, and so misses most of many short stalls.
-        """
-        share = (self._queue.worked() - overdue.worked_before_s) / (now - overdue.accepted_at)
-        admitted = self._admitted - overdue.admitted_before
-        return share < STARVED_SHARE and len(self._waiting_of) > SHED_PER_ADMISSION_MAX * max(1, admitted)
 
     def _shed_flood(self) -> None:
         """Make room at the cost of the client with most connections, which would keep others in the kernel."""

@@ -383,9 +383,10 @@ class HttpProtocol(HttpToolsProtocol):
     def eof_received(self) -> bool:  # type: ignore[override]
         """Return whether the connection stays open for now. On a busy process, closing it waits for its turn."""
         self._eof = True
-        if not self._account.queue.is_behind:
+        account = self.accounts["close"]
+        if not account.must_wait:
             return self._owes_response()
-        self.accounts["close"].run_later(self._close_unless_owing)
+        account.run_later(self._close_unless_owing)
         return True
 
     def _close_unless_owing(self) -> None:

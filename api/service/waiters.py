@@ -120,7 +120,8 @@ class SharedTimers:
             return
         _, callbacks = self._timers[when]
         try:
-            for callback in list(islice(callbacks, ITEMS_PER_STEP)):
+            # A starved process has time for few steps, and each must carry the bookmarks of a whole timer.
+            for callback in list(islice(callbacks, 4 * ITEMS_PER_STEP)):
                 self.cancel(when, callback)
                 callback()
         finally:

@@ -169,6 +169,7 @@ class InboundConnection(asyncio.BufferedProtocol):
                 return
             if message is None:
                 self._resume()
+                self._events.on_read_finished()
                 return
             counters.frames_in += 1
             on_message(peer, message)

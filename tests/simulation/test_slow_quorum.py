@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.cluster import Cluster
 from tests.simulation.harness.directed import engine_of, followers_of, leader_of, new_cluster, quick_cluster, write
 from tests.simulation.harness.progress import ADAPT_SECONDS, await_leader, lack_of_progress, send_requests
@@ -115,6 +116,19 @@ def test_a_fast_member_allows_for_the_slow_one_that_it_needs() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_starved", [False, True])
+def test_a_slow_disk_deepens_the_pipeline_and_a_shortage_of_cpu_does_not(is_starved: bool) -> None:
+    cluster = quick_cluster("pipeline")
+    leader = engine_of(cluster, leader_of(cluster))
+    slow_disks(cluster, cluster.members, 1.0)
+    for _ in range(2 * is_starved):
+        leader.timer.stalls.ended(leader.core._clock(), 0.2)
+    for number in range(8):
+        leader.proposals.propose(register("orders", (f"i{number}",), FOREVER_MS), None, 5_000, lambda outcome: None)
+        cluster.world.run_for(0.08)
+    assert (leader.proposals.batcher.in_flight <= 2) == is_starved
+
+
 def test_a_longer_stall_among_many_costs_neither_leadership_nor_readiness() -> None:
     cluster = quick_cluster("longer stall")
     throttle(cluster, cluster.members)

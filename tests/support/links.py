@@ -57,6 +57,8 @@ class Recorder:
     def __init__(self) -> None:
         self.events: list[tuple[str, str]] = []
         self.messages: list[tuple[str, messages.Message]] = []
+        self.finished = 0
+        """How many of the messages belong to reads that have finished."""
         self.on_each: Callable[[str, messages.Message], None] | None = None
 
     def on_message(self, peer: str, message: messages.Message) -> None:
@@ -66,6 +68,9 @@ class Recorder:
 
     def on_connected(self, peer: str) -> None:
         self.events.append(("up", peer))
+
+    def on_read_finished(self):
+        self.finished = len(self.messages)
 
     def on_removed(self, peer: str) -> None: ...
 

@@ -34,6 +34,8 @@ class Batch(Generic[Item, Result]):
         self.items: list[Item] = []
         self.sizes: list[int] = []
         """How many of the items each caller has added."""
+        self.on_finished: list[Callable[[], None]] = []
+        """Called without the event-loop iteration that waking a task takes."""
         self._waiters: list[asyncio.Future[None]] = []
 
     def add(self, items: Sequence[Item]) -> int:
@@ -58,6 +60,8 @@ class Batch(Generic[Item, Result]):
         for waiter in self._waiters:
             if not waiter.cancelled():
                 waiter.set_result(None)
+        while self.on_finished:  # they refer to this batch, and must not stay in it
+            self.on_finished.pop()()
 
     def result(self) -> Result:
         """The outcome of the finished batch. Raises its error."""

@@ -194,4 +194,5 @@ def rewrite(patch, function, old, new):
         raise RuntimeError(f"{function.__qualname__} no longer contains {old!r}")
     defined = {}
     exec(source.replace(old, new), function.__globals__, defined)
-    patch.setattr(function, "__code__", defined[function.__name__].__code__)
+    rewritten = defined[function.__name__]
+    patch.setattr(function, "__code__", getattr(rewritten, "fget", rewritten).__code__)

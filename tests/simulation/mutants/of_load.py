@@ -18,7 +18,8 @@ HTTP = "unit/api/server/test_http_protocol.py::test_"
 REPEATS = "unit/api/http/test_repeated_heartbeats.py::test_"
 FEED = "unit/api/service/test_feed.py::test_"
 FLEET = "simulation/test_overload.py::test_a_scenario_keeps_all_promises"
-STARVED = Named(ACCEPTOR + "a_starved_process_applies_backpressure_if_it_admits_few_of_many_clients")
+SKIPS = Named(QUEUE + "only_a_few_renewals_and_bookmarks_skip_the_queue")
+DEFERS = Named(QUEUE + "an_exhausted_quota_defers_closes_and_changes_but_does_not_stop_them")
 
 
 @mutant("P4", "meter.CpuShare.on_lag", Named(FLEET + "[cap-0.6]"))
@@ -59,6 +60,43 @@ def budget_for_a_whole_core(patch):
 @mutant("P4", "queue.WorkQueue._serve_lane", Named(QUEUE + "iterations_stay_short_with_any_share_of_a_core"))
 def keep_whole_slices_with_scarce_cpu(patch):
     rewrite(patch, WorkQueue._serve_lane, "SLICE_S / 5", "SLICE_S")
+
+
+@mutant("P4", "queue.Account.must_wait", SKIPS)
+def queue_every_renewal(patch):
+    patch.setattr("artemis.api.load.queue.URGENT", frozenset())
+
+
+@mutant("P4", "queue.WorkQueue.may_skip_queue", SKIPS)
+def let_renewals_fill_an_iteration(patch):
+    rewrite(patch, WorkQueue.may_skip_queue.fget, "self._urgent_s < URGENT_S", "True")
+
+
+@mutant("P4", "queue.WorkQueue.may_skip_queue", SKIPS)
+def let_renewals_overtake_queued_ones(patch):
+    rewrite(patch, WorkQueue.may_skip_queue.fget, 'self._lanes["renewal", True, False]', "False")
+
+
+@mutant("P4", "queue.WorkQueue._eligible_lanes", DEFERS)
+def defer_nothing(patch):
+    rewrite(patch, WorkQueue._eligible_lanes, "self.cpu_share.is_exhausted", "False")
+
+
+@mutant("P4", "queue.WorkQueue._serve_step", DEFERS)
+def defer_for_as_long_as_the_limit_lasts(patch):
+    rewrite(patch, WorkQueue._serve_step, "now + LATE_S", "inf")
+
+
+@mutant("P4", "meter.CpuShare.on_lag", DEFERS)
+def defer_although_cpu_is_left(patch):
+    rewrite(patch, CpuShare.on_lag, "self._waits_s[-1] > 0", "True")
+
+
+@mutant(
+    "P4", "meter.CpuShare.on_lag", Named(METER + "the_share_of_a_busy_process_is_found_however_long_its_stalls_are")
+)
+def see_only_the_stalls_that_delay_a_timer(patch):
+    rewrite(patch, CpuShare.on_lag, "len(waits_s) * INTERVAL_S", "0")
 
 
 @mutant(
@@ -121,7 +159,7 @@ def treat_a_served_client_as_new(patch):
 
 @mutant("P4", "meter.CpuShare.on_lag", Named(METER + "the_share_of_a_core_follows_repeated_stalls"))
 def take_one_pause_for_a_cpu_limit(patch):
-    rewrite(patch, CpuShare.on_lag, " - max(self._starved_s)", "")
+    rewrite(patch, CpuShare.on_lag, "[:-1]", "")
 
 
 @mutant("P4", "meter.CpuShare.on_lag", Named(METER + "the_share_of_a_core_follows_repeated_stalls"))
@@ -175,21 +213,29 @@ def take_a_shed_read_for_a_heartbeat(patch):
 
 @mutant(
     "P4",
-    "acceptor.Acceptor._begin_backpressure",
+    "acceptor.Acceptor._update_backpressure",
     Named(ACCEPTOR + "the_kernel_turns_connections_away_while_shedding_would_take_most_of_the_time"),
 )
 def never_apply_backpressure(patch):
-    patch.setattr(Acceptor, "_begin_backpressure", lambda _: None)
+    patch.setattr(Acceptor, "_update_backpressure", lambda *_: None)
 
 
-@mutant("P4", "acceptor.Acceptor._is_shedding_costly", STARVED)
-def keep_shedding_many_for_each_admission(patch):
-    patch.setattr(Acceptor, "_is_shedding_costly", lambda *_: False)
+@mutant(
+    "P4",
+    "acceptor.Acceptor._update_backpressure",
+    Named(ACCEPTOR + "the_less_cpu_a_process_gets_the_fewer_clients_may_wait_for_it"),
+)
+def count_the_share_of_raft_towards_admissions(patch):
+    rewrite(patch, Acceptor._update_backpressure, " * share.value", "")
 
 
-@mutant("P4", "acceptor.Acceptor._is_shedding_costly", STARVED)
-def apply_backpressure_although_shedding_is_cheap(patch):
-    rewrite(patch, Acceptor._is_shedding_costly, "share < STARVED_SHARE", "True")
+@mutant(
+    "P4",
+    "acceptor.Acceptor._update_backpressure",
+    Named(ACCEPTOR + "backpressure_outlasts_a_brief_lull_and_ends_without_another_connection"),
+)
+def end_backpressure_in_every_lull(patch):
+    rewrite(patch, Acceptor._update_backpressure, ">= LATE_S", ">= 0")
 
 
 @mutant(
@@ -214,7 +260,7 @@ def serve_clients_that_have_left(patch):
     "P4", "http_protocol.HttpProtocol.eof_received", Named(HTTP + "a_busy_server_closes_an_abandoned_connection_later")
 )
 def close_connections_at_once(patch):
-    rewrite(patch, HttpProtocol.eof_received, "self._account.queue.is_behind", "False")
+    rewrite(patch, HttpProtocol.eof_received, "account.must_wait", "False")
 
 
 @mutant(

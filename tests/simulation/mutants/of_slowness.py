@@ -15,7 +15,7 @@ from artemis.consensus.storage import disk
 from artemis.consensus.succession import Succession
 from artemis.part import State
 from tests.simulation.harness.slowness import SlowRun
-from tests.simulation.mutants.mutant import Named, Seeds, mutant
+from tests.simulation.mutants.mutant import Named, Seeds, mutant, rewrite
 
 SLOW = "simulation/test_slow_quorum.py::test_"
 TWO_SYNCS = Named(SLOW + "a_write_on_slow_disks_takes_two_syncs")
@@ -225,3 +225,21 @@ def begin_a_grace_period_after_every_stall(patch: pytest.MonkeyPatch) -> None:
 )
 def sync_a_deleted_segment(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(disk, "_is_in_place", lambda path, known, size: True)
+
+
+@mutant(
+    "G6",
+    "leadership.Leadership._overdue_at",
+    Named(SLOW + "a_slow_disk_deepens_the_pipeline_and_a_shortage_of_cpu_does_not"),
+)
+def deepen_the_pipeline_of_a_starved_leader(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Leadership._overdue_at.fget, "self.timer.stalls.slack(self.clock())", "0")
+
+
+@mutant(
+    "G6",
+    "timer.Timer.hurry",
+    Named("unit/consensus/test_timer.py::test_only_a_process_that_keeps_stalling_steps_before_the_next_iteration"),
+)
+def never_step_before_the_next_iteration(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(timer.Timer, "hurry", lambda self: None)

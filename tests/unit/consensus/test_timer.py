@@ -156,3 +156,20 @@ def test_a_request_has_its_deadline_and_a_tick_at_it() -> None:
     assert loop.timer.deadline(50).at == pytest.approx(100.05)
     loop.run_until(100.1)
     assert loop.ticks == [pytest.approx(100.05 + LATE_SECONDS)]
+
+
+@pytest.mark.parametrize(
+    ("stalls", "pause_s", "is_starved"), [(0, 0, False), (1, 0, False), (2, 0, True), (2, 6, False)]
+)
+def test_only_a_process_that_keeps_stalling_steps_before_the_next_iteration(stalls, pause_s, is_starved):
+    loop = Loop()
+    for _ in range(stalls):
+        loop.timer.stalls.ended(loop.now, 2 * STALL_SECONDS)
+    loop.now += pause_s
+    loop.timer.hurry()
+    assert loop.steps == [], "no step was scheduled"
+    loop.timer.wake()
+    loop.timer.hurry()
+    assert len(loop.steps) == is_starved
+    loop.soon.pop()()
+    assert len(loop.steps) == 1

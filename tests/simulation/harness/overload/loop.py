@@ -62,6 +62,7 @@ class MeteredLoop(VirtualLoop):
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._sequence = count()
         self._readable: dict[Callback, None] = {}
+        self._after_poll: dict[Callback, None] = {}
         self._steps = self._iterate()
         self._is_asleep = True
         self._alarm: Event | None = None
@@ -70,6 +71,10 @@ class MeteredLoop(VirtualLoop):
         """Call ``read`` once at the next poll."""
         self._readable[read] = None
         self._wake()
+
+    def after_poll(self, callback: Callback) -> None:
+        """Call ``callback`` once after the reads of the current poll."""
+        self._after_poll[callback] = None
 
     # AbstractEventLoop
 
@@ -174,3 +179,5 @@ class MeteredLoop(VirtualLoop):
             self._time = self.world.now
             readable, self._readable = self._readable, {}
             yield from readable
+            after_poll, self._after_poll = self._after_poll, {}
+            yield from after_poll

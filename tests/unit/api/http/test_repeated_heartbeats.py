@@ -196,7 +196,7 @@ async def test_only_a_heartbeat_outlasts_its_timeout_in_the_backlog(operation, c
 
 
 @pytest.mark.parametrize("is_scarce", [False, True])
-@pytest.mark.parametrize("backlog_s", [0.5, 1.5])
+@pytest.mark.parametrize("backlog_s", [1.4, 1.6])
 @pytest.mark.parametrize("names_timeout", [False, True])
 @virtual
 async def test_repeats_beyond_the_capacity_of_a_starved_process_are_shed(names_timeout, backlog_s, is_scarce):
@@ -210,7 +210,7 @@ async def test_repeats_beyond_the_capacity_of_a_starved_process_are_shed(names_t
         with patch.object(tracker, "stalled_s", return_value=backlog_s if name == "a" else 0.0):
             connections[name].data_received(request)
     await asyncio.sleep(3)
-    is_shed = is_scarce and names_timeout and backlog_s > 1
+    is_shed = is_scarce and names_timeout and backlog_s > 1.5
     assert [responses(connections[name]) for name in "abc"] == [1] * 3
     assert connections["d"].transport.written.startswith(b"HTTP/1.1 503" if is_shed else b"HTTP/1.1 200")
     assert bool(server.config.resources.pressure.turned_away) == is_shed

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from random import Random
+from statistics import median
 from unittest.mock import Mock
 
 import pytest
@@ -135,7 +137,7 @@ def test_lags_are_histograms_of_the_scrape() -> None:
         pytest.param([(0.09, 0.0045)] * 20, 0.05, True, id="a twentieth of a core"),
         pytest.param([(0.09, 0.0045)] * 20 + [(0.0, 0.0)] * 8, 1, False, id="after a limit"),
         pytest.param([(0.001, 0.001)] * 20 + [(3.0, 0.0)], 1, False, id="a pause"),
-        pytest.param([(0.02, 0.0)] * 20, 0.05, False, id="idle on a busy machine"),
+        pytest.param([(0.02, 0.0)] * 20, 0.015, False, id="idle on a busy machine"),
     ],
 )
 def test_the_share_of_a_core_follows_repeated_stalls(lags, value, is_scarce):
@@ -143,6 +145,22 @@ def test_the_share_of_a_core_follows_repeated_stalls(lags, value, is_scarce):
     for late_s, worked_s in lags:
         share.on_lag(late_s, worked_s)
     assert (share.value, share.is_scarce) == (pytest.approx(value, rel=0.4), is_scarce)
+
+
+@pytest.mark.parametrize("cores", [0.03, 0.06, 0.1, 0.15])
+@pytest.mark.parametrize("running_s", [0.002, 0.003, 0.005, 0.01])
+def test_the_share_of_a_busy_process_is_found_however_long_its_stalls_are(cores, running_s):
+    rng, share, estimates = Random(1), CpuShare(), []
+    for _ in range(200):
+        elapsed_s, worked_s = 0.0, 0.0
+        while elapsed_s < INTERVAL_S:  # the timer fires when the process next runs
+            run_s = running_s * rng.uniform(0.5, 1.5)
+            elapsed_s += run_s / cores
+            worked_s += run_s
+        late_s = elapsed_s - INTERVAL_S
+        share.on_lag(late_s, min(late_s, worked_s))
+        estimates.append(share.value)
+    assert cores / 2 <= median(estimates) <= 2.5 * cores
 
 
 def test_stalls_are_logged_at_most_once_per_second(monkeypatch, caplog):

@@ -23,6 +23,7 @@ from artemis.api.load.queue import (
     OVERDUE_S,
     SLICE_S,
     SLICE_STEPS_MAX,
+    URGENT_S,
     WEIGHTS,
     Account,
 )
@@ -437,6 +438,44 @@ def test_iterations_stay_short_with_any_share_of_a_core(cores):
             began = scene.loop.now
             await asyncio.sleep(0)
             assert scene.loop.now - began <= 3 * ITERATION_S
+
+    play(story)
+
+
+@pytest.mark.parametrize("kind", WEIGHTS)
+@pytest.mark.parametrize("are_renewals_queued", [False, True])
+def test_only_a_few_renewals_and_bookmarks_skip_the_queue(kind, are_renewals_queued):
+    async def story(scene):
+        for _ in range(2):  # each iteration has its own limit
+            scene.queue.spend(ITERATION_S)
+            if are_renewals_queued:
+                scene.share(HONEST, "renewal").start_later(lambda: None)
+            before_s = scene.loop.worked
+            for _ in range(200):
+                Account(scene.queue, kind).run_or_queue(partial(scene.work, SHORT_S))
+            skips = kind in ("renewal", "bookmark") and not are_renewals_queued
+            assert scene.loop.worked - before_s == pytest.approx(URGENT_S if skips else 0, abs=1.5 * SHORT_S)
+            await asyncio.sleep(1)
+
+    play(story)
+
+
+@pytest.mark.parametrize("kind", WEIGHTS)
+@pytest.mark.parametrize(("cores", "has_spare"), [(0.03, False), (0.03, True), (0.3, False)])
+def test_an_exhausted_quota_defers_closes_and_changes_but_does_not_stop_them(kind, cores, has_spare):
+    async def story(scene):
+        scene.limit_cpu(cores)
+        if has_spare:
+            scene.queue.cpu_share.on_lag(0.0, 0.0)
+        done = []
+        for number in range(20):
+            Account(scene.queue, kind).run_or_queue(partial(done.append, number))
+        await asyncio.sleep(4 * LATE_S)
+        is_deferred = cores < 0.1 and not has_spare and kind in ("close", "change")
+        assert len(done) == (pytest.approx(4, abs=1) if is_deferred else 20)
+        assert not scene.share(HONEST).must_wait, "deferred steps delay no others"
+        await asyncio.sleep(40 * LATE_S)
+        assert len(done) == 20
 
     play(story)
 

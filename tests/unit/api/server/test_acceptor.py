@@ -11,11 +11,12 @@ import uvloop
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
-from artemis.api.load.queue import ITERATION_S, OVERDUE_S
+from artemis.api.load.queue import ITERATION_S, LATE_S, OVERDUE_S
 from artemis.api.server import acceptor
 from artemis.api.server.acceptor import WAITING_MIN, Acceptor
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
+from tests.support.links import eventually
 from tests.support.loopback import LoopbackCluster
 
 REGISTER = "POST /api/registry/register"
@@ -64,7 +65,7 @@ class Server:
 
         return Protocol()
 
-    def responses(self, requests, hosts=None, listeners=1):
+    def responses(self, requests, hosts=None, listeners=1, afterwards=None):
         """Send all requests before the first one is accepted. By default each comes from a host of its own."""
         hosts = hosts or range(1, len(requests) + 1)
 
@@ -88,7 +89,10 @@ class Server:
                 for listener in servers:
                     stack.callback(Acceptor(listener, self.config, self.connect, tls=self.tls).close)
                 self.accepted_at_once = len(os.listdir("/dev/fd")) - files
-                return await asyncio.wait_for(asyncio.gather(*map(read, clients)), 30)
+                responses = await asyncio.wait_for(asyncio.gather(*map(read, clients)), 30)
+                if afterwards is not None:
+                    await afterwards()
+                return responses
 
         return uvloop.run(story())
 
@@ -199,22 +203,29 @@ def test_the_kernel_turns_connections_away_while_shedding_would_take_most_of_the
     server.responses(["GET /"] * 200, hosts)
     assert (WAITING_MIN in backlogs) != is_flood
     assert (None in server.config.resources.pressure.turned_away) != is_flood
-    assert backlogs[-1] > WAITING_MIN, "it ends with the storm"
 
 
-@pytest.mark.parametrize(
-    ("share", "admissions", "hosts", "expected"),
-    [(0.1, 2, None, True), (0.5, 2, None, False), (0.1, 30, None, False), (0.1, 2, [1] * 100, False)],
-)
-def test_a_starved_process_applies_backpressure_if_it_admits_few_of_many_clients(
-    monkeypatch, share, admissions, hosts, expected
-):
-    server, backlogs = Server(OVERDUE_S / admissions), []
-    server.config.resources.queue.worked = lambda: share * server.now  # without a late timer
+@pytest.mark.parametrize("share", [0.1, 0.25, 0.5, 1.0])
+def test_the_less_cpu_a_process_gets_the_fewer_clients_may_wait_for_it(monkeypatch, share):
+    server, backlogs = Server(OVERDUE_S / 10), []
+    server.config.resources.queue.cpu_share.value = share
     monkeypatch.setattr(socket.socket, "listen", recording(socket.socket.listen, backlogs))
-    server.responses(["GET /"] * 100, hosts)
-    assert server.config.resources.shed
-    assert (WAITING_MIN in backlogs) == expected
+    server.responses(["GET /"] * 250)
+    assert (WAITING_MIN in backlogs) == (share < 0.5)
+
+
+def test_backpressure_outlasts_a_brief_lull_and_ends_without_another_connection(monkeypatch):
+    monkeypatch.setattr(acceptor, "BATCH_SIZE", 16)
+    server, backlogs = Server(0.0), []
+    server.config.resources.queue.cpu_share.value = 0.02
+    monkeypatch.setattr(socket.socket, "listen", recording(socket.socket.listen, backlogs))
+
+    async def afterwards():
+        assert backlogs[-1] == WAITING_MIN
+        server.now += LATE_S
+        await eventually(lambda: backlogs[-1] > WAITING_MIN)
+
+    assert server.responses(["GET /"] * 40, afterwards=afterwards) == [b"admitted"] * 40
 
 
 def recording(listen, backlogs):

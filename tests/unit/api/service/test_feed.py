@@ -511,13 +511,14 @@ def test_a_watcher_whose_changes_are_deferred_gets_bookmarks_and_then_misses_not
 def test_a_starved_process_wakes_few_watchers_at_a_time() -> None:
     async def story(scene: Scene) -> None:
         resources = ResourceLimits()
-        resources.queue.cpu_share.is_scarce = True
+        resources.queue.cpu_share.is_scarce = resources.queue.cpu_share.is_exhausted = True
         feed = ChangeFeed(scene.node, resources)
         watchers = [asyncio.ensure_future(feed.subscribe(services=["orders"]).next()) for _ in range(100)]
         await turns()
         await scene.register("orders")
         await turns(15)  # as many as the commit of a heartbeat needs
-        assert 0 < sum(watcher.done() for watcher in watchers) < 40
+        assert 0 < sum(watcher.done() for watcher in watchers) < 8
+        resources.queue.cpu_share.is_exhausted = False
         assert [shown(batch) for batch in await asyncio.gather(*watchers)] == [[(1, "new", "orders")]] * 100
 
     play(story)

@@ -50,6 +50,7 @@ def test_every_pair_exchanges_messages_in_order(run: Run, secret: bytes | None) 
                         if peer != sender:
                             links.send(peer, hint(term))
             await eventually(lambda: all(len(told.messages) == 2 * count for told in nodes.told.values()))
+            await eventually(lambda: all(told.finished == 2 * count for told in nodes.told.values()))
             for name, told in nodes.told.items():
                 for peer in nodes.links:
                     if peer != name:
