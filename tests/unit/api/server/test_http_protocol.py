@@ -12,7 +12,7 @@ import trustme
 from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
-from artemis.api.load.queue import ITERATION_S, OVERDUE_S
+from artemis.api.load.queue import ITERATION_S, OVERDUE_S, Account
 from artemis.api.server import slow_clients
 from artemis.api.server.connection_limiter import ALWAYS_SERVED
 from artemis.api.server.extensions import WHOLE_RESPONSE
@@ -467,6 +467,7 @@ def test_only_an_overdue_request_whose_client_has_left_is_refused_unread(kind, w
         scene.sent(b"GET / HTTP/1.1" + END, PIECE)
         asyncio.get_running_loop().call_soon(scene.clock.work, waited_s)
         scene.queue.spend(ITERATION_S)
+        Account(scene.queue, "renewal").start_later(lambda: None)  # otherwise a renewal would skip the queue
         if has_left:
             scene.protocol.eof_received()
         await until(lambda: scene.transport.written)
