@@ -32,7 +32,7 @@ def never_report_missed_heartbeats(patch):
     patch.setattr(OverloadReporter, "on_sample", lambda *_: None)
 
 
-@mutant("P4", "queue.WorkQueue._serve_lane", Named(FLEET + "[cap-0.6]"))
+@mutant("P4", "queue.WorkQueue._serve_lane", Named(QUEUE + "urgent_kinds_get_most_of_the_time_but_not_all"))
 def give_all_kinds_the_same_weight(patch):
     rewrite(patch, WorkQueue._serve_lane, " / lane.weight", "")
 

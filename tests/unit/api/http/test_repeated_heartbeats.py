@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
-from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S
+from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account
 from artemis.api.service.access.auth import digest_of
 from artemis.api.service.pacing import PATIENCE_S_MAX
 from artemis.auth.tokens import PutToken, Token
@@ -189,6 +189,7 @@ async def test_only_a_heartbeat_outlasts_its_timeout_in_the_backlog(operation, c
     loop, queue = asyncio.get_running_loop(), server.config.resources.queue
     with patch.object(loop, "call_soon", partial(loop.call_later, 5)):  # the next iteration is that far away
         queue.spend(ITERATION_S)
+    Account(queue, "renewal").start_later(lambda: None)  # otherwise the heartbeat would skip the queue
     connection.data_received(heartbeat("a").replace(b"heartbeat", operation))
     await asyncio.sleep(6)
     assert b'"errorCode":"%b"' % code in connection.transport.written
