@@ -49,8 +49,9 @@ WEIGHTS: Final[dict[Kind, float]] = {
     "change": 1,  # changes that wait are delivered together, so the delay saves work
 }
 URGENT: Final = frozenset(("bookmark", "renewal"))
+"""A client that gets one of these too late reconnects, which costs far more."""
 DEFERRABLE: Final = frozenset(("close", "change"))
-"""No client times out while these wait. That is not true of connections, which may be all that a process serves."""
+"""These cause no reconnection while they wait. Connections are not deferred: they may be all that a process serves."""
 MAY_RENEW: Final = frozenset(("renewal", "registration", "handshake"))
 """A member that leaves work of these kinds unread may miss a heartbeat."""
 

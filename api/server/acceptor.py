@@ -114,7 +114,7 @@ class Acceptor:
         else:
             self._set_listening(True)
             self._accept_batch()
-        # Another worker may empty the kernel's backlog, and the poll would not report that.
+        # The poll reports neither the end of a storm, nor that another worker has emptied the kernel's backlog.
         is_settled = self._is_listening and not (self._waiting or self._has_backpressure or self in tracker.backlogged)
         if self._timer is None and not is_settled:
             self._timer = self._loop.call_later(REVIEW_S, self._review)
