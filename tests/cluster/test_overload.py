@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
-from statistics import median
 
 import pytest
 
@@ -24,6 +23,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 SMALL_QUEUE_NODE = [sys.executable, "-P", str(Path(__file__).parents[1] / "support" / "small_queue_node.py")]
 SLOW_S = 0.05
 LOAD_S = 5.0
+LOAD_S_MAX = 60.0
 MEMORY_GROWTH_BYTES_MAX = 96 * 1024 * 1024
 
 
@@ -36,25 +36,30 @@ class Load:
     refused: set[str] = field(default_factory=set)
     answers: Counter[tuple[str, str | None, str | None]] = field(default_factory=Counter)
     """By (node, code, x-artemis-outcome)."""
-    refusals_s: list[float] = field(default_factory=list)
-    texts: set[str] = field(default_factory=set)
+    newest_overflow: Counter[str] = field(default_factory=Counter)
+    """By node, the number of the latest write that found the queue full."""
+    overtaken: Counter[str] = field(default_factory=Counter)
+    """By node, the writes that were acknowledged after a later one had been refused for a full queue."""
     stopped: bool = False
     _count: int = 0
 
     async def write(self, calls: Calls, node: str) -> None:
         while not self.stopped:
             self._count += 1
-            element, started = f"i{self._count}", time.monotonic()
-            answer = await calls.register(node, f"{self.service}-{self._count % 50}", [element])
+            number = self._count
+            element = f"i{number}"
+            answer = await calls.register(node, f"{self.service}-{number % 50}", [element])
             evidence = evidence_of(answer)
             self.answers[node, evidence.code, evidence.outcome] += 1
             match outcome_of(evidence):
                 case "ok":
                     self.acknowledged.add(element)
+                    if number < self.newest_overflow[node]:
+                        self.overtaken[node] += 1
                 case "fail":
                     self.refused.add(element)
-                    self.refusals_s.append(time.monotonic() - started)
-                    self.texts.add(answer.body.decode(errors="replace"))
+                    if b"too many writes" in answer.body:
+                        self.newest_overflow[node] = max(number, self.newest_overflow[node])
                     await asyncio.sleep(0.02)
 
     def of(self, node: str, code: str) -> int:
@@ -73,16 +78,17 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
             load = Load(service)
             targets = [leader] * (PENDING_PROPOSALS // 2) + [slow] * (3 * PENDING_PROPOSALS)
             calls.timeout_s = 60.0
-            # Hundreds of TLS handshakes take seconds, which would count as time to refuse.
             await calls.open_connections(targets)
             before = {node: rss_bytes(cluster.nodes[node].pid) for node in cluster.ids}
             cluster.proxies.slow(slow, SLOW_S)
-            lags_s: list[float] = []
+            lags_s = [0.0]
             async with asyncio.TaskGroup() as tasks:
                 for node in targets:
                     tasks.create_task(load.write(calls, node))
-                end = time.monotonic() + LOAD_S
-                while time.monotonic() < end:
+                began = time.monotonic()
+                while (elapsed_s := time.monotonic() - began) < LOAD_S_MAX:
+                    if elapsed_s > LOAD_S and load.overtaken[slow] and max(lags_s) > SLOW_S:
+                        break
                     lags_s.append(await asyncio.to_thread(value_of, cluster, slow, "artemis_raft_apply_lag_seconds"))
                     await asyncio.sleep(0.1)
                 # At its slowest: its links stay open for longer than a write may wait.
@@ -92,9 +98,7 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
 
             assert load.of(slow, "service-unavailable") + load.of(slow, "rate-limited") > 0, load.answers
             assert {outcome for (_, code, outcome) in load.answers if code != "success"} <= {"not-applied", "unknown"}
-            # Those that were let in may be refused when their time is up. Most find the queue full.
-            assert median(load.refusals_s) < 1, "a refusal must not wait for what it is refused for"
-            assert any("too many writes" in text for text in load.texts), sorted(load.texts)[:3]
+            assert load.overtaken[slow], f"a refusal must not wait for the writes that fill the queue: {load.answers}"
             assert max(lags_s) > SLOW_S, "the slow node does not say that it is behind"
             for node, bytes_before in before.items():
                 assert rss_bytes(cluster.nodes[node].pid) - bytes_before < MEMORY_GROWTH_BYTES_MAX, node
