@@ -14,16 +14,17 @@ import signal
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from typing import NamedTuple, Self
 from weakref import WeakSet
 
 from artemis.api.cli.output import EXIT_INTERRUPTED
 from artemis.api.cli.wrapper.watchdog import has_proc
 from artemis.api.server import stderr
+from artemis.client.runtime.signal_safe_event import SignalSafeEvent
 
 FORWARDED = (
     signal.SIGTERM,
@@ -67,7 +68,8 @@ class SignalRelay:
         """Ignored signals that the program ignores too."""
         self.children: WeakSet[subprocess.Popen[bytes]] = WeakSet()
         """Child processes whose exit code somebody needs."""
-        self._queue = SimpleQueue[int]()
+        self._queue = deque[int]()
+        self._has_arrived = SignalSafeEvent()
         self._queued = set[int]()
         self._witness: subprocess.Popen[bytes] | None = None
         self._was_interrupted = False
@@ -97,15 +99,18 @@ class SignalRelay:
     def _enqueue(self, number: int, _frame: object) -> None:
         if number not in self._queued:
             self._queued.add(number)
-            self._queue.put(number)
+            self._queue.append(number)
+            self._has_arrived.set()
 
     def receive(self, timeout_s: float) -> Received | None:
         """Wait for a signal. Return None after the timeout or earlier, for example when a child has exited."""
         self.reap_orphans()
-        try:
-            number = self._queue.get(timeout=min(timeout_s, WAIT_S_MAX))
-        except Empty:
+        self._has_arrived.clear()
+        if not self._queue:
+            self._has_arrived.wait(min(timeout_s, WAIT_S_MAX))
+        if not self._queue:
             return None
+        number = self._queue.popleft()
         if number == signal.SIGCHLD:
             self._queued.discard(number)
             # The signal that has ended the child may be next in the queue, and the caller needs both together.
