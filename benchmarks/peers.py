@@ -1,6 +1,6 @@
 """``python -m benchmarks peers``: Artemis, etcd and Consul at the same work, as a Markdown table.
 
-Every system that is installed runs alone: three nodes on loopback, asked at their leader. The second round has the
+Every system that is installed runs alone: three nodes on loopback, asked at their leader. Every second round has the
 opposite order, so that a machine that gets slower hits all.
 """
 
@@ -95,7 +95,13 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
             return ""
         if self.name in (VISIBLE, FAILOVER):
             return f"{_number(statistics.median(values))} / {_number(max(values))}"
-        return ("> " if system in self.limited else "") + _number(statistics.mean(values))
+        return ("> " if system in self.limited else "") + _number(statistics.median(values))
+
+    def ratio(self, first: str, second: str) -> str:
+        """The median ratio of two systems within each round, in which a change of the machine's speed cancels out."""
+        pairs = zip(self.values.get(first, ()), self.values.get(second, ()), strict=False)
+        ratios = [ours / theirs for ours, theirs in pairs if theirs]
+        return f"{statistics.median(ratios):.2f}" if ratios else ""
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,8 +113,15 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 
     def table(self) -> str:
         heads = [f"{name} {version}" for name, version in self.versions.items()]
+        has_ratio = len(self.versions) == 2
+        if has_ratio:
+            heads.append("ratio")
         lines = [["three nodes each", *heads], ["---"] * (1 + len(heads))]
-        lines += [[row.name, *(row.cell(system) for system in self.versions)] for row in self.rows]
+        for row in self.rows:
+            cells = [row.cell(system) for system in self.versions]
+            if has_ratio:
+                cells.append(row.ratio(*self.versions))
+            lines.append([row.name, *cells])
         table = [f"| {' | '.join(line)} |" for line in lines]
         return "\n".join([textwrap.fill(self.about, 120), "", *table, *self.failed])
 
@@ -119,10 +132,13 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     "--system", "names", multiple=True, type=click.Choice([one.name for one in SYSTEMS], case_sensitive=False)
 )
 @click.option("--quick", is_flag=True, help="One short round: rough figures.")
+@click.option("--runs", type=click.IntRange(1, 20), help="Rounds, whose medians are printed. [default: 2]")
 @click.option("--size", type=click.IntRange(100), default=10_000, show_default=True, help="Instances.")
 @click.option("--write", is_flag=True, help="Put the table into docs/performance.md.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
-def main(only: str, names: Sequence[str], quick: bool, size: int, write: bool, as_json: bool) -> None:
+def main(
+    *, only: str, names: Sequence[str], quick: bool, runs: int | None, size: int, write: bool, as_json: bool
+) -> None:
     """Compare Artemis with etcd and Consul on this machine."""
     systems = [one for one in SYSTEMS if one.version() and (not names or one.name in names)]
     chosen = [name for name in NAMES if only in name]
@@ -133,6 +149,8 @@ def main(only: str, names: Sequence[str], quick: bool, size: int, write: bool, a
         options = replace(
             options, seconds=1, rounds=1, connections=(1, CPU_AT), idle_s=5, kills=3, changes=4, writes=20
         )
+    if runs is not None:
+        options = replace(options, rounds=runs)
     try:
         wrk.require()
     except BenchmarkError as exc:
