@@ -161,9 +161,7 @@ class WatchStream(ApiResponse):
             return False
         if not (self._connection.is_drained and self._grant.is_current()):
             return False
-        try:
-            self._watches.check_health(idle=not batch.changes)
-        except Unavailable:
+        if not self._watches.may_deliver(batch):
             return False
         if batch.changes and not self._is_within_rate():
             return False

@@ -128,9 +128,7 @@ class WatchSocket:
         """Send a small batch without waking the writing task. Anything unusual is left to that task."""
         if len(batch.changes) > MESSAGE_CHANGES_MAX or not socket.connection.is_ready:
             return False
-        try:
-            self._watches.check_health(idle=not batch.changes)
-        except Unavailable:
+        if not self._watches.may_deliver(batch):
             return False
         is_sent = socket.push_frame(encoder.message(batch) if batch.changes else _bookmark(batch))
         if is_sent:

@@ -135,6 +135,8 @@ class ChangeFeed:
         """For ``LOCAL`` and ``IMPORTED``. Each is built when the first subscriber of specific services needs it."""
         self._recent: tuple[int, Sequence[Change]] | None = None
         """The last few local changes, and the revision before them. Most woken subscribers are at that revision."""
+        self._single: ChangeBatch | None = None
+        """The batch of ``_recent`` if that is one change of an instance, as it usually is. Subscribers share it."""
         self._waiters = WaiterIndex[Topic, Subscription](node, resources.queue, self._match)
         self._bookmarks = SharedTimers(Account(resources.queue, "bookmark"))
         self._idle = 0
@@ -210,9 +212,11 @@ class ChangeFeed:
     def _match_changes(self, registry: Registry, before: int, sources: Sources) -> None:
         changes = registry.changes_since(before, sources=sources)
         if sources == LOCAL:
-            self._recent = None
+            self._recent = self._single = None
             if not isinstance(changes, Compacted) and len(changes) <= RECENT_CHANGES_MAX:
                 self._recent = (before, changes)
+                if len(changes) == 1 and changes[0].type != "reload" and registry.revision == before + 1:
+                    self._single = ChangeBatch(tuple(changes), registry.revision)
         if isinstance(changes, Compacted):
             self._indexes.pop(sources, None)
             # Anything may have changed, so all subscribers that watch anything have to look.
@@ -226,10 +230,10 @@ class ChangeFeed:
             with_hidden = registry.changes_since(before, hidden=True, sources=sources)
             assert not isinstance(with_hidden, Compacted)
             for topic in _topics_of(with_hidden):
-                self._wake(self._waiters.take(("hidden", topic)), before)
+                self._wake_topic(("hidden", topic), before)
         for topic in _topics_of(changes):
             if topic in self._waiters.by_topic:
-                self._wake(self._waiters.take(topic), before)
+                self._wake_topic(topic, before)
 
     def _match_nodes(self, registry: Registry) -> None:
         for topic in NODE_TOPICS:
@@ -239,6 +243,13 @@ class ChangeFeed:
                 for subscription in self._waiters.take(("nodes", topic)):
                     subscription._is_interrupted = True
                     self._waiters.wake_soon(subscription._notify)
+
+    def _wake_topic(self, topic: Topic, complete_to: int) -> None:
+        """Wake the subscriptions of a topic. They leave it until they are idle, so further changes cost nothing."""
+        subscriptions = self._waiters.take(topic)
+        for subscription in subscriptions:
+            subscription._left_topic = topic if subscription._idle else None
+        self._wake(subscriptions, complete_to)
 
     def _wake(self, subscriptions: Iterable[Subscription], complete_to: int) -> None:
         """Queue the idle ones among ``subscriptions``, which have seen everything up to ``complete_to``."""
@@ -327,6 +338,7 @@ class Subscription:
         "_feed",
         "_idle",
         "_is_interrupted",
+        "_left_topic",
         "_position",
         "_reloads",
         "_sink",
@@ -366,6 +378,8 @@ class Subscription:
         self._is_interrupted = False
         self._idle = False
         """Whether it is in the feed's idle index. It has then seen everything up to the feed's revision."""
+        self._left_topic: Topic | None = None
+        """The topic to wait for again, if it is known to be the only one."""
         self._waiter: asyncio.Future[None] | None = None
         self._timer_at = inf
         self._sink: Sink | None = None
@@ -445,8 +459,10 @@ class Subscription:
             self._sources = _sources_of(new)
         if self._idle:
             self._feed._waiters.match_now()
-            if self._idle:
-                self._feed._add_idle(self, new)
+        if self._idle:
+            self._feed._add_idle(self, new)
+        else:
+            self._left_topic = None
 
     def remove(self, services: Iterable[str]) -> None:
         """Stop watching these services."""
@@ -456,6 +472,7 @@ class Subscription:
         self._feed._memory.release(self.client, _size_of(gone))
         self._feed._remove_idle(self, gone)
         self.services -= gone
+        self._left_topic = None
 
     def close(self) -> None:
         """Release the subscription. A pending ``next`` never returns, so the caller has to cancel it."""
@@ -475,10 +492,13 @@ class Subscription:
         feed = self._feed
         if self not in feed.subscribers:
             raise RuntimeError("the subscription is closed")
+        feed._waiters.match_now()
         if self._idle:
-            feed._waiters.match_now()
-            if self._idle:
-                return None
+            return None
+        single = feed._single
+        if single and single.revision == self._position + 1 and single.changes[0].service_id in (self.services or ()):
+            self._position = single.revision
+            return single
         changes = feed._read(self._position, self.services, self._sources, hidden=self.hidden)
         if isinstance(changes, Compacted):
             return Behind(changes.oldest)
@@ -496,7 +516,11 @@ class Subscription:
         self._position = max(self._position, feed._waiters.revision)
         self._idle = True
         feed._idle += 1
-        feed._add_idle(self, self.services)
+        if self._left_topic is None:
+            feed._add_idle(self, self.services)
+        else:
+            feed._waiters.add(self._left_topic, self)
+            self._left_topic = None
 
     def _take_batch(self, changes: Sequence[Change], revision: int) -> ChangeBatch:
         """Take one batch from the start of ``changes``, which are complete up to ``revision``.

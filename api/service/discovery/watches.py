@@ -51,6 +51,7 @@ class WatchService:
         self._node = node
         self._feed = feed
         self._open = set[Subscription]()
+        self._checked: ChangeBatch | None = None
         self.counters = WatchCounters()
 
     async def wait_for_revision(self, since: Since, deadline: Deadline) -> int:
@@ -86,6 +87,16 @@ class WatchService:
         require_ready(status)
         if idle and not status.known_leader:
             raise Unavailable("this node knows no leader", definite=True)
+
+    def may_deliver(self, batch: ChangeBatch) -> bool:
+        """Whether ``check_health`` passes for a batch. One that many watchers share is checked only once."""
+        if batch is not self._checked:
+            try:
+                self.check_health(idle=not batch.changes)
+            except Unavailable:
+                return False
+            self._checked = batch
+        return True
 
     @property
     def lag_revisions(self) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections.abc import Awaitable, Callable
 
@@ -481,6 +482,66 @@ def test_a_sink_gets_changes_and_bookmarks_without_waking_the_subscriber() -> No
             assert not waiting.done()
             is_open = False
             assert await waiting == ChangeBatch((), 1)
+
+    play(story)
+
+
+class SinkReader:
+    """Collects the revisions of a subscription, some through its sink and the others in its task."""
+
+    def __init__(self, subscription, rng):
+        self.subscription = subscription
+        self.rng = rng
+        self.revisions = []
+        self.expected = []
+        self.task = asyncio.ensure_future(self.read())
+
+    def sink(self, batch):
+        is_taken = self.rng.random() < 0.8
+        if is_taken:
+            self.revisions += [each.revision for each in batch.changes]
+        return is_taken
+
+    async def read(self):
+        while True:
+            batch = await self.subscription.next(None, self.sink)
+            self.revisions += [each.revision for each in batch.changes]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_every_change_wakes_exactly_its_readers_however_changes_and_subscriptions_interleave(seed) -> None:
+    async def story(scene: Scene) -> None:
+        rng = random.Random(seed)
+        readers = [
+            SinkReader(scene.feed.subscribe(services=rng.sample("abcde", 3), hidden=rng.random() < 0.2), rng)
+            for _ in range(6)
+        ]
+        for _ in range(40):
+            services = rng.sample("abcde", rng.choice([1, 1, 2, 3]))
+            before = scene.feed.revision
+            await scene.node.propose(register(*(instance(each, "i1") for each in services)), timeout_ms=1_000)
+            scene.feed._waiters.match_now()
+            # A reader that is about to get changes may switch other services on or off.
+            other, subscription = rng.choice(sorted(set("abcde") - set(services))), rng.choice(readers).subscription
+            (subscription.remove if other in subscription.services else subscription.add)([other])
+            await turns()
+            for reader in readers:
+                watched = reader.subscription.services
+                reader.expected += [revision for revision, each in enumerate(services, before + 1) if each in watched]
+                assert reader.revisions == reader.expected
+        for reader in readers:
+            reader.task.cancel()
+            reader.subscription.close()
+        assert not scene.feed._waiters.by_topic
+
+    play(story)
+
+
+def test_the_readers_of_a_single_change_share_one_batch() -> None:
+    async def story(scene: Scene) -> None:
+        with scene.feed.subscribe(services="ab") as one, scene.feed.subscribe(services="ac") as other:
+            await scene.register("a")
+            assert await one.next() is await other.next()
 
     play(story)
 
