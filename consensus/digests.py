@@ -166,14 +166,12 @@ class StateDigests:
         self._scrub = MemoryScrub(self.state.registry)
 
     def on_applied(self) -> None:
-        """Advance the scrub after an entry was applied, and send a digest if the entry is a checkpoint."""
-        registry, now = self.state.registry, self.clock()
-        self._advance_scrub(now)
-        checkpoint = registry.clock_ms // CHECKPOINT_MS
+        """Send a digest if the entry that was just applied is a checkpoint."""
+        checkpoint = self.state.registry.clock_ms // CHECKPOINT_MS
         if checkpoint == self._checkpoint:
             return
         self._checkpoint = checkpoint
-        if now - self._reports[-1][0] >= REPORT_SECONDS:
+        if self.clock() - self._reports[-1][0] >= REPORT_SECONDS:
             self.report()
         else:
             self._own_digest()
@@ -247,7 +245,8 @@ class StateDigests:
                     log.error("state of %s differs from the quorum's at entry %d", member, index)
                 self.differing[member] = index
 
-    def _advance_scrub(self, now: float) -> None:
+    def advance_scrub(self, now: float) -> None:
+        """Reread the records that are due. Call this several times per second."""
         seconds = now - self._scrubbed_at
         if seconds < SCRUB_INTERVAL_SECONDS:
             return

@@ -204,7 +204,7 @@ class Durability:
         if journal.syncing and len(self.outbox) and not self.healthy:
             self.outbox.drop()  # or replies would pile up for as long as the disk hangs, and then flood the leader
         if self._failure is None:
-            if journal.in_step:
+            if not journal.is_sync_due:
                 return
             journal.begin_sync(self.queue, self._synced)
         elif self.clock() >= self._repair_at:
@@ -222,7 +222,7 @@ class Durability:
             self.on_synced()
         else:
             self._failed(error)
-        self.timer.wake()
+            self.timer.wake()
 
     def _repaired(self, error: Exception | None) -> None:
         self._sync_started_at = None

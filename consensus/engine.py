@@ -2,10 +2,10 @@
 
 Messages, timers and disk completions come in; messages, disk jobs and outcomes go out. Everything runs on one thread.
 
-``Engine`` builds the components and schedules them. One step runs per event-loop iteration in which something happened,
-however many messages arrived. In a step the Raft core checks elections and commitment, queued proposals become one log
-entry, waiting reads share one ReadIndex round, and the journal starts one sync. Batching therefore needs no timer.
-Only a process that is short of CPU steps more often (``Timer.hurry``).
+``Engine`` builds the components and schedules them. In a step the Raft core checks elections and commitment, queued
+proposals become one log entry, waiting reads share one ReadIndex round, and the journal starts one sync. The requests
+of one event-loop iteration share a step, so batching needs no timer. A read from a peer or a finished sync gets a
+step only if it has left work to do, and at once if there is nothing to batch.
 """
 
 from __future__ import annotations
@@ -53,6 +53,10 @@ P = ParamSpec("P")
 
 log = logging.getLogger("artemis.consensus")
 
+APPLY_WAIT_SECONDS = 0.001
+"""How long a follower may postpone applying for a sync. The disk thread cannot run while this one applies, and the next
+commit would wait for both."""
+
 
 class Engine:
     """Wires the consensus components together and drives them. Construct it, then call ``start`` and ``close`` once."""
@@ -79,7 +83,7 @@ class Engine:
         self._env = env
         self._on_fatal = on_fatal
         self.after_message: Callable[[], None] = lambda: None
-        """Called after each message of a peer. Must not raise."""
+        """Called after each read from a peer. Must not raise."""
         self._seen_leadership: tuple[int, str | None] = (0, None)
         self._clock = clock = env.clock
         self._timing = timing
@@ -127,6 +131,7 @@ class Engine:
             on_role=self._on_role,
             send_snapshot=lambda peer: self.snapshots.send(peer),
             on_members_committed=lambda: self.membership.update_connections(),
+            on_committed=self._on_committed,
             before_large_entry=self._before_large_entry,
             is_sync_late=lambda: self.durability.is_sync_late(),
             work=lambda: self.state.registry.work,
@@ -400,6 +405,7 @@ class Engine:
         self.reads.expire(now)
         self.readiness.observe(now)
         self.snapshots.tick()
+        self.digests.advance_scrub(now)
         self.rollback_detector.tick()
         if self.core.elections.has_live_leader:
             self.digests.tick()
@@ -426,12 +432,12 @@ class Engine:
 
     @property
     def _settled(self) -> bool:
-        """True if another step would do nothing: no work is pending, and nothing has changed since the last step."""
+        """True if no event has left work for a step. New requests do not count, because they schedule their own."""
         core, now = self.core, self._clock()
         return (
-            self.journal.in_step
+            not self.journal.is_sync_due
             and not core.unfinished
-            and not len(self.proposals.pending)
+            and not self.proposals.is_blocked
             and self.reads.barriers.idle
             and self.leadership.idle
             and self.changes.idle
@@ -440,16 +446,26 @@ class Engine:
             and now < core.due_at(now)  # else an election is due
         )
 
+    @property
+    def _is_urgent(self) -> bool:
+        """Whether to step and send at once, instead of in the next event-loop iteration.
+
+        With many requests, waiting is better: it makes larger batches, which cost less for each. On a starved process
+        an iteration takes too long for that.
+        """
+        requests = len(self.proposals.pending)
+        if not self.reads.barriers.idle:
+            requests += len(self.reads.barriers)
+        return (requests < 2 and self.proposals.batcher.in_flight < 2) or self.timer.is_starved
+
     def _advance(self) -> None:
         if self.bootstrap.done:
             self._participate()
         else:
             self.changes.expire(self._clock())
             self._advance_large_writes()
-        is_light = self.proposals.batcher.in_flight < 2 and len(self.proposals.pending) < 2
-        if is_light or self.timer.is_starved:
-            # The other members must not wait for the responses and watch messages that this step has made due. Under
-            # load they do: a slower pipeline makes larger entries, which cost less for each write.
+        if self._is_urgent:
+            # The other members must not wait for the responses and watch messages that this step has made due.
             self._env.transport.flush()
         self.durability.sync()
 
@@ -555,27 +571,47 @@ class Engine:
         self.identities.on_foreign(peer)
 
     def on_message(self, peer: str, message: Message) -> None:
-        """Dispatch a message, and request a step if it left work to do."""
+        """Dispatch a message. ``on_read_finished`` does the work that it leaves."""
         self._guarded(self._dispatcher.receive, peer, message)
-        if not self._settled:
-            self.timer.wake()
+
+    def on_read_finished(self) -> None:
+        """Act on the messages of one read, and then do the periodic work that would soon wake this process."""
+        is_storing = self.journal.is_sync_due and self.core.role == "follower"
+        if is_storing:
+            self._guarded(self.durability.sync)
+        has_requests = len(self.proposals.pending) > 0 or not self.reads.barriers.idle
+        if is_storing and self.core.behind and not has_requests:
+            self.timer.wake_within(APPLY_WAIT_SECONDS)
+        else:
+            self._react()
         self.timer.tick_early()
         self.after_message()
 
-    def on_read_finished(self) -> None:
-        """Act on the messages of a peer before the rest of this iteration, if that would take long."""
-        self.timer.hurry()
-
     def _on_synced(self) -> None:
+        self._env.transport.flush()  # the acknowledgements that waited for this sync
         self.core.elections.on_synced()
         self._guarded(self.core.replication.on_synced)
-        if self.timer.is_starved:
-            self._env.transport.flush()  # the acknowledgements that waited for this sync
+        self._react()
+
+    def _react(self) -> None:
+        """Run or schedule a step if an event has left work to do."""
+        if self._settled:
+            return
+        if self._is_urgent:
+            self.timer.step_now()
+        else:
+            self.timer.wake()
 
     # -- Raft core callbacks -------------------------------------------------------------------------------------------
 
     def _may_campaign(self) -> bool:
         return self.durability.healthy and self.digests.quarantined is None
+
+    def _on_committed(self) -> None:
+        """Let the followers apply the committed entries at the same time as their leader."""
+        if self.core.role == "leader":
+            self.leadership.on_committed(only_renewals=self.proposals.pending.has_only_renewals)
+            self._env.transport.flush()
 
     def _before_large_entry(self) -> None:
         """Send what is due before this node falls silent.

@@ -47,7 +47,7 @@ class TransportEvents(Protocol):
         """Handle a message from the authenticated node ``peer``."""
 
     def on_read_finished(self) -> None:
-        """The messages of one read from a connection have been delivered. This only lets the engine act sooner."""
+        """The messages of one read from a connection have been delivered, and the engine has to act on them."""
 
     def on_connected(self, peer: str) -> None:
         """The outbound connection to ``peer`` is up. Messages sent earlier may have been lost."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from artemis import formats
+from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.deadline import Deadline
 from artemis.consensus.digests import StateDigests
@@ -25,9 +26,12 @@ from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits, Timing
 from artemis.consensus.succession import Succession
 from artemis.consensus.timer import Timer
 
-ANNOUNCE_SECONDS = 0.005
-"""Minimum interval between messages that only announce the commit index, unless a follower is waiting for it. Under
-steady writes the next entry carries the commit index sooner."""
+ANNOUNCE_SECONDS = 0.003
+"""Writes are back to back if an entry follows the previous commit within this time. The next entry will then carry the
+commit index, so the leader waits as long before it announces that in a message of its own."""
+
+ANNOUNCE_RENEWALS_SECONDS = 0.02
+"""Replaces ``ANNOUNCE_SECONDS`` for renewals, which rarely concern watchers. A batch takes longer to collect."""
 
 PIPELINE_WAIT_SECONDS = 0.05
 """How long proposals wait for the entries in flight. On slow disks, a write would otherwise take three fsyncs: one
@@ -71,8 +75,9 @@ class Leadership:
     _lease_clock: LeaseClock | None = None
     _announced_commit: int = 0
     """The last commit index sent to the followers."""
-    _quiet_until: float = float("-inf")
-    """Until this time, a new commit index is not announced in a message of its own."""
+    _committed_at: float = float("-inf")
+    _announce_at: float | None = None
+    """When the commit index stops waiting for the next entry."""
     _awaited: int = 0
     """The highest entry for which a request on a follower is waiting."""
     _forwarded: bool = False
@@ -99,6 +104,7 @@ class Leadership:
         self.read_index.clear()
         self._lease_clock = None
         self._announced_commit = self._awaited = 0
+        self._announce_at = None
         self._stalls_before = self.timer.stalls.count
         self._began_at = self.clock()
 
@@ -137,11 +143,9 @@ class Leadership:
 
     @property
     def idle(self) -> bool:
-        """True if no work is queued and every appended entry is applied."""
-        batcher = self.batcher
+        """True if no work is queued."""
         return (
-            not len(batcher)
-            and not batcher.in_flight
+            not len(self.batcher)
             and self.read_index.idle
             and self._transfer is None
             and (self._lease_clock is None or not self._can_upgrade_format)
@@ -150,7 +154,8 @@ class Leadership:
     @property
     def _can_upgrade_format(self) -> bool:
         """Whether all members support a newer log format than the log currently uses."""
-        return self.digests.common_format > self.state.registry.log_format
+        log_format = self.state.registry.log_format
+        return log_format < LOG_FORMAT and log_format < self.digests.common_format
 
     @property
     def due_at(self) -> float:
@@ -158,8 +163,6 @@ class Leadership:
         due = min(self.read_index.due_at(), self._step_at)
         if self.batcher.in_flight and len(self.batcher):
             due = min(due, self._overdue_at)
-        if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
-            due = min(due, self._quiet_until)
         return due if self._transfer is None else min(due, self._transfer.deadline.at)
 
     @property
@@ -203,18 +206,35 @@ class Leadership:
     def announce(self) -> None:
         """Send the followers the new entries and the commit index."""
         self._announced_commit = self.core.commit_index
+        self._announce_at = None
         self.core.replication.broadcast()
+
+    def on_committed(self, *, only_renewals: bool) -> None:
+        """Announce a commit before it is applied, unless the next entry will soon carry it.
+
+        ``only_renewals``: this node has proposed nothing else.
+        """
+        now = self.clock()
+        window = ANNOUNCE_RENEWALS_SECONDS if only_renewals else ANNOUNCE_SECONDS
+        is_back_to_back = self._last_entry_at - self._committed_at < window
+        self._committed_at = now
+        if self.core.commit_index > self._announced_commit:
+            announce_at = now + window if is_back_to_back else now
+            if self._announce_at is None or announce_at < self._announce_at:
+                self._announce_at = announce_at
+        # Until it is ready, a leader has no staleness bound to send along.
+        if not len(self.batcher) and self.core.leader_ready and self._must_announce():
+            self.announce()
 
     def _must_announce(self) -> bool:
         """Whether the commit index must be announced now, in a message of its own."""
         if self.core.commit_index <= self._announced_commit:
             return False
         now = self.clock()
-        if now < self._quiet_until and self._awaited <= self._announced_commit:
-            self.timer.set_by(self._quiet_until)
-            return False
-        self._quiet_until = now + ANNOUNCE_SECONDS
-        return True
+        if self._announce_at is None or now >= self._announce_at or self._awaited > self._announced_commit:
+            return True
+        self.timer.wake_within(self._announce_at - now)
+        return False
 
     def _next_entry(self) -> bytes | None:
         """Encode the entry to append now, or return None.
@@ -231,13 +251,15 @@ class Leadership:
         if batcher.in_flight and self._last_entry_bytes > self.limits.entry_bytes + ENTRY_OVERHEAD_BYTES:
             return None  # the commit of an oversized entry must not reach the followers behind another one
         if not batcher.is_due() and not is_overdue:
-            step_due = now >= self._step_at and clock.is_committed and clock.due_ms(now) > 0
+            # ``_step_at`` asks every part of the state, so the cheap conditions come first.
+            may_step = clock.is_committed and now >= clock.counted_to + self.timing.lease_step_ms / 1000
+            step_due = may_step and now >= self._step_at and clock.due_ms(now) > 0
             rest_due = batcher.in_flight == 0 and (registry.unfinished or self._can_upgrade_format)
             if not step_due and not rest_due:
                 return None
         index = self.core.journal.last_index + 1
         batcher.on_appended(index, now)
-        entry_format = max(registry.log_format, self.digests.common_format)
+        entry_format = self.digests.common_format if self._can_upgrade_format else registry.log_format
         entry = batcher.next_entry(clock.stamp(now, index), entry_format, self.wall_ms(), clock.grace_ms)
         self._last_entry_bytes = len(entry)
         self._last_entry_at = now

@@ -87,8 +87,8 @@ class RegistryNode:
         self._engine.proposals.propose(
             command, request, timeout_ms, resolve, address, extension_ms_max=extension_ms_max
         )
-        if command.is_renewal:  # it is a batch already, and has waited for that
-            self._engine.timer.hurry()
+        if command.is_renewal and self._engine.timer.is_starved:  # it is a batch already, and has waited for that
+            self._engine.timer.step_now()
         return future
 
     def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> asyncio.Future[None]:
@@ -310,7 +310,7 @@ class Node(RegistryNode):
         self._verifying = self._loop.call_later(VERIFY_FILES_SECONDS, self._queues[1].submit, disk.verify, verified)
 
     def on_peer_message(self, listener: Callable[[], None]) -> None:
-        """Call ``listener`` after each message of another member, instead of the previous listener."""
+        """Call ``listener`` after each read from another member, instead of the previous listener."""
         self._engine.after_message = listener
 
     def report_load(self, own_load: Callable[[], MemberLoad | None]) -> None:

@@ -91,10 +91,16 @@ class PendingProposals:
         """The size of the pending proposals that are large."""
         self._sent_to: tuple[int, str, int] | None = None  # (term, leader, connection generation)
         self._sent_seq = 0
+        self._last_change_seq = 0  # of the newest proposal that is not a renewal
         self._soonest = float("inf")  # no pending proposal expires earlier
 
     def __len__(self) -> int:
         return len(self._pending)
+
+    @property
+    def has_only_renewals(self) -> bool:
+        """Whether proposals are pending, and all of them are known to be renewals."""
+        return next(iter(self._pending), 0) > self._last_change_seq
 
     @property
     def due_at(self) -> float:
@@ -142,6 +148,8 @@ class PendingProposals:
                 return
             self.large_bytes += len(data)
         self._next_seq += 1
+        if not command.is_renewal:
+            self._last_change_seq = seq
         self._pending[seq] = PendingProposal(seq, data, deadline, resolve)
         self._pending_bytes += len(data)
         self._soonest = min(self._soonest, deadline.at)
@@ -334,6 +342,7 @@ class Proposals:
         self.batcher = ProposalBatcher(self.limits)
         """Holds the proposals of all nodes while this node is the leader."""
         self.large_writes = LargeWriteQueue(self.limits, self.rng, self._large_bytes)
+        self._has_reached_leader = True
         self._started_at = self.clock()
         self._start_incarnation()
 
@@ -423,9 +432,15 @@ class Proposals:
             reason = f"this node's state is more than {BEHIND_SECONDS} s old"
         self.timer.set_by(self.pending.expire_unsent(now, reason))
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the last ``forward`` could not send the pending proposals. Any event may have removed the cause."""
+        return not self._has_reached_leader and len(self.pending) > 0
+
     def forward(self) -> None:
         """Send the leader the pending proposals that it has not received yet."""
         core, leader, now = self.core, self.core.leader_id, self.clock()
+        self._has_reached_leader = False
         if self._is_behind():
             self._refuse_if_still_behind(now)
             return
@@ -433,6 +448,7 @@ class Proposals:
             return  # a restart would reuse an incarnation that is not on disk
         if not core.elections.has_live_leader:
             return  # the connection may be dead; proposals that stay here can still fail as not applied
+        self._has_reached_leader = leader == core.node_id or leader in self.outbox.links_up
         if leader == core.node_id:
             self.batcher.add(leader, self.pending.incarnation, self.pending.take_unsent((core.term, leader, 0), now))
         elif leader in self.outbox.links_up:

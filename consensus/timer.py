@@ -120,6 +120,7 @@ class Timer:
         self._step = step
         self._tick = tick
         self._timer: TimerHandle | None = None
+        self._postponed: TimerHandle | None = None
         self._due = self._early_from = float("inf")
 
     def wake(self) -> None:
@@ -128,24 +129,28 @@ class Timer:
             self.woken = True
             self._scheduler.call_soon(self._on_woken)
 
+    def wake_within(self, seconds: float) -> None:
+        """Schedule a step, which any earlier step replaces. A deadline instead would cost a tick in either case."""
+        if self._postponed is None:
+            self._postponed = self._scheduler.call_later(seconds + LATE_SECONDS, self.step_now)
+
     @property
     def is_starved(self) -> bool:
         """Whether this process keeps stalling, so that each event-loop iteration adds 0.1 s or more to a commit."""
         return self.stalls.slack(self._clock()) > 0
 
-    def hurry(self) -> None:
-        """Run a scheduled step now if the process is starved. Never call this from within the engine.
-
-        Otherwise waiting is better: all events of an iteration then share one step.
-        """
-        if self.is_starved:
-            self._on_woken()
+    def step_now(self) -> None:
+        """Call ``step`` now, in place of a scheduled call. Never call this from within a step."""
+        self.woken = False
+        if self._postponed is not None:
+            self._postponed.cancel()
+            self._postponed = None
+        if not self.stopped:
+            self._step()
 
     def _on_woken(self) -> None:
         if self.woken:
-            self.woken = False
-            if not self.stopped:
-                self._step()
+            self.step_now()
 
     @property
     def is_set(self) -> bool:

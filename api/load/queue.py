@@ -3,7 +3,7 @@
 Work runs in *steps*: admitting a connection, parsing bytes, running a handler from one ``await`` to the next, or
 notifying a watcher. On a process that keeps up, a step runs at once. Otherwise these rules apply:
 
-1. **Raft goes first.** Its messages are handled between event-loop iterations, and a commit takes about fifteen of
+1. **Raft goes first.** Its messages are handled between event-loop iterations, and a commit takes up to fifteen of
    those. So the steps of one iteration have a time limit, which shrinks with the CPU that the process gets.
 2. **``URGENT`` steps skip the queue**, up to a limit of their own. Each iteration in it would bring a timeout closer.
 3. **Kinds of work share the time by ``WEIGHTS``** (weighted fair queueing), so none starves. Steps that continue work

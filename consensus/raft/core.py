@@ -62,6 +62,7 @@ class RaftCore(TypedSyncObj):
         on_role: Callable[[Role], None],
         send_snapshot: Callable[[str], None],
         on_members_committed: Callable[[], None] = lambda: None,
+        on_committed: Callable[[], None] = lambda: None,
         before_large_entry: Callable[[], None] = lambda: None,
         is_sync_late: Callable[[], bool] = lambda: False,
         work: Callable[[], int],
@@ -71,8 +72,9 @@ class RaftCore(TypedSyncObj):
         ``apply`` gets each committed entry as (index, payload). The payload is empty for a leader's no-op. If it
         raises, the node stops. ``may_campaign`` is False while this node must not lead. ``on_role`` gets each new role.
         ``send_snapshot`` gets a follower that needs entries which the log no longer holds. ``on_members_committed`` is
-        called when a configuration may have been committed. ``before_large_entry`` is called before an entry that may
-        take long is applied. ``is_sync_late`` is ``Durability.is_sync_late``. ``work`` gives ``Registry.work``.
+        called when a configuration may have been committed. ``on_committed`` is called before committed entries are
+        applied, and ``before_large_entry`` before each that may take long. ``is_sync_late`` is
+        ``Durability.is_sync_late``. ``work`` gives ``Registry.work``.
         """
         self.journal = journal
         self._founders = members
@@ -88,6 +90,7 @@ class RaftCore(TypedSyncObj):
         self._on_members_committed = on_members_committed
         self._quorum_until = float("-inf")  # a leader has a quorum at least until then
         self._followers_busy_until = float("-inf")
+        self._on_committed = on_committed
         self._before_large_entry = before_large_entry
         self._large_bytes = limits.large_bytes
         self._elected_alone = False
@@ -199,12 +202,21 @@ class RaftCore(TypedSyncObj):
     @property
     def behind(self) -> bool:
         """Whether a committed entry is still to be applied."""
-        return bool(self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied)
+        return self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied
 
     @property
     def unfinished(self) -> bool:
         """True if the next tick may commit or apply an entry."""
-        return self.behind or (self.role == "leader" and self.journal.last_index > self._SyncObj__raftCommitIndex)
+        commit_index = self._SyncObj__raftCommitIndex
+        if commit_index > self._SyncObj__raftLastApplied:
+            return True
+        if self.role != "leader" or self.journal.last_index <= commit_index:
+            return False
+        # This only saves ticks. Whether the acknowledgements form a quorum is for the library to decide.
+        for node in self._SyncObj__otherNodes:
+            if self._SyncObj__raftMatchIndex[node] > commit_index:
+                return True
+        return not self._SyncObj__otherNodes
 
     def due_at(self, now: float) -> float:
         """Return the monotonic time at which a tick is needed even if no message arrives.
@@ -297,6 +309,8 @@ class RaftCore(TypedSyncObj):
         for seconds. The engine calls again while ``behind`` is true.
         """
         journal, room = self.journal, self._apply_bytes
+        if self.behind:
+            self._on_committed()
         while room > 0 and self.behind:
             command = journal[self.applied_index + 1 - journal.first_index][0]
             if len(command) >= self._large_bytes:
@@ -311,6 +325,11 @@ class RaftCore(TypedSyncObj):
 
     def _SyncObj__getCurrentLogIndex(self) -> int:
         return self.journal.last_index
+
+    def _SyncObj__getPrevLogIndexTerm(self, next_index: int) -> tuple[int | None, int | None]:
+        """Return the index and term of the entry before ``next_index``, without the library's copy of a slice."""
+        term = self.journal.term_at(next_index - 1)
+        return (None, None) if term is None else (next_index - 1, term)
 
     def _SyncObj__tryLogCompaction(self) -> None:
         """Do nothing: ``snapshotting`` compacts the log. The library's way is not atomic (hazards D2, D6)."""

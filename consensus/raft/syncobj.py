@@ -37,6 +37,7 @@ PRIVATE_METHODS: Final = (
     "_SyncObj__doApplyCommand",
     "_SyncObj__generateRaftTimeout",
     "_SyncObj__getCurrentLogIndex",
+    "_SyncObj__getPrevLogIndexTerm",
     "_SyncObj__onBecomeLeader",
     "_SyncObj__onMessageReceived",
     "_SyncObj__onNodeConnected",

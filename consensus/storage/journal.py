@@ -69,6 +69,9 @@ class Journal:
         self._disk = disk
         self._writer = writer
         self._entries = recovered.entries
+        self.first_index = self.last_index = 0
+        """The indexes of the first and the last entry, or 0. Not properties: a commit reads them dozens of times."""
+        self._update_indexes()
         self.entry_bytes = _command_bytes(recovered.entries)
         """Size of all commands in memory."""
         self._next_index = state.next_index
@@ -147,6 +150,8 @@ class Journal:
             raise ValueError(f"entry {idx}: a command of {size} bytes; at most {COMMAND_BYTES_MAX} are allowed")
         entry = (command, idx, term)
         self._entries.append(entry)
+        self.first_index = self.first_index or idx
+        self.last_index = idx
         self.entry_bytes += size
         self._next_index = idx + 1
         if idx < self._pending_low:
@@ -166,6 +171,7 @@ class Journal:
         index = self._entries[entryFrom][1]
         self.entry_bytes -= _command_bytes(self._entries[entryFrom:])
         del self._entries[entryFrom:]
+        self._update_indexes()
         self._next_index = index
         self._enqueue(Truncate(index), low=index)
         self.configurations.truncate(index)
@@ -181,6 +187,7 @@ class Journal:
             return
         dropped = self._entries[:entryTo]
         del self._entries[:entryTo]
+        self._update_indexes()
         if len(dropped) < len(self._entries):  # sum up whichever part is shorter
             self.entry_bytes -= _command_bytes(dropped)
         else:
@@ -243,15 +250,9 @@ class Journal:
 
     # -- for the engine ----------------------------------------------------------------------------------------------
 
-    @property
-    def first_index(self) -> int:
-        """Index of the first entry, or 0."""
-        return self._entries[0][1] if self._entries else 0
-
-    @property
-    def last_index(self) -> int:
-        """Index of the last entry, or 0."""
-        return self._entries[-1][1] if self._entries else 0
+    def _update_indexes(self) -> None:
+        self.first_index = self._entries[0][1] if self._entries else 0
+        self.last_index = self._entries[-1][1] if self._entries else 0
 
     @property
     def last_term(self) -> int:
@@ -260,10 +261,9 @@ class Journal:
 
     def term_at(self, index: int) -> int | None:
         """Term of an entry, or None if the log does not hold it."""
-        if not self._entries:
-            return None
-        position = index - self._entries[0][1]
-        return self._entries[position][2] if 0 <= position < len(self._entries) else None
+        if 0 < self.first_index <= index <= self.last_index:
+            return self._entries[index - self.first_index][2]
+        return None
 
     def reset(self, entries: list[LogEntry], members: Configuration | None = None) -> None:
         """Replace the log by ``entries`` (two at most) after a snapshot was installed. Atomic, also in a crash.
@@ -276,6 +276,7 @@ class Journal:
         if any(len(entry[0]) > COMMAND_BYTES_MAX for entry in entries) or len(entries) > 2:
             raise ValueError(f"at most two entries, each at most {COMMAND_BYTES_MAX} bytes")
         self._entries = list(entries)
+        self._update_indexes()
         self.entry_bytes = _command_bytes(entries)
         self._next_index = entries[-1][1] + 1 if entries else 0
         self._enqueue(Reset(tuple(entries)), low=0)
@@ -301,6 +302,11 @@ class Journal:
     def in_step(self) -> bool:
         """True if nothing waits to be written or is being written."""
         return not (self._pending or self.syncing)
+
+    @property
+    def is_sync_due(self) -> bool:
+        """True if records wait to be written, and no sync is running."""
+        return not self.syncing and bool(self._pending)
 
     def number_start(self, above: int) -> None:
         """Give this start a new incarnation above ``above`` and above the current one."""

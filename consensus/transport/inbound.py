@@ -166,14 +166,15 @@ class InboundConnection(asyncio.BufferedProtocol):
                 message = None if payload is None else messages.decode(payload)
             except DataDamaged as damage:
                 self._refuse("frame", str(damage))
-                return
+                break
             if message is None:
                 self._resume()
-                self._events.on_read_finished()
-                return
+                break
             counters.frames_in += 1
             on_message(peer, message)
-        self._pause()
+        else:
+            self._pause()
+        self._events.on_read_finished()
 
     def _pause(self) -> None:
         """Stop reading until the next slice, so that TCP applies backpressure to the sender."""

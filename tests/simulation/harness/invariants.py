@@ -423,8 +423,8 @@ class ObservedEngine(Engine):
         if self.observed:
             self.watch.role_changed(self, role)
 
-    def on_message(self, peer: str, message: Message) -> None:
-        super().on_message(peer, message)
+    def on_read_finished(self) -> None:
+        super().on_read_finished()
         if self.observed and not self.timer.woken:
             self.watch.after_turn(self)  # no ``_advance`` follows, so the iteration ends here
 

@@ -229,12 +229,13 @@ class Connection:
 
     def _deliver(self) -> None:
         receiver, now = self._receiver, self._world.now
-        if receiver is None:
+        if receiver is None or not self._in_flight or self._in_flight[0][0] > now + 1e-9:
             return
         while self._in_flight and self._in_flight[0][0] <= now + 1e-9:
             _, data = self._in_flight.popleft()
             self._world.trace.bytes_moved(now, self._label, data)
             receiver.received(self, data)
+        receiver.finish_read()
 
     # fault handling
 
@@ -403,6 +404,10 @@ class SimTransport:
         if isinstance(message, Credentials):
             connection.credentials = message
         self._events.on_message(peer, message)
+
+    def finish_read(self) -> None:
+        if not self._closed and self.process.alive and self._events is not None:
+            self._events.on_read_finished()
 
     def lost(self, connection: Connection) -> None:
         if self._out.get(connection.target) is connection:

@@ -180,11 +180,11 @@ def compare_no_digests(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P8",
-    "digests.StateDigests._advance_scrub",
+    "digests.StateDigests.advance_scrub",
     Named("simulation/test_digests.py::test_a_node_with_a_damaged_state_is_quarantined_and_the_others_go_on"),
 )
 def never_read_the_records_again(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StateDigests, "_advance_scrub", lambda self, now: None)
+    patch.setattr(StateDigests, "advance_scrub", lambda self, now: None)
 
 
 @mutant("P8", "digests.StateDigests._compare", Named("unit/consensus/test_digests.py::test_of_five_three_must_agree"))

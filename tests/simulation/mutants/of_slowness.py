@@ -234,12 +234,3 @@ def sync_a_deleted_segment(patch: pytest.MonkeyPatch) -> None:
 )
 def deepen_the_pipeline_of_a_starved_leader(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, Leadership._overdue_at.fget, "self.timer.stalls.slack(self.clock())", "0")
-
-
-@mutant(
-    "G6",
-    "timer.Timer.hurry",
-    Named("unit/consensus/test_timer.py::test_only_a_process_that_keeps_stalling_steps_before_the_next_iteration"),
-)
-def never_step_before_the_next_iteration(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(timer.Timer, "hurry", lambda self: None)

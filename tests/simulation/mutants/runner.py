@@ -21,6 +21,7 @@ from multiprocessing.process import BaseProcess
 
 from tests.simulation.mutants import (
     of_checks,
+    of_commits,
     of_disk,
     of_health,
     of_holds,
@@ -47,6 +48,7 @@ __all__ = [
     "FAST",
     "MUTANTS",
     "of_checks",
+    "of_commits",
     "of_disk",
     "of_health",
     "of_holds",

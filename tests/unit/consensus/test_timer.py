@@ -161,15 +161,22 @@ def test_a_request_has_its_deadline_and_a_tick_at_it() -> None:
 @pytest.mark.parametrize(
     ("stalls", "pause_s", "is_starved"), [(0, 0, False), (1, 0, False), (2, 0, True), (2, 6, False)]
 )
-def test_only_a_process_that_keeps_stalling_steps_before_the_next_iteration(stalls, pause_s, is_starved):
+def test_only_a_process_that_keeps_stalling_is_starved(stalls, pause_s, is_starved):
     loop = Loop()
     for _ in range(stalls):
         loop.timer.stalls.ended(loop.now, 2 * STALL_SECONDS)
     loop.now += pause_s
-    loop.timer.hurry()
-    assert loop.steps == [], "no step was scheduled"
+    assert loop.timer.is_starved == is_starved
+
+
+def test_a_step_replaces_those_that_are_scheduled():
+    loop = Loop()
     loop.timer.wake()
-    loop.timer.hurry()
-    assert len(loop.steps) == is_starved
+    loop.timer.wake_within(0.01)
+    loop.timer.step_now()
     loop.soon.pop()()
+    loop.run_until(loop.now + 0.02)
     assert len(loop.steps) == 1
+    loop.timer.wake_within(0.01)
+    loop.run_until(loop.now + 0.02)
+    assert len(loop.steps) == 2

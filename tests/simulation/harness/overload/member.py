@@ -50,7 +50,9 @@ class MeteredEngine(ObservedEngine):
     def on_message(self, peer: str, message: Message) -> None:
         charge_raft_message(peer)
         super().on_message(peer, message)
-        asyncio.get_running_loop().after_poll(self.on_read_finished)  # the messages of a poll share one read
+
+    def on_read_finished(self) -> None:
+        asyncio.get_running_loop().after_poll(super().on_read_finished)  # the messages of a poll share one read
 
 
 class _Node(Node):
