@@ -13,6 +13,7 @@ import resource
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Collection
@@ -24,7 +25,6 @@ from weakref import WeakSet
 from artemis.api.cli.output import EXIT_INTERRUPTED
 from artemis.api.cli.wrapper.watchdog import has_proc
 from artemis.api.server import stderr
-from artemis.client.runtime.signal_safe_event import SignalSafeEvent
 
 FORWARDED = (
     signal.SIGTERM,
@@ -69,7 +69,8 @@ class SignalRelay:
         self.children: WeakSet[subprocess.Popen[bytes]] = WeakSet()
         """Child processes whose exit code somebody needs."""
         self._queue = deque[int]()
-        self._has_arrived = SignalSafeEvent()
+        self._wakeup = threading.Lock()
+        """Released by each signal. ``SimpleQueue.get`` can block for ever on a short timeout in Python 3.11."""
         self._queued = set[int]()
         self._witness: subprocess.Popen[bytes] | None = None
         self._was_interrupted = False
@@ -100,14 +101,15 @@ class SignalRelay:
         if number not in self._queued:
             self._queued.add(number)
             self._queue.append(number)
-            self._has_arrived.set()
+            with suppress(RuntimeError):  # it is free already
+                self._wakeup.release()
 
     def receive(self, timeout_s: float) -> Received | None:
         """Wait for a signal. Return None after the timeout or earlier, for example when a child has exited."""
         self.reap_orphans()
-        self._has_arrived.clear()
+        self._wakeup.acquire(blocking=False)  # forget earlier releases
         if not self._queue:
-            self._has_arrived.wait(min(timeout_s, WAIT_S_MAX))
+            self._wakeup.acquire(timeout=max(0.0, min(timeout_s, WAIT_S_MAX)))
         if not self._queue:
             return None
         number = self._queue.popleft()
