@@ -27,19 +27,21 @@ def fake_wrk(directory: Path, output: str, code: int = 0) -> str:
 
 
 def test_a_table_has_a_cell_for_each_system() -> None:
-    """Means of rounds, but the median and the worst of kills; what wrk limited is marked."""
+    """Medians of rounds and of their ratios, and the median and the worst of kills; what wrk limited is marked."""
     rows = [
         Row(name="reads", values={"a": [10_000.0, 20_000.0], "b": [0.123]}, limited=["a"]),
+        Row(name="writes", values={"a": [1.0, 2.0, 9.0], "b": [2.0, 8.0, 3.0]}, limited=[]),
         Row(name=FAILOVER, values={"b": [600.0, 10.0, 700.0]}, limited=[]),
     ]
     table = Comparison(about="here", versions={"a": "1.0", "b": "2.0"}, rows=rows, failed=["c: none"]).table()
     assert table.splitlines() == [
         "here",
         "",
-        "| three nodes each | a 1.0 | b 2.0 |",
-        "| --- | --- | --- |",
-        "| reads | > 15,000 | 0.12 |",
-        f"| {FAILOVER} |  | 600 / 700 |",
+        "| three nodes each | a 1.0 | b 2.0 | ratio |",
+        "| --- | --- | --- | --- |",
+        "| reads | > 15,000 | 0.12 | 81300.81 |",
+        "| writes | 2.00 | 3.00 | 0.50 |",
+        f"| {FAILOVER} |  | 600 / 700 |  |",
         "c: none",
     ]
 
