@@ -299,11 +299,6 @@ class Journal:
         return self.synced_lsn >= self._vote_lsn
 
     @property
-    def in_step(self) -> bool:
-        """True if nothing waits to be written or is being written."""
-        return not (self._pending or self.syncing)
-
-    @property
     def is_sync_due(self) -> bool:
         """True if records wait to be written, and no sync is running."""
         return not self.syncing and bool(self._pending)
