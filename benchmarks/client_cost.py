@@ -30,6 +30,7 @@ import msgspec
 import requests
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, AsyncServiceTransport, Instance, ServiceTransport
+from artemis.client.adapters.targets import with_target
 from artemis.client.aiohttp import service_session
 from artemis.client.requests import ServiceAdapter
 from benchmarks.report import as_text, machine
@@ -237,7 +238,8 @@ def measure_worker(kind: str, node: str, idle_s: float, bytecode: Path) -> Worke
 
 
 def register(client: ArtemisClient, urls: Sequence[str]) -> None:
-    called = [Instance(service_id="orders", instance_id=url, url=url) for url in urls]
+    # As the server adapters register them, so that each call carries the target header.
+    called = [with_target(Instance(service_id="orders", instance_id=url, url=url)) for url in urls]
     followed = [
         Instance(service_id=service, instance_id=str(number), url=f"http://127.0.0.1:{9000 + number}/")
         for service in FOLLOWED

@@ -12,7 +12,7 @@ A client is composed of these parts (``parts``), each of which uses only those a
 
 ``base`` and ``operations`` have the public methods, and ``sync`` and ``aio`` the two clients. ``transports``, ``asgi``,
 ``exits`` and ``testing`` are adapters for applications. So are ``gunicorn``, ``requests`` and ``aiohttp``, which this
-module does not import. The last two share the rules in ``service_calls`` with ``transports``.
+module does not import. Their internals are in ``adapters``.
 """
 
 from artemis.client.aio import AsyncArtemisClient

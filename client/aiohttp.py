@@ -1,4 +1,4 @@
-"""An aiohttp session that calls services by name, under the rules of ``service_calls``.
+"""An aiohttp session that calls services by name, under the rules of ``adapters.service_calls``.
 
 It needs two of aiohttp's extension points: only a middleware can send a request again, and only a connector sees the
 request's timeout.
@@ -6,26 +6,38 @@ request's timeout.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import lru_cache
+import sys
+from collections.abc import Collection, Coroutine, Mapping
+from functools import lru_cache, partial
 from typing import Any, NoReturn
 from urllib.request import getproxies
 
 import aiohttp
 from aiohttp import ClientRequest, ClientResponse, ClientTimeout, hdrs
-from multidict import CIMultiDictProxy
+from multidict import CIMultiDictProxy, istr
 from yarl import URL
 
+from artemis.client.adapters.service_calls import (
+    ERROR_STATUSES,
+    KEEPALIVE_S,
+    Failure,
+    ServiceCall,
+    ServiceRouter,
+    check_client,
+    service_id_of,
+)
+from artemis.client.adapters.targets import TARGET_HEADER
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.discovery.balancer import Strategy
-from artemis.client.service_calls import KEEPALIVE_S, Failure, ServiceCall, ServiceRouter, check_client, service_id_of
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.weights import CANARY
 
 if not hasattr(aiohttp, "ClientMiddlewareType"):
     raise ImportError("artemis.client.aiohttp requires aiohttp 3.12 or later")
 
+_TARGET = istr(TARGET_HEADER)
 _DISCONNECTS = (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError, aiohttp.ClientConnectionResetError)
+_BODY_ERRORS = (aiohttp.ClientPayloadError, *_DISCONNECTS)
 
 
 def service_session(
@@ -34,19 +46,20 @@ def service_session(
     prefer_zone: str | None = None,
     strategy: Strategy = "round-robin",
     rule: str | None = CANARY,
+    error_statuses: Collection[int] = ERROR_STATUSES,
     connector_options: Mapping[str, Any] | None = None,
     **session_options: Any,
 ) -> aiohttp.ClientSession:
     """Create an ``aiohttp.ClientSession`` that calls services by name. An event loop must be running.
 
     ``prefer_zone``, ``strategy`` and ``rule`` are passed to ``ServiceView.pick``, ``connector_options`` to
-    ``aiohttp.TCPConnector``, and the other arguments to ``aiohttp.ClientSession``. Closing the session does not close
-    ``client``.
+    ``aiohttp.TCPConnector``, and the other arguments to ``aiohttp.ClientSession``. Responses with one of the
+    ``error_statuses`` count against their instance. Closing the session does not close ``client``.
 
     Raises ``InvalidInput``.
     """
     check_client(client, AsyncArtemisClient)
-    router = ServiceRouter(prefer_zone, strategy, rule)
+    router = ServiceRouter(prefer_zone, strategy, rule, error_statuses)
     if "connector" in session_options:
         raise InvalidInput("connector", "is created by the session; pass its arguments as connector_options")
     connector_options = dict(connector_options or {})
@@ -67,17 +80,21 @@ class _ServiceConnector(aiohttp.TCPConnector):
         self._router = router
         self._calls: dict[ClientRequest, ServiceCall] = {}
         """The requests that are in ``send_by_name``."""
+        self._last_timeout: ClientTimeout | None = None
+        """Most requests have the session's timeout, so what ``connect`` derives from it is kept."""
+        self._last_share: tuple[float | None, ClientTimeout] = (None, ClientTimeout())
 
     async def send_by_name(self, request: ClientRequest, handler: aiohttp.ClientHandlerType) -> ClientResponse:
         """Send ``request`` to an instance of the service that its URL names."""
         url = request.url
-        service_id = _service_id_of(url)
+        scheme = url.scheme
+        service_id = service_id_of(scheme, url.raw_host or "", url.explicit_port)
         if service_id is None:
             return await handler(request)
         try:
-            call = self._router.begin(service_id, url.scheme)
+            call = self._router.begin(service_id, scheme)
             if call is None:
-                call = self._router.begin_first(service_id, url.scheme, await self._artemis.follow(service_id))
+                call = self._router.begin_first(service_id, scheme, await self._artemis.follow(service_id))
         except ArtemisError as exc:
             raise aiohttp.ClientConnectorError(request.connection_key, OSError(None, str(exc))) from exc
         if request.proxy is not None and _has_environment_proxy(request):
@@ -97,13 +114,24 @@ class _ServiceConnector(aiohttp.TCPConnector):
                 )
                 if has_default_host:
                     headers[hdrs.HOST] = endpoint.authority
+                if endpoint.target:
+                    headers[_TARGET] = endpoint.target
                 try:
                     response = await handler(request)
-                    break
                 except (aiohttp.ClientError, OSError) as exc:
                     failure = _classify(exc, call)
                     if not await call.retry(failure, request.method, can_replay_body=_can_replay_body(request)):
                         _raise_described(exc, failure, call)
+                except BaseException as exc:
+                    call.interrupted(exc)
+                    raise
+                else:
+                    if call.accept_response(response.status, response.headers):
+                        break
+                    response.close()
+                    await _retry_misdirected(request, call)
+                finally:
+                    headers.pop(_TARGET, None)
         finally:
             # An outer middleware may send the request again.
             del self._calls[request]
@@ -112,21 +140,45 @@ class _ServiceConnector(aiohttp.TCPConnector):
                 headers[hdrs.HOST] = url.host_port_subcomponent or ""
         if hdrs.LOCATION in response.headers:
             _set_location(response, call.rewrite_location(response.headers[hdrs.LOCATION], str(url)))
+        connection = response.connection
+        if connection is None:  # the whole body has arrived with the headers
+            call.completed()
+        else:
+            connection.add_callback(partial(_on_release, call, response.content))
         return response
 
-    async def connect(self, req: ClientRequest, traces: list[Any], timeout: ClientTimeout) -> Any:
+    def connect(self, req: ClientRequest, traces: list[Any], timeout: ClientTimeout) -> Coroutine[Any, Any, Any]:
         """Connect within the share of ``timeout`` that the current attempt has."""
         call = self._calls.get(req)
-        if call is not None:
+        if call is None:
+            if service_id_of(req.url.scheme, req.url.raw_host or "", req.url.explicit_port) is not None:
+                raise InvalidInput("middlewares", "must be given to the session, not to a request to a service")
+            return super().connect(req, traces, timeout)
+        if call.attempt == 1 and timeout is self._last_timeout:
+            call.connect_timeout_s, share = self._last_share
+        else:
             call.connect_timeout_s = _least(timeout.total, timeout.connect, timeout.sock_connect)
-            timeout = _connect_timeout(timeout.connect, call.attempt_connect_s(), timeout.ceil_threshold)
-        elif _service_id_of(req.url) is not None:
-            raise InvalidInput("middlewares", "must be given to the session, not to a request to a service")
-        return await super().connect(req, traces, timeout)
+            share = _connect_timeout(timeout.connect, call.attempt_connect_s(), timeout.ceil_threshold)
+            if call.attempt == 1:
+                self._last_timeout = timeout
+                self._last_share = (call.connect_timeout_s, share)
+        return super().connect(req, traces, share)
 
 
-def _service_id_of(url: URL) -> str | None:
-    return service_id_of(url.scheme, url.raw_host or "", url.explicit_port)
+async def _retry_misdirected(request: ClientRequest, call: ServiceCall) -> None:
+    """Move ``call`` to another instance after another service has refused it, or raise ``ClientConnectorError``."""
+    if not await call.retry(Failure.MISDIRECTED, request.method, can_replay_body=_can_replay_body(request)):
+        raise aiohttp.ClientConnectorError(request.connection_key, OSError(None, call.describe_misdirection()))
+
+
+def _on_release(call: ServiceCall, body: aiohttp.StreamReader) -> None:
+    """Record how a body has ended, when aiohttp releases the connection of its response."""
+    if body.is_eof():
+        call.completed()
+    elif (error := sys.exception()) is not None:  # aiohttp closes a response while it handles the error of its reader
+        call.interrupted(error, is_transport_error=isinstance(error, (TimeoutError, *_BODY_ERRORS)))
+    else:
+        call.abandoned()
 
 
 @lru_cache(maxsize=64)

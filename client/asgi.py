@@ -1,37 +1,28 @@
 """ASGI lifespans that keep the application registered for as long as its server serves.
 
-uvicorn closes its port first and ends the lifespan last, so callers would get refused connections until
-they learn that the instance is gone. The lifespan therefore intercepts SIGTERM, unregisters, and forwards the signal to
-uvicorn after a drain period. This also works under Gunicorn with uvicorn workers. Other servers may stop immediately.
+Under uvicorn, also as a worker of Gunicorn, they drain the server before it stops, and refuse calls that were meant for
+another service. Under any other server they only register; ``artemis run`` can drain those.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
-import signal
-import threading
-import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
-from types import FrameType
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
-from artemis.client import ArtemisError, AsyncArtemisClient, Check, Instance, InvalidInput
+from artemis.client import AsyncArtemisClient, Check, Instance, InvalidInput
+from artemis.client.adapters.lifespans import ApplicationRun
+from artemis.client.adapters.listings import Listing, SharedListing, WorkerListing
+from artemis.client.adapters.ports import Port
+from artemis.client.adapters.serving import DRAIN_S, ServerOptions, server_options
 from artemis.client.checks import checked_checks
-from artemis.client.listings import Listing, Port, SharedListing, WorkerListing
-from artemis.client.serving import DRAIN_S, POLL_S, ServerOptions, server_options
-from artemis.client.supervisor import Supervisor, uvicorn_server
 from artemis.worker_ids import worker_instance
 
 logger = logging.getLogger("artemis.client")
 
-GUNICORN_STOP_S = 0.2
-"""If all processes get SIGTERM at once, as from systemd, Gunicorn needs this long to stop listening and repeat it."""
-
-SignalHandler = Callable[[int, FrameType | None], object] | int | None
 Lifespan = Callable[[object], AbstractAsyncContextManager[None]]
 
 
@@ -47,7 +38,7 @@ def register(
 ) -> Lifespan:
     """Create the ``lifespan`` of a Starlette or FastAPI application, which registers its server as one instance.
 
-    The instance is listed once ``port`` accepts connections, and stays listed while workers are replaced. On SIGTERM it
+    The instance is listed once the server serves ``port``, and stays listed while workers are replaced. On SIGTERM it
     is unregistered, and the server keeps serving for ``drain_s`` seconds. A second SIGTERM cuts this short.
 
     - ``port``, ``fields``: as in ``AsyncArtemisClient.local_instance``.
@@ -67,7 +58,7 @@ def register(
     own_port = _port_of(instance, port)
     if instance.ip and fields.get("ip") is None and fields.get("url") is None:
         # A server that listens only on loopback, as uvicorn does by default, must not be listed at another address.
-        own_port = Port([instance.ip], own_port.number)
+        own_port = Port(instance, [instance.ip], instance.port)
 
     return _lifespan(own_client, lambda: SharedListing(own_client, instance, options), own_port, drain_s)
 
@@ -108,112 +99,22 @@ def _port_of(instance: Instance, port: int | None) -> Port:
     url = urlsplit(instance.url or "")
     if not url.hostname:
         raise InvalidInput("instance.url", f"must be the URL of the application, not {instance.url!r}")
-    return Port(["127.0.0.1", "::1", url.hostname], port or url.port or (443 if url.scheme == "https" else 80))
+    return Port(instance, ["127.0.0.1", "::1", url.hostname], port)
 
 
 def _lifespan(client: AsyncArtemisClient, new_listing: Callable[[], Listing], port: Port, drain_s: float) -> Lifespan:
     @asynccontextmanager
-    async def run(app: object) -> AsyncIterator[None]:
+    async def registered(app: object) -> AsyncIterator[None]:
+        router = getattr(app, "router", None)
+        if getattr(router, "on_startup", None) or getattr(router, "on_shutdown", None):
+            logger.warning("an application with a lifespan does not run its on_event handlers; move them into it")
         async with client:
-            handler = signal.getsignal(signal.SIGTERM)
-            supervisor = Supervisor.detect(handler)
-            server = uvicorn_server(handler)
-            listing = new_listing()
-            registering = asyncio.create_task(_list_when_started(listing, port, supervisor, server))
-            signals = _StopSignals(listing, registering, supervisor, drain_s)
-            signals.is_stop = getattr(server, "should_exit", False)  # a signal has arrived during the import
-            is_replaced = False
+            run = ApplicationRun(new_listing(), port, drain_s)
+            has_failed = True
             try:
-                with signals.installed():
-                    yield
-                registering.cancel()
-                # The server has closed this worker's sockets, so an open port is the supervisor's or another worker's.
-                may_be_replaced = supervisor is not None and not (signals.is_stop or supervisor.has_stopped_listening())
-                is_replaced = may_be_replaced and await port.accepts()
-            finally:  # also after an error in the application's own lifespan
-                registering.cancel()
-                await listing.end(is_replaced=is_replaced)
+                yield
+                has_failed = False
+            finally:
+                await run.end(has_failed=has_failed)
 
-    return run
-
-
-async def _list_when_started(listing: Listing, port: Port, supervisor: Supervisor | None, server: Any) -> None:
-    """Register once uvicorn serves. Until then an open port is another process's, and this one may fail to bind it."""
-    await listing.join(is_supervised=supervisor is not None)
-    while not getattr(server, "started", True):  # noqa: ASYNC110 - uvicorn has no event for this
-        await asyncio.sleep(POLL_S)
-    if not getattr(server, "should_exit", False):
-        await listing.run(port, supervisor)
-
-
-class _StopSignals:
-    """Handles SIGTERM: unregister unless the server reloads, wait for ``drain_s`` seconds, then let the worker stop."""
-
-    def __init__(
-        self, listing: Listing, registering: asyncio.Task[None], supervisor: Supervisor | None, drain_s: float
-    ) -> None:
-        self._listing = listing
-        self._registering = registering
-        self._supervisor = supervisor
-        self._drain_s = drain_s
-        self._settle_s = GUNICORN_STOP_S if supervisor is not None and supervisor.is_gunicorn else 0.0
-        self._loop = asyncio.get_running_loop()
-        self._draining: asyncio.Task[None] | None = None
-        self._terminated_at: float | None = None
-        self._server_handlers: dict[int, SignalHandler] = {}
-        self.is_stop = False
-        """A signal has shown that the whole server stops."""
-
-    @contextmanager
-    def installed(self) -> Iterator[None]:
-        """Replace the server's signal handlers. Outside the main thread Python forbids that, so nothing is replaced."""
-        if threading.current_thread() is threading.main_thread():
-            # SIGINT is only noted, which matters only under a supervisor.
-            for number in (signal.SIGTERM, signal.SIGINT) if self._supervisor else (signal.SIGTERM,):
-                if (handler := signal.getsignal(number)) is not None:
-                    self._server_handlers[number] = handler
-                    signal.signal(number, self._on_signal)
-        try:
-            yield
-        finally:
-            for replaced, server_handler in self._server_handlers.items():
-                if signal.getsignal(replaced) == self._on_signal:
-                    signal.signal(replaced, server_handler)
-            if self._draining is not None:
-                self._draining.cancel()
-
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGINT:
-            self.is_stop = True
-            self._forward(number)
-        elif self._terminated_at is None:
-            self._terminated_at = time.monotonic()
-            self.is_stop = self.is_stop or self._supervisor is None or not self._supervisor.is_reloading()
-            self._loop.call_soon_threadsafe(self._start_drain)
-        elif time.monotonic() >= self._terminated_at + self._settle_s:
-            self._forward(number)
-
-    def _start_drain(self) -> None:
-        self._draining = asyncio.create_task(self._drain())
-
-    async def _drain(self) -> None:
-        self._registering.cancel()
-        if not self.is_stop and self._supervisor is not None:
-            await asyncio.sleep(self._settle_s)
-            self.is_stop = self.is_stop or bool(self._supervisor.has_stopped_listening())
-        if self._listing.registration is not None:
-            try:
-                if self.is_stop:
-                    await self._listing.unregister()
-                await asyncio.sleep(self._drain_s)
-            except ArtemisError as exc:
-                logger.warning("stopping, although the instance could not be unregistered: %s", exc)
-        self._forward(signal.SIGTERM)
-
-    def _forward(self, number: int) -> None:
-        handler = self._server_handlers[number]
-        if callable(handler):
-            handler(number, None)
-        else:
-            signal.signal(number, handler or signal.SIG_DFL)
-            signal.raise_signal(number)
+    return registered

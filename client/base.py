@@ -7,6 +7,7 @@ import random
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from typing import Any, Generic, Self, TypeVar
 
 import httpx
@@ -20,14 +21,16 @@ from artemis.client.connection.pool import HttpPool
 from artemis.client.connection.tokens import AccessToken
 from artemis.client.coordination.campaigns import CampaignHandle
 from artemis.client.coordination.keeper import DEFAULT_TTL_MS as SESSION_TTL_MS
+from artemis.client.coordination.key_view import reload_key_views
 from artemis.client.coordination.keys import KeysHandle, Value, to_bytes
 from artemis.client.coordination.locks import LockHandle, SessionHandle
-from artemis.client.environment import client_arguments, with_variable_name
+from artemis.client.environment import client_arguments, wants_memory, with_variable_name
 from artemis.client.local_instances import local_instance
 from artemis.client.parts import ClientParts
 from artemis.client.registration.calls import DEFAULT_TTL_MS
 from artemis.client.registration.registrations import RegistrationView
 from artemis.client.runtime.base import Environment, Runtime
+from artemis.client.runtime.blocking import run_sync
 from artemis.errors import InvalidInput
 from artemis.model import Instance
 
@@ -122,10 +125,16 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         """Create a client from the environment variables that the ``artemis`` command reads.
 
         They are ``ARTEMIS_SERVERS``, ``ARTEMIS_TOKEN`` or ``ARTEMIS_TOKEN_FILE``, ``ARTEMIS_CACERT``, ``ARTEMIS_CERT``
-        and ``ARTEMIS_KEY``. ``arguments`` are passed to the constructor, and take precedence.
+        and ``ARTEMIS_KEY``. ``arguments`` are passed to the constructor, and take precedence. With
+        ``ARTEMIS_SERVERS=memory://``, the client uses a registry in this process, which needs the extra ``testing``.
 
         Raises ``InvalidInput`` with the name of the variable or argument.
         """
+        if wants_memory(arguments):
+            # Imported on demand, because it loads the whole server.
+            registry = import_module("artemis.client.adapters.process_registry").process_registry()
+            client: Self = registry.new_client(cls, **arguments)
+            return client
         try:
             return cls(**client_arguments(arguments))
         except InvalidInput as exc:
@@ -199,6 +208,17 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         return self._lock_type(coordinator, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner)
 
 
-def access_token_of(client: BaseClient[Any, Any, Any, Any, Any, Any]) -> AccessToken:
+AnyClient = BaseClient[Any, Any, Any, Any, Any, Any]
+
+
+def reload_views(client: AnyClient, reader: AnyClient) -> None:
+    """Update the followed services and keys of ``client`` now, from any thread, through the blocking ``reader``."""
+    parts = client._parts
+    if not parts.runtime.is_closed:
+        run_sync(parts.followed.reload(reader._parts.connection))
+        run_sync(reload_key_views(parts.coordinator, reader._parts.coordinator))
+
+
+def access_token_of(client: AnyClient) -> AccessToken:
     """Return the token of a client, for the commands that are built on it."""
     return client._parts.factory.token

@@ -13,6 +13,8 @@ from artemis.text_files import parse_token
 
 PREFIX = "ARTEMIS_"
 DEFAULT_SERVER = "http://127.0.0.1:8080"
+MEMORY = "memory://"
+"""The value of ``ARTEMIS_SERVERS`` for a registry in the process's own memory."""
 _NAMES = ("SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
 _VARIABLE_OF = {
     "nodes": "ARTEMIS_SERVERS",
@@ -24,6 +26,14 @@ _VARIABLE_OF = {
 _MISSPELLING_RATIO = 0.88
 """Similarity from which a name counts as misspelled: ``SERVER`` and ``CA_CERT`` do, ``SERVER_PORT`` does not."""
 
+clusters_used: set[str] = set()
+"""The values of ``ARTEMIS_SERVERS`` that clients have been created with. The pytest plugin cannot redirect those."""
+
+
+def wants_memory(overrides: Mapping[str, Any]) -> bool:
+    """Whether ``from_env(**overrides)`` is to use the in-memory registry."""
+    return "nodes" not in overrides and os.environ.get("ARTEMIS_SERVERS", "").strip() == MEMORY
+
 
 def client_arguments(overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of a client: ``overrides``, and what the environment says about the others.
@@ -33,7 +43,11 @@ def client_arguments(overrides: Mapping[str, Any]) -> dict[str, Any]:
     values = {name: os.environ.get(PREFIX + name, "") for name in _NAMES}
     _refuse_misspellings([name for name in _NAMES if not values[name]])
 
-    arguments: dict[str, Any] = {"nodes": split_nodes((values["SERVERS"] or DEFAULT_SERVER).split())}
+    arguments: dict[str, Any] = {}
+    if "nodes" not in overrides:
+        servers = values["SERVERS"] or DEFAULT_SERVER
+        clusters_used.add(servers)
+        arguments["nodes"] = split_nodes(servers.split())
     if "token" not in overrides and "token_file" not in overrides:
         if values["TOKEN_FILE"]:
             arguments["token_file"] = values["TOKEN_FILE"]

@@ -1,11 +1,12 @@
-"""An adapter for requests that calls services by name, under the rules of ``service_calls``."""
+"""An adapter for requests that calls services by name, under the rules of ``adapters.service_calls``."""
 
 from __future__ import annotations
 
+import http.client
 import math
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Generator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, lru_cache
@@ -17,13 +18,11 @@ from urllib.request import getproxies
 import requests
 import urllib3
 from requests.adapters import DEFAULT_POOLSIZE, HTTPAdapter
-from requests.cookies import extract_cookies_to_jar
 from requests.utils import select_proxy
 from urllib3.connection import HTTPConnection
 
-from artemis.client.discovery.balancer import Strategy
-from artemis.client.runtime.blocking import run_sync
-from artemis.client.service_calls import (
+from artemis.client.adapters.service_calls import (
+    ERROR_STATUSES,
     KEEPALIVE_S,
     PARSED_MAX,
     Failure,
@@ -32,6 +31,9 @@ from artemis.client.service_calls import (
     check_client,
     service_id_of,
 )
+from artemis.client.adapters.targets import TARGET_HEADER
+from artemis.client.discovery.balancer import Strategy
+from artemis.client.runtime.blocking import run_sync
 from artemis.client.sync import ArtemisClient
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.weights import CANARY
@@ -51,7 +53,12 @@ _URL_PARTS = re.compile(r"([^:]*):?/?/?([^/?#]*)/?([^#]*)")
 class _Attempt:
     """What the adapter and urllib3's connection tell each other about one attempt."""
 
+    request: requests.PreparedRequest
+    """The caller's request, with the service name."""
+    path: str
+    """With the instance's base path, and with the query."""
     connect_timeout_s: float | None
+    target: str | None
     has_failed_to_connect: bool = False
 
 
@@ -61,8 +68,9 @@ _current_attempt: ContextVar[_Attempt | None] = ContextVar("artemis_attempt", de
 class ServiceAdapter(HTTPAdapter):
     """A transport adapter that calls services by name: ``session.mount("http://", ServiceAdapter(client))``.
 
-    ``prefer_zone``, ``strategy`` and ``rule`` are passed to ``ServiceView.pick``. The other arguments are those of
-    ``HTTPAdapter``, but ``max_retries`` must be 0. Closing the adapter does not close ``client``.
+    ``prefer_zone``, ``strategy`` and ``rule`` are passed to ``ServiceView.pick``. Responses with one of the
+    ``error_statuses`` count against their instance. The other arguments are those of ``HTTPAdapter``, but
+    ``max_retries`` must be 0. Closing the adapter does not close ``client``.
 
     Raises ``InvalidInput``.
     """
@@ -74,6 +82,7 @@ class ServiceAdapter(HTTPAdapter):
         prefer_zone: str | None = None,
         strategy: Strategy = "round-robin",
         rule: str | None = CANARY,
+        error_statuses: Collection[int] = ERROR_STATUSES,
         pool_connections: int = POOLS_MAX,
         pool_maxsize: int = DEFAULT_POOLSIZE,
         max_retries: int = 0,
@@ -87,7 +96,7 @@ class ServiceAdapter(HTTPAdapter):
                 "that has failed",
             )
         self._client = client
-        self._router = ServiceRouter(prefer_zone, strategy, rule)
+        self._router = ServiceRouter(prefer_zone, strategy, rule, error_statuses)
         self._pid = os.getpid()
         self._inherited_pools: list[object] = []
         """The parent process's pools. Closing them, even by garbage collection, takes locks that it may have held."""
@@ -125,23 +134,33 @@ class ServiceAdapter(HTTPAdapter):
                 headers = headers.copy()
                 del headers["Proxy-Authorization"]
         while True:
-            attempt = _Attempt(call.attempt_connect_s())
+            endpoint = call.endpoint
+            attempt = _Attempt(request, f"{endpoint.base_path}/{path}", call.attempt_connect_s(), endpoint.target)
             # urllib3 derives Host from the URL, unless the header is set.
             rewritten = requests.PreparedRequest()
             rewritten.method = request.method
-            rewritten.url = f"{call.endpoint.base_url}/{path}"
+            rewritten.url = f"{endpoint.base_url}/{path}"
             rewritten.headers = headers
             rewritten.body = request.body
             try:
                 response = self._send_attempt(attempt, rewritten, stream, timeout, verify, cert, proxies)
             except (requests.ConnectionError, requests.Timeout) as exc:
-                can_replay_body = isinstance(request.body, bytes | str | None)
-                failure = _classify(exc, attempt)
-                if not run_sync(call.retry(failure, request.method or "", can_replay_body=can_replay_body)):
+                if not _retry(call, _classify(exc, attempt), request):
                     raise type(exc)(call.describe(exc), request=request) from exc
+            except BaseException as exc:
+                call.interrupted(exc)
+                raise
             else:
-                _rewrite_response(response, request, call)
-                return response
+                if call.accept_response(response.status_code, response.headers):
+                    response.request = request  # a mocking library may have bypassed ``build_response``
+                    response.url = request.url or ""
+                    if "location" in response.raw.headers:  # much faster to search than response.headers
+                        response.headers["Location"] = call.rewrite_location(response.headers["location"], response.url)
+                    _observe_body(response.raw, call)
+                    return response
+                response.close()
+                if not _retry(call, Failure.MISDIRECTED, request):
+                    raise requests.ConnectionError(call.describe_misdirection(), request=request)
 
     def _send_attempt(self, attempt: _Attempt | None, *arguments: Any) -> requests.Response:
         token = _current_attempt.set(attempt)
@@ -155,6 +174,18 @@ class ServiceAdapter(HTTPAdapter):
         pool: Any = super().get_connection_with_tls_context(*arguments, **options)
         pool.ConnectionCls = _extend_connection_class(pool.ConnectionCls)
         return pool
+
+    def request_url(self, request: requests.PreparedRequest, proxies: Any) -> str:
+        """Return the target of the request line. The inherited method parses the URL three times."""
+        attempt = _current_attempt.get()
+        if attempt is None or proxies or attempt.path.startswith("//"):
+            return super().request_url(request, proxies)
+        return attempt.path
+
+    def build_response(self, req: requests.PreparedRequest, resp: Any) -> requests.Response:
+        """Make a response belong to the service name, which the session uses for cookies, credentials and redirects."""
+        attempt = _current_attempt.get()
+        return super().build_response(req if attempt is None else attempt.request, resp)
 
     def _replace_inherited_pools(self) -> None:
         """Give a forked child its own connections. It would otherwise read responses that are meant for its parent."""
@@ -198,6 +229,13 @@ class _Connection(HTTPConnection):
         self.timeout = send_timeout
         self.sock.settimeout(urllib3.Timeout.resolve_default_timeout(send_timeout))
 
+    def endheaders(self, *arguments: Any, **options: Any) -> None:
+        """Add the target here, because a copy of the request's headers would add 1 % to a call."""
+        attempt = _current_attempt.get()
+        if attempt is not None and attempt.target:
+            http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.target)
+        super().endheaders(*arguments, **options)
+
     def getresponse(self) -> Any:
         response = super().getresponse()
         self._used_at = monotonic()
@@ -206,6 +244,44 @@ class _Connection(HTTPConnection):
     @property
     def is_connected(self) -> bool:
         return monotonic() - self._used_at < KEEPALIVE_S and super().is_connected
+
+
+class _Body(urllib3.HTTPResponse):
+    """A response that tells its call how its body has ended. requests reads every body through ``stream``."""
+
+    service_call: ServiceCall
+    _is_reading = False
+
+    def stream(self, *arguments: Any, **options: Any) -> Generator[bytes, None, None]:
+        try:
+            self._is_reading = True
+            for chunk in super().stream(*arguments, **options):
+                self._is_reading = False
+                yield chunk
+                self._is_reading = True
+        except BaseException as exc:
+            self.service_call.interrupted(exc, is_transport_error=isinstance(exc, urllib3.exceptions.HTTPError))
+            raise
+        self.service_call.completed()
+
+    def close(self) -> None:
+        if not self._is_reading:  # urllib3 itself closes a truncated response, before it raises the error
+            self.service_call.abandoned()
+        super().close()
+
+
+def _observe_body(raw: Any, call: ServiceCall) -> None:
+    """Move a response to the class ``_Body``. urllib3 has no hook for the class of its responses."""
+    if raw.__class__ is urllib3.HTTPResponse:
+        raw.service_call = call  # type: ignore[attr-defined]
+        raw.__class__ = _Body
+    else:  # from a mocking library
+        call.completed()
+
+
+def _retry(call: ServiceCall, failure: Failure, request: requests.PreparedRequest) -> bool:
+    can_replay_body = isinstance(request.body, bytes | str | None)
+    return run_sync(call.retry(failure, request.method or "", can_replay_body=can_replay_body))
 
 
 @cache
@@ -241,18 +317,6 @@ def _explicit_proxies(url: str, proxies: Mapping[str, str]) -> dict[str, str]:
     environment = getproxies()
     proxy = select_proxy(url, {key: value for key, value in proxies.items() if environment.get(key) != value})
     return {"all": proxy} if proxy else {}
-
-
-def _rewrite_response(response: requests.Response, request: requests.PreparedRequest, call: ServiceCall) -> None:
-    """Make ``response`` belong to the service name, which the session uses for cookies, credentials and redirects."""
-    response.request = request
-    response.url = request.url or ""
-    received = response.raw.headers  # much faster to search than response.headers
-    if "set-cookie" in received:
-        response.cookies.clear()
-        extract_cookies_to_jar(response.cookies, request, response.raw)  # type: ignore[no-untyped-call]
-    if "location" in received:
-        response.headers["Location"] = call.rewrite_location(response.headers["location"], response.url)
 
 
 def _classify(error: requests.RequestException, attempt: _Attempt) -> Failure:

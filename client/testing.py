@@ -12,13 +12,14 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
-from typing import Any
+from typing import Any, TypeVar
 
 import httpx
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.client import ArtemisClient, AsyncArtemisClient
+from artemis.client.base import AnyClient
 from artemis.client.checks import ReportedVerdict
 from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
@@ -54,27 +55,54 @@ _RESULTS: dict[str, tuple[ResultKind, ProbeReason | None, int]] = {
     "failing": ("fail", "refused", 0),
 }
 
+ClientT = TypeVar("ClientT", bound=AnyClient)
+
 
 class MemoryRegistry:
     """A registry for one test. Threads and event loops may share it, and it has any number of clients."""
 
+    _url = URL
+
     def __init__(self) -> None:
         self.available = True
         """Set to False to simulate an outage, in which no client can connect."""
-        self._node = _Node()
-        settings = HttpSettings(checks=CheckSettings(networks=_ALL_NETWORKS))
-        self._app = httpx.ASGITransport(create_app(self._node, settings, now_ms=lambda: int(time.time() * 1000)))
+        self._start_node(_Node())
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="artemis-memory-registry", daemon=True)
         self._thread.start()
 
+    def _start_node(self, node: _Node) -> None:
+        self._node = node
+        settings = HttpSettings(checks=CheckSettings(networks=_ALL_NETWORKS))
+        self._app = httpx.ASGITransport(create_app(node, settings, now_ms=lambda: int(time.time() * 1000)))
+
+    @property
+    def revision(self) -> int:
+        return self._node.registry.revision
+
+    def reset(self) -> None:
+        """Remove everything, and end an outage. Revisions keep growing, so that clients discard what they cached."""
+        self._start_node(_Node(continues_revisions=True))
+        self.available = True
+        self.after_operation()
+
+    def after_operation(self) -> None:
+        """For subclasses: runs in the caller's thread after each request or method that may have changed the state."""
+
+    def in_this_process(self) -> MemoryRegistry:
+        """For subclasses: return the registry that handles requests here. Its thread does not survive a fork."""
+        return self
+
+    def new_client(self, kind: type[ClientT], **options: Any) -> ClientT:
+        return kind([self._url], transport=_Transport(self), **options)
+
     def client(self, **options: Any) -> ArtemisClient:
         """Create a client of this registry. ``options`` are passed to ``ArtemisClient``."""
-        return ArtemisClient([URL], transport=_Transport(self), **options)
+        return self.new_client(ArtemisClient, **options)
 
     def async_client(self, **options: Any) -> AsyncArtemisClient:
         """Create an asyncio client of this registry. ``options`` are passed to ``AsyncArtemisClient``."""
-        return AsyncArtemisClient([URL], transport=_Transport(self), **options)
+        return self.new_client(AsyncArtemisClient, **options)
 
     def advance(self, seconds: float) -> None:
         """Advance the lease clock as if no client had sent a heartbeat. Instances and locks with a shorter TTL expire.
@@ -82,6 +110,7 @@ class MemoryRegistry:
         A client that still keeps such an instance registers it again with its next heartbeat.
         """
         asyncio.run_coroutine_threadsafe(self._node.advance(round(seconds * 1000)), self._loop).result()
+        self.after_operation()
 
     def set_health(self, instance: Instance, verdict: ReportedVerdict, *, name: str | None = None) -> None:
         """Give the probed check ``name`` of an instance this verdict, or all its probed checks.
@@ -91,6 +120,7 @@ class MemoryRegistry:
         if verdict not in _RESULTS:
             raise InvalidInput("verdict", f"must be passing, warning or failing, not {verdict!r}")
         asyncio.run_coroutine_threadsafe(self._node.set_health(instance, verdict, name), self._loop).result()
+        self.after_operation()
 
     def lose_lock(self, name: str) -> None:
         """Take a lock from its holders, and give it to the next waiters. Primaries hold the lock ``primary/SERVICE``.
@@ -146,13 +176,19 @@ class _Transport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         self._registry = registry
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
+        memory = self._registry.in_this_process()
         try:
-            return self._registry.answer(request, request.read()).result()
+            response = memory.answer(request, request.read()).result()
         except CancelledError:
             raise httpx.ReadError("the registry in memory was closed", request=request) from None
+        memory.after_operation()
+        return response
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        return await asyncio.wrap_future(self._registry.answer(request, await request.aread()))
+        memory = self._registry.in_this_process()
+        response = await asyncio.wrap_future(memory.answer(request, await request.aread()))
+        memory.after_operation()
+        return response
 
 
 class _Node:
@@ -160,8 +196,10 @@ class _Node:
 
     node_id = NODE_ID
 
-    def __init__(self) -> None:
+    def __init__(self, *, continues_revisions: bool = False) -> None:
         self.registry = Registry()
+        if continues_revisions:  # as after a restore, they begin above those of any earlier registry
+            self.registry.start_new_cluster(self.registry.log_format, saved_at_ms=0)
         self._clock_ms = 1
         self._seq = 0
         self._listeners: list[Callable[[int], None]] = []

@@ -1,39 +1,34 @@
-"""httpx transports that call services by name, under the rules of ``service_calls``."""
+"""Transports for httpx and httpx2 that call services by name, under the rules of ``adapters.service_calls``."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Collection
 
 import httpx
 
-from artemis.client.aio import AsyncArtemisClient
-from artemis.client.connection.options import is_of_httpx2
-from artemis.client.discovery.balancer import Strategy
-from artemis.client.runtime.blocking import run_sync
-from artemis.client.service_calls import (
-    KEEPALIVE_S,
-    Endpoint,
-    Failure,
-    NoUsableUrl,
-    ServiceCall,
+from artemis.client.adapters.httpx_library import HttpxLibrary, library_of
+from artemis.client.adapters.service_calls import (
+    ERROR_STATUSES,
     ServiceRouter,
     check_client,
     service_id_of,
 )
+from artemis.client.aio import AsyncArtemisClient
+from artemis.client.discovery.balancer import Strategy
+from artemis.client.runtime.blocking import run_sync
 from artemis.client.sync import ArtemisClient
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.weights import CANARY
 
-_LIMITS = httpx.Limits(max_connections=100, max_keepalive_connections=20, keepalive_expiry=KEEPALIVE_S)
-
 
 class ServiceTransport(httpx.BaseTransport):
-    """An ``httpx.Client`` transport that calls services by name.
+    """A transport for ``httpx.Client`` or ``httpx2.Client`` that calls services by name.
 
-    ``prefer_zone``, ``strategy`` and ``rule`` are passed to ``ServiceView.pick``. ``transport`` sends the requests;
-    pass an ``httpx.HTTPTransport`` to configure certificates, limits or HTTP/2. Closing this transport does not
-    close ``client``.
+    ``prefer_zone``, ``strategy`` and ``rule`` are passed to ``ServiceView.pick``. Responses with one of the
+    ``error_statuses`` count against their instance. ``transport`` sends the requests; pass an ``HTTPTransport`` to
+    configure certificates, limits or HTTP/2. Closing this transport does not close ``client``.
 
     Raises ``InvalidInput``.
     """
@@ -45,6 +40,7 @@ class ServiceTransport(httpx.BaseTransport):
         prefer_zone: str | None = None,
         strategy: Strategy = "round-robin",
         rule: str | None = CANARY,
+        error_statuses: Collection[int] = ERROR_STATUSES,
         transport: httpx.BaseTransport | None = None,
     ) -> None:
         check_client(client, ArtemisClient)
@@ -52,44 +48,57 @@ class ServiceTransport(httpx.BaseTransport):
             raise InvalidInput("transport", f"must be a blocking httpx transport, not {type(transport).__name__}")
         self._client = client
         self._custom_transport = transport
-        self._router = ServiceRouter(prefer_zone, strategy, rule)
-        self._default_transports: dict[int, httpx.BaseTransport] = {}
-        """By process id. An inherited one is never closed, because the parent still uses its connections."""
+        self._router = ServiceRouter(prefer_zone, strategy, rule, error_statuses)
+        self._transports: dict[tuple[int, HttpxLibrary], httpx.BaseTransport] = {}
+        """By process id and library. An inherited one is never closed, because the parent uses its connections."""
 
-    def _transport(self) -> httpx.BaseTransport:
+    def _transport(self, library: HttpxLibrary) -> httpx.BaseTransport:
         """Return the transport of this process. It is created late, because gevent may have yet to patch ``ssl``."""
-        if self._custom_transport is not None:
-            return self._custom_transport
-        pid = os.getpid()
-        if pid not in self._default_transports:
-            self._default_transports.setdefault(pid, httpx.HTTPTransport(limits=_LIMITS))
-        return self._default_transports[pid]
+        key = (os.getpid(), library)
+        if key not in self._transports:
+            transport = self._custom_transport
+            if transport is None:
+                transport = library.module.HTTPTransport(limits=library.limits)
+            library.check_transport(transport)
+            self._transports.setdefault(key, transport)
+        return self._transports[key]
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` to an instance of the service that its URL names."""
+        library = library_of(type(request))  # type: ignore[arg-type]
+        transport = self._transport(library)
         url = request.url
-        service_id = _service_id_of(request)
+        service_id = service_id_of(url.scheme, url.host, url.port)
         if service_id is None:
-            return self._transport().handle_request(request)
+            return transport.handle_request(request)
         try:
             call = self._router.begin(service_id, url.scheme)
             if call is None:
                 call = self._router.begin_first(service_id, url.scheme, self._client.follow(service_id))
         except ArtemisError as exc:
-            raise _no_instance_error(exc) from exc
+            raise library.no_instance_error(exc) from exc
         while True:
             try:
-                response = self._transport().handle_request(_rewrite_request(request, call))
-            except httpx.TransportError as exc:
-                run_sync(_retry_or_raise(request, call, exc))
+                response = transport.handle_request(library.rewrite_request(request, call))
+            except library.module.TransportError as exc:
+                run_sync(library.retry_or_raise(request, call, exc))
+            except BaseException as exc:
+                call.interrupted(exc)
+                raise
             else:
-                return _rewrite_response(response, request, call)
+                if call.accept_response(response.status_code, response.headers):
+                    return library.deliver(response, request, call, library.blocking_body)
+                response.close()
+                run_sync(library.retry_misdirected(request, call))
 
     def close(self) -> None:
         """Close the connections to services."""
-        transport = self._custom_transport or self._default_transports.get(os.getpid())
-        if transport is not None:
-            transport.close()
+        if self._custom_transport is not None:
+            self._custom_transport.close()
+            return
+        for (pid, _), transport in list(self._transports.items()):
+            if pid == os.getpid():
+                transport.close()
 
 
 class AsyncServiceTransport(httpx.AsyncBaseTransport):
@@ -102,124 +111,67 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         prefer_zone: str | None = None,
         strategy: Strategy = "round-robin",
         rule: str | None = CANARY,
+        error_statuses: Collection[int] = ERROR_STATUSES,
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         check_client(client, AsyncArtemisClient)
         if transport and not hasattr(transport, "handle_async_request"):
             raise InvalidInput("transport", f"must be an asynchronous httpx transport, not {type(transport).__name__}")
         self._client = client
-        self._transport = transport or httpx.AsyncHTTPTransport(limits=_LIMITS)
-        self._is_custom = transport is not None
+        self._custom_transport = transport or None
+        self._transports: dict[HttpxLibrary, httpx.AsyncBaseTransport] = {}
+        if self._custom_transport is None:
+            self._add_transport(library_of(httpx.Request))  # now, because loading certificates blocks the event loop
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._router = ServiceRouter(prefer_zone, strategy, rule)
+        self._router = ServiceRouter(prefer_zone, strategy, rule, error_statuses)
+
+    def _add_transport(self, library: HttpxLibrary) -> httpx.AsyncBaseTransport:
+        transport = self._custom_transport or library.module.AsyncHTTPTransport(limits=library.limits)
+        library.check_transport(transport)
+        self._transports[library] = transport
+        return transport
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` to an instance of the service that its URL names."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._move_to(loop)
+        library = library_of(type(request))  # type: ignore[arg-type]
+        transport = self._transports.get(library) or self._add_transport(library)
         url = request.url
-        service_id = _service_id_of(request)
+        service_id = service_id_of(url.scheme, url.host, url.port)
         if service_id is None:
-            return await self._transport.handle_async_request(request)
+            return await transport.handle_async_request(request)
         try:
             call = self._router.begin(service_id, url.scheme)
             if call is None:
                 call = self._router.begin_first(service_id, url.scheme, await self._client.follow(service_id))
         except ArtemisError as exc:
-            raise _no_instance_error(exc) from exc
+            raise library.no_instance_error(exc) from exc
         while True:
             try:
-                response = await self._transport.handle_async_request(_rewrite_request(request, call))
-            except httpx.TransportError as exc:
-                await _retry_or_raise(request, call, exc)
+                response = await transport.handle_async_request(library.rewrite_request(request, call))
+            except library.module.TransportError as exc:
+                await library.retry_or_raise(request, call, exc)
+            except BaseException as exc:
+                call.interrupted(exc)
+                raise
             else:
-                return _rewrite_response(response, request, call)
+                if call.accept_response(response.status_code, response.headers):
+                    return library.deliver(response, request, call, library.async_body)
+                await response.aclose()
+                await library.retry_misdirected(request, call)
 
     def _move_to(self, loop: asyncio.AbstractEventLoop) -> None:
-        if self._loop is not None and self._loop.is_closed() and not self._is_custom:
-            self._transport = httpx.AsyncHTTPTransport(limits=_LIMITS)  # the old connections have ended with their loop
+        if self._loop is not None and self._loop.is_closed():
+            self._transports = {}  # the old connections have ended with their loop
         self._router.forget_views()
         self._loop = loop
 
     async def aclose(self) -> None:
         """Close the connections to services."""
-        await self._transport.aclose()
-
-
-class _InstanceUrl(httpx.URL):
-    """A URL that is parsed only on demand, which would add 5 % to a call.
-
-    httpx's own transports read just the four parts that this class has as plain attributes.
-    """
-
-    raw_scheme = b""
-    raw_host = b""
-    port: int | None = None
-    raw_path = b""
-
-    def __init__(self, endpoint: Endpoint, raw_path: bytes) -> None:
-        self.raw_scheme = endpoint.scheme.encode()
-        self.raw_host = endpoint.host.encode()
-        self.port = endpoint.explicit_port
-        self.raw_path = endpoint.base_path.encode() + raw_path
-        self._origin = (endpoint.scheme, endpoint.authority)
-
-    def __getattr__(self, name: str) -> object:
-        """Parse the URL when a method of the base class first misses its state."""
-        if not name.startswith("__"):
-            scheme, authority = self._origin
-            super().__init__(f"{scheme}://{authority}{self.raw_path.decode()}")
-        return super().__getattribute__(name)
-
-
-def _service_id_of(request: httpx.Request) -> str | None:
-    if type(request) is not httpx.Request and is_of_httpx2(request):
-        raise TypeError("Artemis's service transports work with httpx, not with httpx2; use a client of httpx")
-    url = request.url
-    return service_id_of(url.scheme, url.host, url.port)
-
-
-def _no_instance_error(error: ArtemisError) -> httpx.TransportError:
-    if isinstance(error, NoUsableUrl):
-        return httpx.UnsupportedProtocol(str(error))
-    return httpx.ConnectError(str(error))
-
-
-def _rewrite_request(request: httpx.Request, call: ServiceCall) -> httpx.Request:
-    """Return a copy of ``request`` that is addressed to the call's endpoint, with its share of the connect timeout."""
-    url = request.url
-    extensions = request.extensions
-    if timeouts := extensions.get("timeout"):
-        call.connect_timeout_s = timeouts.get("connect")
-        extensions = {**extensions, "timeout": {**timeouts, "connect": call.attempt_connect_s()}}
-    rewritten = httpx.Request(
-        request.method, url, headers=request.headers, stream=request.stream, extensions=extensions
-    )
-    rewritten.url = _InstanceUrl(call.endpoint, url.raw_path)
-    # Replace the header only if it is the one that httpx derives from the URL. The first test is a faster shortcut.
-    if (b"Host", url.raw_host) in request.headers.raw or request.headers.get("host") == url.netloc.decode():
-        rewritten.headers["Host"] = call.endpoint.authority
-    return rewritten
-
-
-def _rewrite_response(response: httpx.Response, request: httpx.Request, call: ServiceCall) -> httpx.Response:
-    if "location" in response.headers:
-        response.headers["location"] = call.rewrite_location(response.headers["location"], str(request.url))
-    return response
-
-
-async def _retry_or_raise(request: httpx.Request, call: ServiceCall, error: httpx.TransportError) -> None:
-    can_replay_body = isinstance(request.stream, httpx.ByteStream)
-    if not await call.retry(_classify(error), request.method, can_replay_body=can_replay_body):
-        raise type(error)(call.describe(error)) from error
-
-
-def _classify(error: httpx.TransportError) -> Failure:
-    if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
-        return Failure.NOT_SENT
-    if isinstance(error, httpx.NetworkError | httpx.RemoteProtocolError):
-        return Failure.BROKEN
-    if isinstance(error, httpx.PoolTimeout | httpx.UnsupportedProtocol | httpx.LocalProtocolError):
-        return Failure.LOCAL
-    return Failure.NO_RESPONSE
+        if self._custom_transport is not None:
+            await self._custom_transport.aclose()
+            return
+        for transport in list(self._transports.values()):
+            await transport.aclose()

@@ -46,6 +46,16 @@ async def follow_keys(client: Coordinator, prefix: str, *, persist: bool) -> Key
     return view
 
 
+async def reload_key_views(client: Coordinator, reader: Coordinator) -> None:
+    """Read the keys of all views of ``client`` now, through another client."""
+    for prefix, view in list(client.key_views.items()):
+        state = await read_keys(reader, KeyCursor(reader.factory, prefix, None))
+        with client.runtime.lock:
+            if state.revision >= view._revision:
+                view._reloaded_revision = state.revision
+                view._apply(state)
+
+
 async def _first_state(client: Coordinator, cursor: KeyCursor, disk_cache: KeyCache | None) -> tuple[KeyState, float]:
     """Read the keys from a node, or from ``disk_cache`` during an outage. Return them with their age in seconds."""
     stored = None if disk_cache is None else await client.runtime.run_file_io(disk_cache.load)
@@ -77,6 +87,8 @@ class KeyView(Mapping[str, KeyEntry]):
         self.prefix = prefix
         self._runtime = client.runtime
         self._disk_cache: KeyCache | None = None
+        self._reloaded_revision = 0
+        """The revision that ``reload_key_views`` has reached ahead of the watch."""
         self._apply(state)
         self._confirmed_at -= age_s
         self._follower = Follower(
@@ -133,7 +145,9 @@ class KeyView(Mapping[str, KeyEntry]):
         return f"<KeyView {self.prefix!r} {len(self._entries)} keys, {self._age_s:.0f} s old>"
 
     async def _on_event(self, event: KeyState | KeyChanges) -> None:
-        self._apply(event)
+        with self._runtime.lock:
+            if event.revision >= self._reloaded_revision:
+                self._apply(event)
         await self._save()
 
     async def _save(self) -> None:

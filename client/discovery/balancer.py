@@ -8,28 +8,26 @@ from __future__ import annotations
 import math
 import random
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import accumulate, count
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Generic, Literal, TypeVar
 
-from artemis.backoff import doubled
+from artemis.client.discovery.outliers import Address, FailureTracker, address_of
 from artemis.client.results import RoutedGroup
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
 from artemis.region_ids import suffix_of
 from artemis.weights import Rule, TrafficSplit, WeightedGroup, group_name, integer_weights, own_weight
 
-Strategy = Literal["round-robin", "random", "least-recently-failed"]
-STRATEGIES: tuple[Strategy, ...] = ("round-robin", "random", "least-recently-failed")
+Strategy = Literal["round-robin", "random", "least-recently-failed", "least-requests"]
+STRATEGIES: tuple[Strategy, ...] = ("round-robin", "random", "least-recently-failed", "least-requests")
 
-AVOID_BASE_S = 1.0
-"""An instance is avoided for this many seconds after a failure, and twice as long after each further one."""
-AVOID_MAX_S = 30.0
+COMPARED_INSTANCES = 4
+"""``least-requests`` compares this many random instances, so that its cost does not grow with the service."""
 GROUP_WEIGHT_MAX = 1_000_000
 """Resolution of the shares of a rule's groups."""
 
 T = TypeVar("T")
-Address = str | tuple[str, int] | InstanceKey
 
 
 def check_strategy(strategy: object) -> None:
@@ -38,63 +36,8 @@ def check_strategy(strategy: object) -> None:
         raise InvalidInput("strategy", f"must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
 
 
-def address_of(instance: Instance) -> Address:
-    """Return what a failure of ``instance`` counts for. The workers of one server are instances with one address."""
-    if instance.url:
-        return instance.url.rstrip("/")
-    if instance.ip:
-        return instance.ip, instance.port
-    return key_of(instance)
-
-
 def _was_tried(instance: Instance, tried: Collection[Address]) -> bool:
     return address_of(instance) in tried or key_of(instance) in tried
-
-
-class _Failure(NamedTuple):
-    at: float
-    avoid_s: float
-
-
-class FailureTracker:
-    """Tracks the latest failure at each address, and how long to avoid the instances there."""
-
-    def __init__(self) -> None:
-        self._latest: dict[Address, _Failure] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._latest)
-
-    def report(self, instance: Instance, now: float, took_s: float = 0.0) -> None:
-        """Record the failure of a call that began ``took_s`` seconds ago.
-
-        The backoff doubles only if the call began shortly after the previous backoff ended. So concurrent failures
-        count once, and a host that lets each call time out is avoided longer each time.
-        """
-        address = address_of(instance)
-        began = now - took_s
-        latest = self._latest.get(address)
-        avoid_s = AVOID_BASE_S
-        if latest is not None and began < latest.at + 4 * latest.avoid_s:
-            was_avoided = began < latest.at + latest.avoid_s
-            avoid_s = latest.avoid_s if was_avoided else doubled(latest.avoid_s, AVOID_MAX_S)
-        self._latest[address] = _Failure(now, avoid_s)
-
-    def last_failure_at(self, instance: Instance) -> float:
-        """Return the time of the latest failure at the instance's address, or minus infinity."""
-        latest = self._latest.get(address_of(instance))
-        return -math.inf if latest is None else latest.at
-
-    def avoids(self, instance: Instance, now: float) -> bool:
-        """Whether the instance's address is still in its backoff period."""
-        latest = self._latest.get(address_of(instance))
-        return latest is not None and now < latest.at + latest.avoid_s
-
-    def retain(self, instances: Iterable[Instance]) -> None:
-        """Forget the failures at addresses that none of ``instances`` has."""
-        if self._latest:
-            addresses = set(map(address_of, instances))
-            self._latest = {address: latest for address, latest in self._latest.copy().items() if address in addresses}
 
 
 class WeightedRoundRobin(Generic[T]):
@@ -118,7 +61,8 @@ class WeightedRoundRobin(Generic[T]):
         self._counter = count(random.randrange(self._total or 1))
 
     def next_item(self) -> T:
-        return self._at(next(self._counter) * self._step % self._total)
+        point = next(self._counter) * self._step % self._total
+        return self.items[point] if self._total == len(self.items) else self._at(point)  # equal weights are usual
 
     def random_item(self) -> T:
         return self._at(random.randrange(self._total))
@@ -135,6 +79,13 @@ class Balancer:
         self.failover_regions = failover_regions
         self._zones = set(map(self._zone_of, instances.values()))
         self._rotations: dict[tuple[bool, str], WeightedRoundRobin[Instance]] = {}
+        self._addresses: frozenset[Address] | None = None
+
+    def addresses(self) -> frozenset[Address]:
+        """Return the addresses of the instances that get calls."""
+        if self._addresses is None:
+            self._addresses = frozenset(map(address_of, self._rotation(False, "").items))
+        return self._addresses
 
     def reset_rotations(self) -> None:
         """Make each rotation begin again at a random position."""
@@ -166,7 +117,7 @@ class Balancer:
         If all have failed recently, return the one that failed longest ago.
         """
 
-        all_eligible = not failures and not tried
+        all_eligible = not failures.has_ejected and not tried
 
         def is_eligible(instance: Instance) -> bool:
             return all_eligible or (not _was_tried(instance, tried) and not failures.avoids(instance, now))
@@ -179,6 +130,8 @@ class Balancer:
                 # A skipped instance's slot is consumed, so the others share its load evenly.
                 for _ in rotation.items:
                     if is_eligible(instance := draw()):
+                        if strategy == "least-requests":
+                            return _least_loaded(instance, rotation, failures, is_eligible)
                         return instance
             if found := _least_recently_failed(filter(is_eligible, rotation.items), failures):
                 return found
@@ -187,7 +140,7 @@ class Balancer:
 
     def next_instance(self, any_status: bool) -> Instance | None:
         """Pick by round robin, without regard to zones and failures."""
-        rotation = self._rotation(any_status, "")
+        rotation = self._rotations.get((any_status, "")) or self._rotation(any_status, "")
         return rotation.next_item() if rotation.items else None
 
     def _rotation(self, any_status: bool, zone: str) -> WeightedRoundRobin[Instance]:
@@ -226,13 +179,13 @@ class RouteBalancer:
         """Pick like ``Balancer.pick``. If the chosen group has no working instance, another group with a share stands
         in. A group without a share never does."""
         rotation = self._rotation(any_status)
-        draw = rotation.next_item if strategy == "round-robin" else rotation.random_item
+        draw = rotation.next_item if strategy in ("round-robin", "least-requests") else rotation.random_item
         avoided: list[Instance] = []
         for group in _first_then_others(draw(), rotation):
             found = group.pick(strategy, zone_id, failures, now, any_status=any_status, tried=tried)
             if found is None:
                 continue
-            if not failures or not failures.avoids(found, now):
+            if not failures.has_ejected or not failures.avoids(found, now):
                 return found
             avoided.append(found)
         return _least_recently_failed(avoided, failures)
@@ -273,6 +226,24 @@ def _rule_of(name: str, groups: Iterable[RoutedGroup], instances: Iterable[Insta
         return next((each for each in with_slash if path.endswith(f"/{each}")), path.rpartition("/")[2])
 
     return Rule(name, tuple(WeightedGroup(g.path, name_of(g.path), g.weight, g.instance_ids) for g in groups))
+
+
+def _least_loaded(
+    drawn: Instance,
+    rotation: WeightedRoundRobin[Instance],
+    failures: FailureTracker,
+    is_eligible: Callable[[Instance], bool],
+) -> Instance:
+    """Return ``drawn`` if it is idle, and otherwise the instance of a sample with the fewest calls for its weight."""
+
+    def load(instance: Instance) -> float:
+        # The new call counts too. Otherwise any idle instance would win, however low its weight.
+        return (failures.calls_in_flight(instance) + 1) / max(1, own_weight(instance))
+
+    if not failures.calls_in_flight(drawn):
+        return drawn
+    sample = random.sample(rotation.items, min(COMPARED_INSTANCES, len(rotation.items)))
+    return min([drawn, *filter(is_eligible, sample)], key=load)
 
 
 def _least_recently_failed(instances: Iterable[Instance], failures: FailureTracker) -> Instance | None:

@@ -61,6 +61,14 @@ class FollowedServices:
         recheck = partial(self._recheck, cached)
         return ServiceView(cached, self._cache, self._follower, recheck, any_status=any_status, clock=runtime.clock)
 
+    async def reload(self, connection: Connection) -> None:
+        """Read all services now, through the ``connection`` of another client."""
+        calls = ServiceCalls(connection.factory, None, None)
+        for cached in self._cache.services():
+            read = await connection.call(calls.lookup(cached.service_id, "linearizable", None))
+            with self._runtime.lock:
+                cached.apply_read(read, read.revision or 0, None, self._runtime.clock())
+
     async def _recheck(self, cached: CachedService) -> None:
         """Read a service again, unless the cache is fresh or a read has recently been tried.
 

@@ -18,8 +18,9 @@ from dataclasses import dataclass
 from artemis.client.connection.call import is_other_cluster
 from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN, WAIT_S, Cursor, WatchRequest
 from artemis.client.connection.responses import Compacted, WatchResult
-from artemis.client.discovery.balancer import Balancer, FailureTracker, RouteBalancer
+from artemis.client.discovery.balancer import Balancer, RouteBalancer
 from artemis.client.discovery.calls import ServiceCalls
+from artemis.client.discovery.outliers import FailureTracker
 from artemis.client.errors import Refused
 from artemis.client.results import Consistency, RoutedGroup, Service, Services, WatchChanges, WatchedChange
 from artemis.client.runtime.base import Event
@@ -72,6 +73,7 @@ class CachedService:
     def on_fork(self) -> None:
         """Prepare the entry for its first use in a forked child."""
         self._is_inherited = True
+        self.failures.on_fork()
         # At the parent's position, all short-lived workers would pick the same instance.
         self.balancer.reset_rotations()
         self._build_rules()
@@ -187,6 +189,9 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
 
     def __len__(self) -> int:
         return len(self._services)
+
+    def services(self) -> list[CachedService]:
+        return list(self._services.values())
 
     def get_or_add(self, service_id: str) -> CachedService:
         """Return the cache entry of a service, creating it if necessary. Raises ``InvalidInput``."""

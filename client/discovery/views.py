@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from artemis.client.connection.follower import Follower
-from artemis.client.discovery.balancer import Address, Strategy, address_of, check_strategy
+from artemis.client.discovery.balancer import Strategy, check_strategy
+from artemis.client.discovery.outliers import Address, address_of
 from artemis.client.discovery.service_cache import CachedService, ServiceCache
 from artemis.client.errors import NoInstance
 from artemis.model import Instance, canonical, is_available, key_of
@@ -37,7 +38,9 @@ class ServiceView:
         self.recheck = recheck
         """For the adapters: updates the view from a node, after all known instances have failed."""
         self._any_status = any_status
-        self._clock = clock
+        self.failures = service.failures
+        """For the adapters, which record the outcome of each call there, with times from ``clock``."""
+        self.clock = clock
 
     @property
     def service_id(self) -> str:
@@ -73,7 +76,7 @@ class ServiceView:
 
     @property
     def _age_s(self) -> float:
-        return max(0.0, self._clock() - self._service.confirmed_at)
+        return max(0.0, self.clock() - self._service.confirmed_at)
 
     @property
     def stale(self) -> bool:
@@ -86,8 +89,9 @@ class ServiceView:
         """Choose an instance that has not failed recently; see ``report_failure``.
 
         - ``prefer_zone``: choose from this zone if it has a working instance.
-        - ``strategy``: ``round-robin``, ``random`` or ``least-recently-failed``. The first two honour the metadata
-          entry ``weight``, an integer from 0 to 10,000 that defaults to 1.
+        - ``strategy``: ``round-robin``, ``random``, ``least-requests`` or ``least-recently-failed``. The first three
+          honour the metadata entry ``weight``, an integer from 0 to 10,000 that defaults to 1. ``least-requests``
+          prefers instances at which the client's adapters have few calls in flight.
         - ``rule``: the route rule that chooses a group by weight before an instance is chosen in it; None for no rule.
           If the service has no such rule, or its groups are empty, all instances are candidates.
 
@@ -109,11 +113,11 @@ class ServiceView:
         """Choose an instance like ``pick``, but none whose key or address is in ``tried``. None if none is left."""
         self._follower.before_read()
         service = self._service
-        if strategy == "round-robin" and not (prefer_zone or tried or service.rules or service.failures):
+        if strategy == "round-robin" and not (prefer_zone or tried or service.rules or service.failures.has_ejected):
             return service.balancer.next_instance(self._any_status)  # the usual case, and part of each call by name
         balancer = (service.rules.get(canonical(rule)) if rule else None) or service.balancer
         return balancer.pick(
-            strategy, prefer_zone, service.failures, self._clock(), any_status=self._any_status, tried=tried
+            strategy, prefer_zone, service.failures, self.clock(), any_status=self._any_status, tried=tried
         )
 
     def report_failure(self, instance: Instance, *, took_s: float = 0.0) -> None:
@@ -125,7 +129,11 @@ class ServiceView:
         listed = self._service.balancer.by_key
         # The worker that was called may have been replaced meanwhile by another at its address.
         if key_of(instance) in listed or address_of(instance) in map(address_of, listed.values()):
-            self._service.failures.report(instance, self._clock(), took_s)
+            self._service.failures.report(instance, self.clock(), took_s)
+
+    def addresses(self) -> Collection[Address]:
+        """For the adapters: return the addresses among which an outlier is identified."""
+        return self._service.balancer.addresses()
 
     def _explain_no_instance(self) -> str:
         service = self._service

@@ -322,12 +322,9 @@ app = Starlette(
     lifespan=lifespan(AsyncArtemisClient([URL]), instance, drain_s=DRAIN_S, ttl_ms=120_000),
 )
 """
-SLOW_MACHINE = """
-from artemis.client import supervisor
-supervisor.NEW_WORKER_S = 2.0
-"""
-HIDDEN_MASTER = f"""{SLOW_MACHINE}
-supervisor.Supervisor.has_stopped_listening = lambda self: None  # as if the master belonged to another user
+HIDDEN_MASTER = """
+from artemis.client.adapters import supervisor
+supervisor.Supervisor._shared_sockets = lambda self: set()  # as if the master belonged to another user
 """
 GUNICORN = ["gunicorn", "--worker-class=uvicorn_worker.UvicornWorker", "--bind=127.0.0.1:{port}", "application:app"]
 # uvicorn may wait out the whole timeout of its health check before it replaces a worker that has exited.
@@ -362,7 +359,7 @@ class Caller(threading.Thread):
     [
         pytest.param(GUNICORN, 2, "", id="gunicorn-reload"),
         pytest.param(GUNICORN, 1, HIDDEN_MASTER, id="gunicorn-reload-hidden"),
-        pytest.param([*GUNICORN, "--reuse-port"], 2, SLOW_MACHINE, id="gunicorn-reload-reuse-port"),
+        pytest.param([*GUNICORN, "--reuse-port"], 2, "", id="gunicorn-reload-reuse-port"),
         pytest.param([*GUNICORN, "--max-requests=40"], 1, "", id="gunicorn-max-requests"),
         pytest.param([*UVICORN, "--limit-max-requests=20"], 2, "", id="uvicorn-max-requests"),
     ],
@@ -433,5 +430,4 @@ def test_a_gunicorn_that_stops_is_unlisted_while_it_still_serves(run, client, se
         until_equal(lambda: len(client.lookup(service).instances), 2)
         send(master.pid, signal.SIGTERM)
         until_equal(lambda: client.lookup(service).instances, ())
-        if send is os.kill:  # on a busy machine, the master's own SIGTERM may come late enough to count as a second one
-            assert httpx.get(f"http://127.0.0.1:{port}/", timeout=60, trust_env=False).is_success
+        assert httpx.get(f"http://127.0.0.1:{port}/", timeout=60, trust_env=False).is_success

@@ -177,7 +177,7 @@ def test_a_release_that_fails_to_import_is_never_listed(site, server):
     (site.directory / "hold").touch()
     (site.directory / "broken").touch()
     revision = site.client.lookup(site.service).revision
-    impatient = "import artemis.client.gunicorn as g; g.WARN_AFTER_S = 1\n"
+    impatient = "import artemis.client.adapters.gunicorn_master as g; g.WARN_AFTER_S = 1\n"
     with site.gunicorn(FLASK, prelude=impatient) if server == "hook" else site.asgi(server) as process:
         until(site.workers)
         if server == "hook":
@@ -393,39 +393,6 @@ def test_a_uvicorn_that_is_stopped_while_its_workers_import_is_never_listed(site
         (site.directory / "hold").unlink()
         assert server.wait(60) == 0
     assert site.changes_since(revision) == []
-
-
-OLD_UVICORN = """
-import uvicorn
-from uvicorn.supervisors import multiprocess
-
-uvicorn.__version__ = "0.50.0"
-
-def restart_all(self):
-    # As before version 0.51: stop a worker, start its successor, and go on without waiting for that.
-    for index, worker in enumerate(self.processes):
-        worker.terminate()
-        worker.join()
-        self.processes[index] = multiprocess.Process(self.config, self.sockets)
-        self.processes[index].start()
-
-multiprocess.Multiprocess.restart_all = restart_all
-if __name__ == "__main__":
-    from uvicorn.main import main
-    main()
-"""
-
-
-def test_a_uvicorn_that_stops_workers_before_their_successors_serve_stays_listed(site):
-    (site.directory / "old_uvicorn.py").write_text(OLD_UVICORN)
-    slow_machine = "import artemis.client.supervisor as s; s.NEW_WORKER_S = 2.0\ntime.sleep(2)\n"
-    with site.asgi("old_uvicorn", "--workers=2", arguments="drain_s=0.1, ttl_ms=600_000", extra=slow_machine) as server:
-        revision = site.until_listed()
-        until(lambda: site.log.count("Application startup complete") == 2)
-        (site.directory / "hold").touch()
-        server.send_signal(signal.SIGHUP)
-        until(lambda: len(site.workers()) == 4)
-        assert "delete" not in site.changes_since(revision)
 
 
 def test_the_last_worker_of_uvicorn_unlists_it_before_the_drain(site):

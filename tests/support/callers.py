@@ -15,6 +15,7 @@ from typing import Any
 
 import aiohttp
 import httpx
+import httpx2
 import requests
 
 from artemis.client import AsyncServiceTransport, ServiceTransport
@@ -114,7 +115,7 @@ class _Handler(BaseHTTPRequestHandler):
             return
         status, headers, body = reply
         self.send_response(status)
-        for name, value in {**headers, "content-length": str(len(body))}.items():
+        for name, value in {"content-length": str(len(body)), **headers}.items():
             self.send_header(name, value)
         self.end_headers()
         if self.command != "HEAD":
@@ -201,6 +202,15 @@ class Caller:
             body = _chunks(body) if self.is_async else iter(body)
         return self.run(self._request(method, url, body, headers, timeout, redirects))
 
+    def post_within(self, seconds: float, url: str = "http://orders/", body: bytes | None = None) -> Response:
+        """POST under ``asyncio.timeout``, or with the timeout of a blocking library."""
+
+        async def post() -> Response:
+            async with asyncio.timeout(seconds):
+                return await self._request("POST", url, body, None, 60.0, False)
+
+        return self.run(post()) if self.is_async else self.post(url, body=body, timeout=seconds)
+
     def get(self, url: str = "http://orders/", **options: Any) -> Response:
         return self.request("GET", url, **options)
 
@@ -214,13 +224,14 @@ async def _chunks(chunks: list[bytes]):
 
 
 class HttpxCaller(Caller):
+    module = httpx
     connection_error = httpx.TransportError
     connect_error = httpx.ConnectError
     timeout_error = httpx.TimeoutException
 
     def _open(self, options):
-        transport = self._tls and httpx.HTTPTransport(verify=self._tls.context())
-        return httpx.Client(transport=ServiceTransport(self.client, transport=transport, **options))
+        transport = self._tls and self.module.HTTPTransport(verify=self._tls.context())
+        return self.module.Client(transport=ServiceTransport(self.client, transport=transport, **options))
 
     def _send(self, method, url, body, headers, timeout, redirects):
         extensions = {"sni_hostname": self._server_name} if self._server_name else {}
@@ -236,12 +247,23 @@ class AsyncHttpxCaller(HttpxCaller):
     is_async = True
 
     async def _open(self, options):
-        transport = self._tls and httpx.AsyncHTTPTransport(verify=self._tls.context())
-        return httpx.AsyncClient(transport=AsyncServiceTransport(self.client, transport=transport, **options))
+        transport = self._tls and self.module.AsyncHTTPTransport(verify=self._tls.context())
+        return self.module.AsyncClient(transport=AsyncServiceTransport(self.client, transport=transport, **options))
 
     async def _request(self, *arguments):
         response = await self._send(*arguments)
         return Response(response.status_code, response.text, str(response.url), response.headers)
+
+
+class Httpx2Caller(HttpxCaller):
+    module = httpx2
+    connection_error = httpx2.TransportError
+    connect_error = httpx2.ConnectError
+    timeout_error = httpx2.TimeoutException
+
+
+class AsyncHttpx2Caller(AsyncHttpxCaller, Httpx2Caller):
+    pass
 
 
 class RequestsCaller(Caller):
@@ -285,3 +307,4 @@ class AiohttpCaller(Caller):
 
 
 CALLERS = {"httpx": HttpxCaller, "async-httpx": AsyncHttpxCaller, "requests": RequestsCaller, "aiohttp": AiohttpCaller}
+HTTPX2_CALLERS = {"httpx2": Httpx2Caller, "async-httpx2": AsyncHttpx2Caller}

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Sequence
 
 from artemis.client import Instance
-from artemis.client.serving import AcceptProbe
+from artemis.client.adapters.serving import AcceptProbe
 
 
 class Readiness:

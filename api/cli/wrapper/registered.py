@@ -53,6 +53,8 @@ class RegisteredProcess:
         if received.number == signal.SIGTERM and self._registration is not None and self._terminate_at is None:
             self._drain(self._registration)
             if child_has_it:
+                if self._drain_s:
+                    hint("artemis: no drain, because the program got SIGTERM too; send it only to artemis run")
                 self._terminate_at = float("inf")
         elif not child_has_it:
             self._child.send_signal(received.number)

@@ -21,9 +21,10 @@ from starlette.routing import Route
 from starlette.testclient import TestClient
 
 from artemis.client import AsyncArtemisClient, ClientClosed, Instance, InvalidInput, asgi
+from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.listings import EXITED, SharedListing, WorkerListing
+from artemis.client.adapters.serving import ServerOptions, remove_if_last
 from artemis.client.asgi import lifespan
-from artemis.client.listings import EXITED, Port, SharedListing, WorkerListing
-from artemis.client.serving import ServerOptions
 from artemis.client.testing import registry
 from artemis.worker_ids import worker_instance
 from tests.support.fake_cluster import FakeCluster
@@ -183,7 +184,7 @@ def test_register_unlists_a_server_whose_own_lifespan_fails() -> None:
 
 def test_a_server_on_loopback_is_not_listed_at_another_address(monkeypatch, caplog) -> None:
     monkeypatch.setattr("artemis.client.local_instances.local_address", lambda nodes: "127.0.0.2")
-    monkeypatch.setattr("artemis.client.listings.WARN_AFTER_S", 0)
+    monkeypatch.setattr("artemis.client.adapters.lifespans.WARN_AFTER_S", 0)
     with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
         registered = asgi.register("orders", listener.getsockname()[1], client=memory.async_client())
         with TestClient(Starlette(lifespan=registered)):
@@ -210,23 +211,65 @@ def test_register_names_a_wrong_argument(field, value) -> None:
     assert caught.value.field == field
 
 
-def test_of_the_workers_that_share_an_instance_only_the_last_unregisters_it(tmp_path, monkeypatch) -> None:
-    async def serve_and_stop(memory, observer, port):
+def test_a_test_client_does_not_list_the_port_of_another_program(monkeypatch, caplog) -> None:
+    monkeypatch.setattr("artemis.client.adapters.lifespans.WARN_AFTER_S", 0)
+    listen = "import socket; s = socket.create_server(('127.0.0.1', 0)); print(s.getsockname()[1], flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", listen], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        port = int(other.stdout.readline())
+        with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)):
+            registered = asgi.register("orders", port, client=memory.async_client(), ip="127.0.0.1")
+            with TestClient(Starlette(lifespan=registered)):
+                until(lambda: f"does not listen on port {port}" in caplog.text)
+                assert observer.lookup("orders").instances == ()
+        other.communicate(b"\n")
+
+
+@pytest.mark.parametrize("handlers", [[], [print]])
+def test_a_promise_that_cannot_be_kept_is_a_warning_at_start(caplog, handlers) -> None:
+    async def serve(registered):
+        async with registered(SimpleNamespace(router=SimpleNamespace(on_startup=handlers))):
+            await asyncio.to_thread(until, lambda: "is not drained when it stops" in caplog.text)
+
+    with registry() as memory, socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        asyncio.run(serve(asgi.register("orders", port, client=memory.async_client(), ip="127.0.0.1")))
+    assert ("on_event" in caplog.text) == bool(handlers)
+
+
+def test_a_process_that_registers_during_a_removal_stays_listed() -> None:
+    async def leave(memory, observer):
+        async def request(path, *arguments, **options):
+            if "unregister" in path:
+                observer.register(instance, shared=True)
+            return await client.request(path, *arguments, **options)
+
+        async with memory.async_client() as client:
+            await client.register(instance, shared=True)
+            await remove_if_last(request, instance, Claim(os.getpid()))
+
+    instance = Instance(service_id="orders", instance_id="1", url="http://a/")
+    with registry() as memory, memory.client() as observer:
+        asyncio.run(leave(memory, observer))
+        assert len(observer.lookup("orders").instances) == 1
+
+
+def test_a_worker_with_only_the_lock_file_keeps_a_shared_instance_listed(tmp_path, monkeypatch) -> None:
+    """As one of version 0.5.0 does, or any on another system than Linux."""
+
+    async def serve_and_stop(memory, observer):
         async with memory.async_client() as client:
             listing = SharedListing(client, instance, ServerOptions(0, None, ()))
-            await listing.join(is_supervised=True)
-            await listing.run(Port(["127.0.0.1"], port), None)
-            await listing.end(is_replaced=False)
+            await listing.register(None)
+            await listing.unregister()
         return len(observer.lookup("orders").instances)
 
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     instance = Instance(service_id="orders", instance_id="1", url="http://a/")
     hold = "import fcntl, sys; file = open(sys.argv[1]); fcntl.lockf(file, fcntl.LOCK_SH); print(flush=True); input()"
-    with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
-        assert asyncio.run(serve_and_stop(memory, observer, port)) == 0
+    with registry() as memory, memory.client() as observer:
+        assert asyncio.run(serve_and_stop(memory, observer)) == 0
         command = [sys.executable, "-c", hold, *tmp_path.glob("*.lock")]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other_worker:
             other_worker.stdout.readline()
-            assert asyncio.run(serve_and_stop(memory, observer, port)) == 1
+            assert asyncio.run(serve_and_stop(memory, observer)) == 1
             other_worker.communicate(b"\n")

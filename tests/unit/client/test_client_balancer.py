@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from artemis.client.discovery.balancer import AVOID_MAX_S, Address, Balancer, FailureTracker, Strategy, address_of
+from artemis.client.discovery.balancer import Balancer, Strategy
+from artemis.client.discovery.outliers import AVOID_MAX_S, Address, FailureTracker, address_of
 from artemis.model import Instance, key_of
 from artemis.weights import own_weight
 

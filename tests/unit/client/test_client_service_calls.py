@@ -1,4 +1,4 @@
-"""Calls by name with httpx, async httpx, requests and aiohttp: one suite for all, against servers on loopback."""
+"""Calls by name with httpx, httpx2, requests and aiohttp: one suite for all, against servers on loopback."""
 
 from __future__ import annotations
 
@@ -36,10 +36,11 @@ from artemis.client import (
     RetryPolicy,
     ServiceTransport,
 )
+from artemis.client.adapters.targets import MISDIRECTED_HEADER, TARGET_HEADER, TARGET_KEY
 from artemis.client.aiohttp import service_session
 from artemis.client.requests import ServiceAdapter
 from artemis.client.testing import registry
-from tests.support.callers import CALLERS, Server, Tls, disconnect, unresponsive_port
+from tests.support.callers import CALLERS, HTTPX2_CALLERS, Server, Tls, disconnect, unresponsive_port
 from tests.support.client_tls import server_side
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.forks import holds_in_child
@@ -85,7 +86,7 @@ def cluster():
     return FakeCluster()
 
 
-@pytest.fixture(params=CALLERS)
+@pytest.fixture(params=[*CALLERS, *(pytest.param(name, marks=pytest.mark.slow) for name in HTTPX2_CALLERS)])
 def library(request):
     return request.param
 
@@ -93,7 +94,7 @@ def library(request):
 @pytest.fixture
 def new_caller(library, cluster, stack):
     """Opens a session of the library. Its client uses ``memory`` if that is given, and otherwise ``cluster``."""
-    caller_type = CALLERS[library]
+    caller_type = (CALLERS | HTTPX2_CALLERS)[library]
 
     def new(memory=None, **options):
         if memory is not None:
@@ -304,7 +305,7 @@ def test_in_a_new_event_loop_the_first_call_has_the_current_instances(shop):
 @pytest.fixture
 def frozen_backoff(monkeypatch):
     """A failed instance is avoided until the end of the test, however slow the machine is."""
-    monkeypatch.setattr("artemis.client.discovery.balancer.AVOID_BASE_S", 600.0)
+    monkeypatch.setattr("artemis.client.discovery.outliers.AVOID_BASE_S", 600.0)
 
 
 def test_a_post_is_not_sent_on_a_connection_that_the_instance_has_closed(new_caller, instance):
@@ -373,10 +374,18 @@ def test_an_instance_that_has_failed_is_avoided(caller, instance, frozen_backoff
     assert len(a.received) == 1
 
 
-def test_an_error_status_is_returned_and_not_reported(caller, instance):
-    instance("a").respond = lambda request: (503, {"Retry-After": "0"}, b"")
+@pytest.mark.parametrize(
+    ("status", "options", "errors"),
+    [(503, {}, 5), (404, {}, 8), (503, {"error_statuses": ()}, 8), (429, {"error_statuses": [429]}, 5)],
+)
+@pytest.mark.sample(5)
+def test_an_error_status_is_returned_and_counts_against_its_instance(
+    new_caller, instance, frozen_backoff, status, options, errors
+):
+    instance("a").respond = lambda request: (status, {"Retry-After": "0"}, b"")
     instance("b")
-    assert Counter(caller.get().status for _ in range(4)) == {200: 2, 503: 2}
+    caller = new_caller(**options)
+    assert Counter(caller.get().status for _ in range(16)) == {200: 16 - errors, status: errors}
 
 
 @pytest.mark.slow
@@ -422,6 +431,108 @@ def test_requests_halves_the_timeout_for_connecting_but_not_for_sending(caller, 
 
     monkeypatch.setattr(urllib3.util.connection, "create_connection", record)
     assert caller.session.post("http://orders/", data=body(), timeout=timeout).text == "True 40"
+
+
+# Bad instances
+
+PARTIAL = {"content-length": "9"}
+FAULTS = {
+    "hangs": lambda server: server.hang,
+    "stalls": lambda server: lambda request: (200, PARTIAL, b"part"),
+    "truncates": lambda server: lambda request: (200, {**PARTIAL, "connection": "close"}, b"part"),
+    "503": lambda server: lambda request: (503, {}, b""),
+}
+CALL_ERRORS = (OSError, httpx.TransportError, httpx2.TransportError, aiohttp.ClientError)
+
+
+@pytest.mark.slow
+@only(*CALLERS)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_with_one_bad_instance_of_four_under_2_percent_of_calls_fail(caller, instance, fault, record_property):
+    def post(number):
+        with contextlib.suppress(*CALL_ERRORS):
+            return caller.post_within(1.5, body=b"%d" % number).status
+
+    servers = [instance(name) for name in "abcd"]
+    servers[0].respond = FAULTS[fault](servers[0])
+    with ThreadPoolExecutor(4) as pool:
+        failed = 1000 - list(pool.map(post, range(1000))).count(200)
+    record_property("failed", failed)
+    assert 0 < failed < 20
+    assert max(Counter(request.body for each in servers for request in each.received).values()) == 1
+
+
+@only("async-httpx", "aiohttp")
+@pytest.mark.parametrize(("is_late", "content_type"), [(False, "a/b"), (True, "a/b"), (True, "text/event-stream")])
+def test_only_a_late_cancellation_of_a_finite_response_counts(caller, instance, monkeypatch, is_late, content_type):
+    async def read_and_cancel():
+        send = caller.session.stream if hasattr(caller.session, "stream") else caller.session.request
+        with contextlib.suppress(TimeoutError):
+            async with send("GET", "http://orders/") as response, asyncio.timeout(0.001):
+                await (response.aread() if hasattr(response, "aread") else response.read())
+
+    monkeypatch.setattr("artemis.client.discovery.outliers.LATE_S_MIN", 0 if is_late else 600)
+    instance().respond = lambda request: (200, {**PARTIAL, "content-type": content_type}, b"part")
+    caller.run(read_and_cancel())
+    orders = caller.run(caller.client.follow("orders"))
+    (health,) = orders.failures.by_address.values()
+    assert (health.score > 0, health.calls) == (is_late and content_type == "a/b", set())
+
+
+def test_least_requests_avoids_an_instance_until_its_call_has_ended(new_caller, instance):
+    def respond(request):
+        if request.path == "/slow":
+            released.wait(60)
+        return 200, {}, request.headers["host"].encode()
+
+    released = threading.Event()
+    a, b = instance("a"), instance("b")
+    a.respond = b.respond = respond
+    caller = new_caller(strategy="least-requests")
+    with ThreadPoolExecutor(1) as pool:
+        slow = pool.submit(caller.get, "http://orders/slow")
+        until(lambda: a.received or b.received)
+        meanwhile = {caller.get().text for _ in range(4)}
+        released.set()
+    assert meanwhile == {a.authority, b.authority} - {slow.result().text}
+    assert Counter(caller.get().text for _ in range(4)) == {a.authority: 2, b.authority: 2}
+
+
+# Reused addresses
+
+
+def refuse(request):
+    return 421, {MISDIRECTED_HEADER: request.headers[TARGET_HEADER]}, b""
+
+
+def test_a_post_that_another_service_refuses_goes_to_the_next_instance(new_caller, cluster, server, instance):
+    billing = server("billing")
+    billing.respond = refuse
+    register(cluster, billing.url, zoneId="z1", metadata={TARGET_KEY: "orders a:1"})
+    caller = new_caller()
+    with pytest.raises(caller.connect_error, match="another service listens at"):
+        caller.post(body=b"order")
+    b = instance("b")
+    with pytest.raises(caller.connect_error, match="has not handled the request"):
+        new_caller(prefer_zone="z1").post(body=[b"a ", b"stream"])
+    assert new_caller(prefer_zone="z1").post(body=b"order").text == "b"
+    assert [(request.body, request.headers[TARGET_HEADER]) for request in b.received] == [(b"order", None)]
+
+
+def test_any_other_421_reaches_the_caller(caller, cluster, server):
+    a = server()
+    register(cluster, a.url, metadata={TARGET_KEY: "orders a:1"})
+    for headers in ({}, {MISDIRECTED_HEADER: "relayed b:2"}):
+        a.respond = lambda request, headers=headers: (421, headers, b"")
+        assert caller.post().status == 421
+
+
+def test_a_target_that_is_no_header_value_is_not_sent(caller, cluster, server):
+    a = server()
+    for target in ("a\r\nInjected: 1", "größe", " ", "x" * 9000):
+        register(cluster, a.url, metadata={TARGET_KEY: target})
+    assert {caller.get().status for _ in range(4)} == {200}
+    assert {request.headers[TARGET_HEADER] for request in a.received} == {None}
 
 
 # Redirects, cookies and credentials
@@ -619,7 +730,10 @@ if sys.version_info < (3, 15):  # gevent is not installed for later versions
 # Arguments
 
 
-@pytest.mark.parametrize("options", [{"strategy": "fastest"}, {"rule": 7}, {"prefer_zone": ["a"]}])
+@pytest.mark.parametrize(
+    "options",
+    [{"strategy": "fastest"}, {"rule": 7}, {"prefer_zone": ["a"]}, {"error_statuses": 503}, {"error_statuses": [200]}],
+)
 def test_a_wrong_option_is_refused_by_name(new_caller, options):
     with pytest.raises(InvalidInput) as raised:
         new_caller(**options)
@@ -650,16 +764,11 @@ def test_arguments_that_would_break_the_rules_are_refused():
         service_session(AsyncArtemisClient(NODES), connector=object())
 
 
-def test_httpx2_is_refused_by_name(cluster):
-    async def call_with_asyncio() -> None:
-        async with httpx2.AsyncClient(transport=AsyncServiceTransport(AsyncArtemisClient(NODES))) as http:
-            await http.get("http://orders/")
-
-    with ArtemisClient(NODES) as client, httpx2.Client(transport=ServiceTransport(client)) as http:
-        with pytest.raises(TypeError, match="not with httpx2"):
+def test_httpx_and_httpx2_are_not_mixed(cluster):
+    with ArtemisClient(NODES) as client:
+        transport = ServiceTransport(client, transport=httpx.MockTransport(cluster.handle))
+        with httpx2.Client(transport=transport) as http, pytest.raises(TypeError, match="needs a transport of httpx2"):
             http.get("http://orders/")
-    with pytest.raises(TypeError, match="not with httpx2"):
-        asyncio.run(call_with_asyncio())
     with pytest.raises(InvalidInput, match=r"transport: .* not of httpx2"):
         ArtemisClient(NODES, transport=httpx2.MockTransport(cluster.handle))
 
@@ -694,6 +803,23 @@ def test_a_custom_transport_gets_a_complete_url(caller, cluster):
     for read in [*readers, lambda url: pickle.loads(pickle.dumps(url)), lambda url: hasattr(url, "missing")]:
         httpx_client(caller, record).get("http://orders/a%20b?x=1#top")
         assert read(sent[-1].url) == read(expected)
+
+
+@only("httpx", "httpx2")
+def test_a_custom_transport_gets_a_complete_request_that_it_may_change(caller, instance):
+    module = caller.module
+
+    class Tracing(module.HTTPTransport):
+        def handle_request(self, request):
+            assert vars(request).keys() == vars(module.Request("GET", "/", stream=request.stream)).keys()
+            assert pickle.loads(pickle.dumps(request)).headers == request.headers
+            request.headers["trace"] = request.headers["host"]
+            return super().handle_request(request)
+
+    a = instance()
+    with module.Client(transport=ServiceTransport(caller.client, transport=Tracing())) as http:
+        assert "trace" not in http.get("http://orders/").request.headers
+    assert a.received[0].headers["trace"] == a.authority
 
 
 @only("httpx")

@@ -14,7 +14,8 @@ import pytest
 from artemis.client import Group, Instance, InvalidInput, Machine, Zone
 from artemis.client.connection.responses import decode_service
 from artemis.client.connection.wire import WireService
-from artemis.client.discovery.balancer import Balancer, FailureTracker, RouteBalancer
+from artemis.client.discovery.balancer import Balancer, RouteBalancer
+from artemis.client.discovery.outliers import FailureTracker
 from artemis.client.results import Provenance, RoutedGroup
 from artemis.client.testing import MemoryRegistry, registry
 from artemis.management.edits import Edit, Manage, PutGroup, PutLink, PutRule, ReleaseLink

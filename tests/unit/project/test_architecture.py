@@ -75,6 +75,7 @@ SYNC_MAY_IMPORT = {
 """What ``artemis-kubernetes`` shares with the server, and why. These modules must work without the server extra."""
 
 ABOVE_ALL = {"client/testing.py": "a registry and its client in one process; needs the extra testing"}
+USERS_OF_THE_TEST_REGISTRY = {"client/adapters/process_registry.py", "client/pytest_plugin.py"}
 """Files that may import everything, and why. Nothing in the product imports them."""
 
 LAYERS = {
@@ -158,21 +159,22 @@ LAYERS = {
         "json_depth",
     ),
     CLIENT: (
+        "pytest_plugin",
+        "adapters.process_registry",
         "asgi gunicorn kubernetes testing",
         "balancer policy registrations views",
-        "listings",
         "__init__",
         "aiohttp exits requests transports",
-        "service_calls",
+        "adapters",
         "aio sync",
         "operations",
         "base",
         "parts",
         "coordination",
-        "discovery environment registration serving traffic",
+        "discovery environment registration traffic",
         "connection",
         "runtime",
-        "cache_files checks errors local_instances results supervisor",
+        "cache_files checks errors local_instances results",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above.
@@ -212,12 +214,14 @@ CACHES = {
     "api/load/queue.py:__init__": "4,096 addresses",
     "api/protocols/artemis/status/lease_report.py:_second": "4,096 numbers",
     "client/aiohttp.py:_connect_timeout": "64 timeouts",
+    "client/adapters/httpx_library.py:library_of": "by class",
+    "client/adapters/process_registry.py:_registry_of": "one value for each process",
     "client/aiohttp.py:_least": "64 timeouts",
     "client/aiohttp.py:_with_writable_headers": "by class",
     "client/requests.py:_extend_connection_class": "by class",
     "client/requests.py:_service_id_of": "4,096 host names",
-    "client/service_calls.py:service_id_of": "4,096 host names",
-    "client/service_calls.py:_parse_endpoint": "4,096 URLs of registered instances",
+    "client/adapters/service_calls.py:service_id_of": "4,096 host names",
+    "client/adapters/service_calls.py:_parse_endpoint": "4,096 URLs of registered instances",
     "artemis/lower_case.py:_later": "one value",
 }
 """Functions that remember their results, as ``path:function``, and why requests cannot fill the memory with them."""
@@ -373,8 +377,11 @@ def test_imports_go_one_way(folder: str) -> None:
         if all(module.startswith(tuple(SYNC_MAY_IMPORT)) for module in wrong[name]):
             del wrong[name]
     assert wrong.keys() == {name for name in ABOVE_ALL if name.startswith(f"{folder}/")}
-    modules = {f"artemis.{name.removesuffix('.py').replace('/', '.')}" for name in ABOVE_ALL}
-    assert not [name_of(path) for path in sources(folder) if modules & set(imports(parsed(path)))]
+    modules = {
+        f"artemis.{name.removesuffix('.py').replace('/', '.')}" for name in {*ABOVE_ALL, *USERS_OF_THE_TEST_REGISTRY}
+    }
+    users = {name_of(path) for path in sources(folder) if modules & set(imports(parsed(path)))}
+    assert users <= USERS_OF_THE_TEST_REGISTRY
 
 
 @pytest.mark.parametrize("folder", LAYERS)

@@ -4,7 +4,8 @@
 - ``https://orders`` goes only to instances with an ``https`` URL, ``http://orders`` to any.
 - A URL with a port or an IP address is not a service name, and is called directly.
 - A request that cannot connect is retried at other addresses, once each. So is a GET, HEAD or OPTIONS whose connection
-  breaks before the response. No other request is sent twice.
+  breaks before the response, and any request that another service has refused (``targets``). No other is sent twice.
+- The outcome of each attempt, up to the end of its body, goes to the outlier detection (``discovery.outliers``).
 - If all known addresses fail, the service is looked up again, and new ones are tried.
 - Each connection attempt may use half of the remaining connect timeout.
 - ``Host`` is the instance's address, unless the caller has set another.
@@ -18,17 +19,27 @@ from __future__ import annotations
 
 import enum
 import math
+from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_address
 from time import monotonic
-from typing import NamedTuple
 from urllib.parse import unquote, urljoin, urlsplit, urlunsplit
 
 import httpx
 
+from artemis.client.adapters.targets import MISDIRECTED, MISDIRECTED_HEADER, TARGET_KEY, is_sendable
 from artemis.client.aio import AsyncArtemisClient
-from artemis.client.discovery.balancer import Address, Strategy, address_of, check_strategy
+from artemis.client.discovery.balancer import Strategy, check_strategy
+from artemis.client.discovery.outliers import (
+    ERROR_STATUS_SCORE,
+    UNFINISHED_SCORE,
+    Address,
+    AddressHealth,
+    address_of,
+    address_of_url,
+)
 from artemis.client.discovery.views import ServiceView
 from artemis.client.errors import ClientClosed, NoInstance
 from artemis.client.sync import ArtemisClient
@@ -39,7 +50,10 @@ KEEPALIVE_S = 4.0
 """An idle connection is not reused after this time. uvicorn closes it after 5 s, and a request sent then would fail."""
 PARSED_MAX = 4096
 """The number of host names, and of instance URLs, whose parsed form is cached."""
+ERROR_STATUSES = (500, 502, 503, 504)
+"""The response statuses that count against an instance by default."""
 
+_NO_ADDRESSES = frozenset[Address]()
 _PORT_MAX = 65_535
 _DEFAULT_PORTS = {"http": 80, "https": 443, "ws": 80, "wss": 443}
 _TLS_SCHEMES = ("https", "wss")
@@ -53,6 +67,8 @@ class Failure(enum.Enum):
     """No connection was made, or its TLS handshake failed."""
     BROKEN = enum.auto()
     """The connection broke before the response. The instance may have received the request."""
+    MISDIRECTED = enum.auto()
+    """Another service has the instance's address, and has refused the request without handling it."""
     NO_RESPONSE = enum.auto()
     """Any other failure that counts against the instance, such as a read timeout."""
     LOCAL = enum.auto()
@@ -63,7 +79,8 @@ class NoUsableUrl(NoInstance):
     """The service has instances, but none has a URL that the request may be sent to."""
 
 
-class Endpoint(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Endpoint:
     """The parsed URL of an instance."""
 
     scheme: str
@@ -77,6 +94,10 @@ class Endpoint(NamedTuple):
     """Without a trailing slash."""
     base_url: str
     """The URL that a request's path is appended to."""
+    address: str
+    """What the outlier detection knows the instance by."""
+    target: str | None
+    """The value of ``TARGET_HEADER``, if the instance has published one."""
 
 
 class ServiceRouter:
@@ -85,11 +106,17 @@ class ServiceRouter:
     It keeps the view of each service, up to ``PARSED_MAX``, because ``follow`` costs more than the rest of a call.
     """
 
-    def __init__(self, prefer_zone: str | None, strategy: Strategy, rule: str | None) -> None:
+    def __init__(
+        self, prefer_zone: str | None, strategy: Strategy, rule: str | None, error_statuses: Collection[int]
+    ) -> None:
         check_strategy(strategy)
         for field, value in (("prefer_zone", prefer_zone), ("rule", rule)):
             if value and not isinstance(value, str):
                 raise InvalidInput(field, f"must be a string or None, not {value!r}")
+        is_collection = isinstance(error_statuses, Collection)
+        if not is_collection or not all(isinstance(each, int) and 400 <= each <= 599 for each in error_statuses):
+            raise InvalidInput("error_statuses", f"must be a list of statuses from 400 to 599, not {error_statuses!r}")
+        self.error_statuses = frozenset(error_statuses)
         self.prefer_zone = prefer_zone
         self.strategy = strategy
         self.rule = rule
@@ -145,7 +172,7 @@ def _decode_label(label: str) -> str:
 
 
 @lru_cache(maxsize=PARSED_MAX)
-def _parse_endpoint(instance_url: str | None) -> Endpoint | None:
+def _parse_endpoint(instance_url: str | None, target: str | None) -> Endpoint | None:
     """Return None unless the URL is a valid HTTP or HTTPS URL. Its credentials, query and fragment are ignored."""
     try:
         url = httpx.URL(instance_url or "")
@@ -159,23 +186,33 @@ def _parse_endpoint(instance_url: str | None) -> Endpoint | None:
     authority = url.netloc.decode("ascii")
     base_path = url.raw_path.decode("ascii").partition("?")[0].rstrip("/")
     base_url = f"{url.scheme}://{authority}{base_path}"
-    return Endpoint(url.scheme, url.raw_host.decode("ascii"), port, url.port, authority, base_path, base_url)
+    address = address_of_url(instance_url or "")
+    if target and not is_sendable(target):
+        target = None
+    return Endpoint(
+        url.scheme, url.raw_host.decode("ascii"), port, url.port, authority, base_path, base_url, address, target
+    )
 
 
 class ServiceCall:
     """One request to a service, through all its attempts. ``endpoint`` is where the current attempt goes.
 
-    The constructor picks the first instance. It raises ``NoInstance`` or ``ClientClosed``.
+    The constructor picks the first instance. It raises ``NoInstance`` or ``ClientClosed``. An adapter ends each attempt
+    with ``retry``, ``completed``, ``interrupted`` or ``abandoned``. Only the first of these counts.
     """
 
     endpoint: Endpoint
-    attempt = 0
-    """The number of the current attempt, from 1."""
-    connect_timeout_s: float | None = None
-    """The request's connect timeout, which all attempts share. The adapter sets it."""
-    _tried: frozenset[Address] = frozenset()
 
     def __init__(self, service: ServiceView, options: ServiceRouter, scheme: str) -> None:
+        self.attempt = 0
+        """The number of the current attempt, from 1."""
+        self.connect_timeout_s: float | None = None
+        """The request's connect timeout, which all attempts share. The adapter sets it."""
+        self._tried = _NO_ADDRESSES
+        self._health: AddressHealth | None = None
+        """The record of the current attempt's address, until the attempt has ended."""
+        self._is_trial = False
+        self._response_headers: Mapping[str, str] | None = None
         self._service = service
         self._options = options
         self._needs_tls = scheme in _TLS_SCHEMES
@@ -192,12 +229,17 @@ class ServiceCall:
     def _begin_attempt(self, instance: Instance | None) -> bool:
         """Move to ``instance``, or to another if its URL is not usable. Return False if none is left."""
         while instance is not None:
-            endpoint = _parse_endpoint(instance.url)
+            metadata = instance.metadata
+            endpoint = _parse_endpoint(instance.url, metadata.get(TARGET_KEY) if metadata else None)
             if endpoint is not None and (endpoint.scheme == "https" or not self._needs_tls):
                 self.endpoint = endpoint
                 self._instance = instance
                 self.attempt += 1
                 self._attempt_began = monotonic()
+                health = self._health = self._service.failures.by_address[endpoint.address]
+                health.calls.add(id(self))
+                if health.trial_s:
+                    self._is_trial = self._service.failures.begin_trial(health, self._service.clock())
                 return True
             instance = self._pick_other_than(instance)
         return False
@@ -221,13 +263,63 @@ class ServiceCall:
             return self.connect_timeout_s / 2
         return max(0.001, self.remaining_connect_s() / 2)
 
+    def accept_response(self, status: int, headers: Mapping[str, str]) -> bool:
+        """Record the head of a response. Return False if it is the refusal of another service."""
+        if status == MISDIRECTED and self.endpoint.target and headers.get(MISDIRECTED_HEADER) == self.endpoint.target:
+            return False
+        if status in self._options.error_statuses:
+            self._end_with_error(ERROR_STATUS_SCORE)
+        self._response_headers = headers
+        return True
+
+    def completed(self) -> None:
+        """Record that the whole response has arrived."""
+        if health := self._end_attempt():
+            self._service.failures.record_success(health, monotonic() - self._attempt_began)
+
+    def interrupted(self, error: BaseException, *, is_transport_error: bool = False) -> None:
+        """Record that ``error`` has ended the wait for the response or its body, and that no retry follows."""
+        # The timeouts of asyncio and gevent cancel a call with an error that is not an ``Exception``.
+        is_cancelled = not isinstance(error, Exception | GeneratorExit)
+        is_late = is_cancelled and self._service.failures.is_late(monotonic() - self._attempt_began)
+        # An event stream has no end, so a cancellation or a timeout is the normal way to leave it.
+        is_endless = (self._response_headers or {}).get("content-type", "").startswith("text/event-stream")
+        if (is_transport_error or is_late) and not is_endless:
+            self._end_with_error(UNFINISHED_SCORE)
+        else:
+            self.abandoned()
+
+    def abandoned(self) -> None:
+        """Record that the caller has ended the attempt for its own reasons."""
+        if self._health is not None:
+            self._end_attempt(is_conclusive=self._response_headers is not None)
+
+    def _end_attempt(self, *, is_conclusive: bool = True) -> AddressHealth | None:
+        """Return the record of the attempt's address, or None if the attempt has already ended."""
+        health = self._health
+        if health is not None:
+            self._health = None
+            health.calls.discard(id(self))
+            if self._is_trial:
+                self._is_trial = False
+                self._service.failures.end_trial(health, is_conclusive=is_conclusive)
+        return health
+
+    def _end_with_error(self, score: float) -> None:
+        if health := self._end_attempt():
+            service = self._service
+            took_s = monotonic() - self._attempt_began
+            service.failures.record_error(health, score, service.clock(), took_s, service.addresses())
+
     async def retry(self, failure: Failure, method: str, *, can_replay_body: bool) -> bool:
         """Record that the current attempt has failed. Return True if the request is to go to the new ``endpoint``."""
         if failure is Failure.LOCAL:
+            self.abandoned()
             return False
-        self._service.report_failure(self._instance, took_s=monotonic() - self._attempt_began)
-        is_safe_to_repeat = failure is Failure.BROKEN and method in _SAFE_METHODS and can_replay_body
-        if failure is not Failure.NOT_SENT and not is_safe_to_repeat:
+        if health := self._end_attempt():
+            self._service.failures.record_failure(health, self._service.clock(), monotonic() - self._attempt_began)
+        is_safe_to_repeat = failure is Failure.MISDIRECTED or (failure is Failure.BROKEN and method in _SAFE_METHODS)
+        if failure is not Failure.NOT_SENT and not (is_safe_to_repeat and can_replay_body):
             return False
         if self.remaining_connect_s() <= 0:
             return False
@@ -243,6 +335,10 @@ class ServiceCall:
         """Return the message for the error of the last attempt."""
         service_id = self._service.service_id
         return f"service {service_id!r}, instance {self._instance.instance_id!r}, attempt {self.attempt}: {error}"
+
+    def describe_misdirection(self) -> str:
+        """Return the message for a call whose last attempt has ended with ``Failure.MISDIRECTED``."""
+        return self.describe(f"another service listens at {self.endpoint.authority}, and has not handled the request")
 
     def rewrite_location(self, location: str, request_url: str) -> str:
         """Return the ``Location`` header as the caller should see it. ``request_url`` has the service name.

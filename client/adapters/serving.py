@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
+from artemis.client.adapters.claims import Claim
 from artemis.client.checks import Check, checked_checks
 from artemis.client.connection.factory import checked_ttl
 from artemis.client.errors import Refused
@@ -45,20 +46,25 @@ def server_options(drain_s: float, ttl_ms: int | None, checks: Sequence[Check]) 
     return ServerOptions(drain_s, ttl_ms, checked_checks(checks))
 
 
-async def remove_instances(request: Request, instances: Sequence[Instance]) -> None:
-    """Unregister instances that the client does not own. Raises ``ArtemisError``."""
+async def remove_instances(request: Request, instances: Sequence[Instance], **condition: int) -> None:
+    """Unregister instances that the client does not own, unless ``condition`` fails. Raises ``ArtemisError``."""
     # The route of applications, which needs no more permission than registering does.
-    body = {"instances": [instance.to_dict() for instance in instances]}
+    body = {"instances": [{**instance.to_dict(), **condition} for instance in instances]}
     reply = await request("/api/registry/unregister.json", body=body)
     for failed in reply.content.get("failed_instances") or ():
-        raise Refused(failed["error_code"], failed.get("error_message", ""))
+        if failed["error_code"] != "condition-failed":
+            raise Refused(failed["error_code"], failed.get("error_message", ""))
 
 
-async def remove_address(request: Request, instance: Instance) -> None:
-    """Unregister ``instance`` whichever process has registered it, unless it has moved. Raises ``ArtemisError``."""
+async def remove_if_last(request: Request, instance: Instance, claim: Claim) -> None:
+    """Unregister ``instance``, unless it has moved or another process holds ``claim``. Raises ``ArtemisError``."""
+    if claim.has_other_holder():
+        return
     reply = await request("/api/instances", {"service": instance.service_id, "instance": instance.instance_id})
-    if any(row.get("url") == instance.url for row in reply.content["instances"]):
-        await remove_instances(request, [instance])
+    for row in reply.content["instances"]:
+        # A process claims before it registers. So a newcomer is either seen now, or makes the condition fail.
+        if row.get("url") == instance.url and not claim.has_other_holder():
+            await remove_instances(request, [instance], expected_epoch=row["lease_epoch"])
 
 
 class AcceptProbe:

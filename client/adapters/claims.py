@@ -1,0 +1,123 @@
+"""Lets the processes of one machine tell each other what they serve. The kernel drops a claim when its process dies."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import socket
+import sys
+import tempfile
+from contextlib import suppress
+
+from artemis.model import Instance
+
+if sys.platform != "win32":
+    import fcntl
+
+HOLDERS_MAX = 256
+"""Further holders of one claim are visible only through its lock file."""
+
+_held: set[Claim] = set()
+
+
+class Claim:
+    """A statement about ``subject`` that any number of processes can make, and that each can look up.
+
+    On Linux, each holder binds one of the subject's abstract sockets. Like a port, they are visible in the whole
+    network namespace, whatever the user and the temporary directory. Other systems have only a shared lock on a
+    temporary file. Linux takes that lock too, because it is all that a process of version 0.5.0 knows.
+    """
+
+    def __init__(self, subject: object, *, file_subject: object = None) -> None:
+        """``file_subject`` names the lock file, which is never deleted. Without one, the claim works only on Linux."""
+        self._file_subject = file_subject
+        self._name = f"\0artemis-{_digest(subject)}-"
+        self._slot: int | None = None
+        self._socket: int | None = None
+        self._file: int | None = None
+
+    @classmethod
+    def to_serve(cls, instance: Instance) -> Claim:
+        """Return the claim of the processes that keep ``instance`` listed. The last one to leave unregisters it."""
+        return cls((instance.key, instance.url), file_subject=instance.key)
+
+    def hold(self) -> None:
+        """Make the claim for this process, but not for its children. A second call does nothing."""
+        if self in _held:
+            return
+        _held.add(self)
+        self._bind()
+        self._file = self._open_file()
+        if self._file is not None:
+            with suppress(OSError):
+                # This waits only while another process tests the lock.
+                fcntl.lockf(self._file, fcntl.LOCK_SH)
+
+    def release(self) -> None:
+        _held.discard(self)
+        for descriptor in (self._socket, self._file):
+            if descriptor is not None:
+                with suppress(OSError):
+                    os.close(descriptor)
+        self._slot = self._socket = self._file = None
+
+    def has_other_holder(self) -> bool:
+        return self._is_bound_by_other() or self._is_locked_by_other()
+
+    def _bind(self) -> None:
+        if sys.platform != "linux":
+            return
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as own:
+            for slot in range(HOLDERS_MAX):
+                with suppress(OSError):
+                    own.bind(f"{self._name}{slot}")
+                    self._slot = slot
+                    self._socket = own.detach()
+                    return
+
+    def _is_bound_by_other(self) -> bool:
+        if sys.platform != "linux":
+            return False
+        # Connecting a datagram socket sends nothing.
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            slots = (slot for slot in range(HOLDERS_MAX) if slot != self._slot)
+            return any(probe.connect_ex(f"{self._name}{slot}") == 0 for slot in slots)
+        return False
+
+    def _open_file(self) -> int | None:
+        if sys.platform == "win32" or self._file_subject is None:
+            return None
+        try:
+            path = os.path.join(tempfile.gettempdir(), f"artemis-{_digest((os.getuid(), self._file_subject))}.lock")
+            return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        except OSError:
+            return None
+
+    def _is_locked_by_other(self) -> bool:
+        # Closing any descriptor of a file drops the process's lock on it, so a holder uses the one that it has.
+        file = self._open_file() if self._file is None else self._file
+        if file is None:
+            return False
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as exc:
+            return exc.errno in (errno.EAGAIN, errno.EACCES)
+        finally:
+            if self._file is None:
+                os.close(file)
+        return False
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
+
+
+def _release_inherited() -> None:
+    for claim in list(_held):
+        claim.release()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_release_inherited)

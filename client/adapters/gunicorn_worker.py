@@ -1,0 +1,133 @@
+"""The part of the Gunicorn adapter that runs in a worker.
+
+- A worker tells its master when it serves. A probe of the port could be answered by the workers of another master.
+- It refuses misdirected calls.
+- It passes a SIGTERM from outside on to its master. systemd signals all processes at once, and a worker that exited
+  then could not serve the drain. Outside a drain, the master terminates the worker within a second.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, Literal
+from urllib.parse import urlsplit
+
+from artemis.client.adapters.targets import AsgiGuard, WsgiGuard, accept_calls_to
+from artemis.client.adapters.uvicorn_server import UvicornServer, guard_loaded_application
+from artemis.model import Instance
+
+WorkerKind = Literal["wsgi", "asgi", "uvicorn"]
+
+_KINDS: dict[str, WorkerKind] = {
+    "SyncWorker": "wsgi",
+    "ThreadWorker": "wsgi",
+    "AsyncWorker": "wsgi",
+    "ASGIWorker": "asgi",
+    "UvicornWorker": "uvicorn",
+}
+"""By the name of a base class, because importing the classes would load gevent or uvicorn."""
+
+
+def kind_of(worker_class: type) -> WorkerKind | None:
+    """Return how a class of workers runs its application, or None for one that the adapter does not know."""
+    return next((_KINDS[base.__name__] for base in worker_class.__mro__ if base.__name__ in _KINDS), None)
+
+
+class SharedFlag:
+    """A boolean that a process shares with the children that it forks later."""
+
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, 1)
+
+    def set(self) -> None:
+        self._memory[0] = 1
+
+    def __bool__(self) -> bool:
+        return bool(self._memory[0])
+
+
+class WorkerLink:
+    """What a master and one of its workers share. The master creates it before the fork."""
+
+    def __init__(self, worker: Any, instance: Instance) -> None:
+        self.instance = instance
+        self.serves = SharedFlag()
+        self.asks_to_exit = SharedFlag()
+        self.is_dismissed = SharedFlag()
+        self._worker = worker
+        self._kind = kind_of(type(worker))
+
+    def post_fork(self) -> None:
+        """Run in the worker before it installs its signal handlers."""
+        worker = self._worker
+        if self._kind == "wsgi":
+            worker.handle_exit = self._with_consent(worker.handle_exit)
+        elif self._kind == "asgi":
+            worker.handle_exit_signal = self._with_consent(worker.handle_exit_signal)
+
+    def _with_consent(self, handler: Callable[..., None]) -> Callable[..., None]:
+        def handle(*arguments: object) -> None:
+            if self._may_exit():
+                handler(*arguments)
+
+        return handle
+
+    def _may_exit(self) -> bool:
+        if os.getppid() != self._worker.ppid:  # the master has died, or the application has forked this process
+            return True
+        self.asks_to_exit.set()
+        return bool(self.is_dismissed)
+
+    def post_worker_init(self) -> None:
+        """Run in the worker when it has loaded the application."""
+        _prepare_django(self.instance)
+        self._guard_application()
+        worker = self._worker
+        notify = worker.notify
+
+        # Every class of worker sends its first heartbeat from its main loop, which is after an ASGI lifespan's start.
+        def heartbeat() -> None:
+            notify()
+            if not self.serves:
+                if self._kind == "uvicorn" and (server := UvicornServer.find()):
+                    server.postpone_exit(self._may_exit)
+                self.serves.set()
+
+        worker.notify = heartbeat
+
+    def _guard_application(self) -> None:
+        worker = self._worker
+        accept_calls_to(self.instance)
+        if self._kind == "wsgi":
+            worker.wsgi = WsgiGuard(worker.wsgi)
+        elif self._kind == "asgi":
+            worker.asgi = AsgiGuard(worker.asgi)
+        elif self._kind == "uvicorn":
+            load = worker.config.load
+
+            def load_and_guard() -> None:
+                load()
+                guard_loaded_application(worker.config)
+
+            worker.config.load = load_and_guard
+
+
+def _prepare_django(instance: Instance) -> None:
+    """Import Django's views, which would otherwise fail only at the first request, and let it accept calls by name."""
+    django_conf = sys.modules.get("django.conf")
+    if django_conf is None or not django_conf.settings.configured:
+        return
+    settings = django_conf.settings
+    urls = getattr(settings, "ROOT_URLCONF", None)
+    if isinstance(urls, str):
+        import_module(urls)
+    # Callers send the registered address as ``Host``.
+    host = urlsplit(instance.url or "").hostname or ""
+    allowed = list(settings.ALLOWED_HOSTS)
+    if settings.DEBUG and not allowed:
+        allowed = [".localhost", "127.0.0.1", "[::1]"]  # what Django makes of an empty list then
+    settings.ALLOWED_HOSTS = [*allowed, f"[{host}]" if ":" in host else host]
