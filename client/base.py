@@ -219,6 +219,11 @@ def reload_views(client: AnyClient, reader: AnyClient) -> None:
         run_sync(reload_key_views(parts.coordinator, reader._parts.coordinator))
 
 
+def end_leases(client: AnyClient) -> None:
+    """Stop the heartbeats of the current registrations of ``client``, from any thread."""
+    client._parts.leases.forget_all()
+
+
 def access_token_of(client: AnyClient) -> AccessToken:
     """Return the token of a client, for the commands that are built on it."""
     return client._parts.factory.token

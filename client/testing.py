@@ -24,6 +24,7 @@ from artemis.client.checks import ReportedVerdict
 from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, ServingStatus
+from artemis.coordination.locks import RESTORE_GRACE_MS_MAX
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput, Unavailable
 from artemis.health.commands import CheckResult, Report, ResultKind
@@ -206,6 +207,9 @@ class _Node:
         self._order(Announce(Member(node_id=NODE_ID, url=URL, region_id="", zone_id="")))
         # Self-preservation would keep ``advance`` from expiring many leases at once.
         self._order(SetProtection(ProtectionSettings(enabled=False)))
+        if continues_revisions:  # a restored registry grants no lock until its grace period has passed
+            self._clock_ms += 2 * RESTORE_GRACE_MS_MAX
+            self._append(())
 
     async def advance(self, ms: int) -> None:
         self._clock_ms += ms

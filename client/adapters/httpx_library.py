@@ -148,8 +148,7 @@ class HttpxLibrary:
         endpoint = call.endpoint
         # A shallow copy. The constructor would copy the URL and the headers, which are replaced anyway.
         rewritten = object.__new__(self._request_type)
-        rewritten.method = request.method
-        rewritten.stream = request.stream
+        rewritten.__dict__ = request.__dict__.copy()
         rewritten.url = self._url_type(endpoint, url.raw_path)
         rewritten.extensions = extensions = {**request.extensions}
         if timeouts := extensions.get("timeout"):

@@ -44,6 +44,7 @@ class ApplicationRun:
             listing.instance = with_target(listing.instance)
             if self._gets_signals:
                 self._server.postpone_exit(self._may_exit)
+                self._server.postpone_application_handler()
         self._listing_task = asyncio.create_task(self._keep_listed())
 
     async def _keep_listed(self) -> None:
@@ -104,7 +105,7 @@ class ApplicationRun:
         if len(signals) > self._first_signals:
             return True
         if self._draining is None:
-            if not self._listing.is_listed:
+            if not self._listing.is_listed and self._supervisor is None:
                 return True
             self._draining = asyncio.create_task(self._drain(self._server))
         return self._draining.done()
@@ -113,6 +114,7 @@ class ApplicationRun:
         """Unregister, and give callers time to notice. A worker that is being replaced leaves the address listed."""
         supervisor = self._supervisor
         if supervisor is not None:
+            supervisor.note_started()  # even if it has not registered yet, nobody should wait for this worker
             deadline = time.monotonic() + max(self._drain_s, SUPERVISOR_REACTION_S)
             was_dismissed = supervisor.has_dismissed_worker()
             await asyncio.sleep(POLL_S)
@@ -131,6 +133,8 @@ class ApplicationRun:
         self._listing_task.cancel()
         if self._draining is not None:
             self._draining.cancel()
+        if self._server is not None:
+            self._server.restore_application_handler()
         try:
             if not has_failed and await self._is_replaced():
                 await self._listing.hand_over()

@@ -16,7 +16,7 @@ import weakref
 from functools import cache
 from typing import Any
 
-from artemis.client.base import AnyClient, reload_views
+from artemis.client.base import AnyClient, end_leases, reload_views
 from artemis.client.testing import ClientT, MemoryRegistry
 
 
@@ -42,6 +42,12 @@ class ProcessRegistry(MemoryRegistry):
         with self._lock:
             self._clients.add(client)
         return client
+
+    def reset(self) -> None:
+        with self._lock:
+            for client in self._clients:
+                end_leases(client)  # or its heartbeats would register them again, in a later test
+        super().reset()
 
     def in_this_process(self) -> MemoryRegistry:
         return process_registry()

@@ -309,7 +309,8 @@ class ServiceCall:
         if health := self._end_attempt():
             service = self._service
             took_s = monotonic() - self._attempt_began
-            service.failures.record_error(health, score, service.clock(), took_s, service.addresses())
+            peers = service.peers_of(self.endpoint.address, self._options.rule)
+            service.failures.record_error(health, score, service.clock(), took_s, peers)
 
     async def retry(self, failure: Failure, method: str, *, can_replay_body: bool) -> bool:
         """Record that the current attempt has failed. Return True if the request is to go to the new ``endpoint``."""

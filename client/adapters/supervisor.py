@@ -51,7 +51,7 @@ class Supervisor:
             return set()
 
     def note_started(self) -> None:
-        """Tell the other workers that this one has registered."""
+        """Tell the other workers that this one is no longer starting."""
         self._started.hold()
 
     def has_dismissed_worker(self) -> bool | None:

@@ -1,8 +1,8 @@
 """Everything that the adapters know about uvicorn's ``Server``.
 
 uvicorn closes its port first and ends the lifespan last, and has no hook in between. But its main loop asks
-``Server.on_tick`` ten times a second whether to shut down, so an adapter can postpone that. The signal handlers stay
-uvicorn's own, which libraries such as sse-starlette depend on.
+``Server.on_tick`` ten times a second whether to shut down, so an adapter can postpone that. uvicorn's signal
+handlers stay in place, which libraries such as sse-starlette depend on.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
+import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -23,6 +24,8 @@ class UvicornServer:
 
     def __init__(self, server: Any) -> None:
         self._server = server
+        self._application_handler: Any = None
+        self._postponed_signals: list[int] = []
 
     @classmethod
     def find(cls) -> UvicornServer | None:
@@ -47,12 +50,12 @@ class UvicornServer:
     @property
     def was_told_to_exit(self) -> bool:
         """Whether a signal or the application has stopped the server. False if it has reached its request limit."""
-        return bool(self._server.should_exit)
+        return bool(self._server.should_exit or self._postponed_signals)
 
     @property
     def signals(self) -> Sequence[int]:
         """The stop signals that the server has received. Versions before 0.29 do not record them."""
-        return getattr(self._server, "_captured_signals", ())
+        return [*getattr(self._server, "_captured_signals", ()), *self._postponed_signals]
 
     def listeners(self) -> list[Address]:
         """Return the addresses that the server listens on, once it has started."""
@@ -70,11 +73,31 @@ class UvicornServer:
         async def tick(counter: int) -> bool:
             is_exiting = await on_tick(counter)
             # Ask even if another adapter postpones the exit, so that their drains overlap.
-            if server.should_exit and not may_exit():
+            if self.was_told_to_exit and not may_exit():
                 return False
+            if self._postponed_signals:
+                self._postponed_signals.clear()
+                self._application_handler(signal.SIGTERM, None)
             return bool(is_exiting)
 
         server.on_tick = tick
+
+    def postpone_application_handler(self) -> None:
+        """Extend ``postpone_exit`` to a SIGTERM handler that has replaced uvicorn's, and may end the process itself."""
+        handler = signal.getsignal(signal.SIGTERM)
+        owner = getattr(handler, "__self__", None)
+        # Before version 0.29, uvicorn receives its signals through the event loop.
+        is_of_loop = owner is asyncio.get_running_loop() or getattr(handler, "__module__", "") == "asyncio.unix_events"
+        if callable(handler) and owner is not self._server and not is_of_loop:
+            self._application_handler = handler
+            signal.signal(signal.SIGTERM, self._postpone_signal)
+
+    def _postpone_signal(self, number: int, frame: object) -> None:
+        self._postponed_signals.append(number)
+
+    def restore_application_handler(self) -> None:
+        if signal.getsignal(signal.SIGTERM) == self._postpone_signal:
+            signal.signal(signal.SIGTERM, self._application_handler)
 
 
 def guard_loaded_application(config: Any) -> None:

@@ -190,6 +190,16 @@ class RouteBalancer:
             avoided.append(found)
         return _least_recently_failed(avoided, failures)
 
+    def peers_of(self, address: Address) -> frozenset[Address]:
+        """Return the addresses in the group of ``address``, and in the groups whose share is at least as large.
+
+        A small canary may look healthy only because it is rarely called, and must not get the stable group's calls.
+        """
+        rotation = self._rotation(False)
+        groups = [(group.addresses(), share) for group, share in zip(rotation.items, rotation.weights, strict=True)]
+        own_share = max([share for addresses, share in groups if address in addresses], default=0)
+        return frozenset[Address]().union(*(addresses for addresses, share in groups if share >= own_share))
+
     def _rotation(self, any_status: bool) -> WeightedRoundRobin[Balancer]:
         """Return the rotation among the groups that get requests, built on first use."""
         if (rotation := self._rotations.get(any_status)) is not None:

@@ -126,7 +126,7 @@ class FailureTracker:
     def record_error(
         self, health: AddressHealth, score: float, now: float, took_s: float, addresses: Collection[Address]
     ) -> None:
-        """Add to the score of an address, and eject it if it is an outlier among the service's ``addresses``."""
+        """Add to the score of an address, and eject it if it is an outlier among ``addresses``."""
         health.score = min(EJECTION_SCORE, health.score + score)
         if health.score < EJECTION_SCORE:
             return

@@ -131,9 +131,10 @@ class ServiceView:
         if key_of(instance) in listed or address_of(instance) in map(address_of, listed.values()):
             self._service.failures.report(instance, self.clock(), took_s)
 
-    def addresses(self) -> Collection[Address]:
-        """For the adapters: return the addresses among which an outlier is identified."""
-        return self._service.balancer.addresses()
+    def peers_of(self, address: Address, rule: str | None) -> Collection[Address]:
+        """For the adapters: return the addresses among which ``address`` may be an outlier."""
+        routes = self._service.rules.get(canonical(rule)) if rule else None
+        return self._service.balancer.addresses() if routes is None else routes.peers_of(address)
 
     def _explain_no_instance(self) -> str:
         service = self._service

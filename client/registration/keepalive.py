@@ -298,6 +298,11 @@ class LeaseKeeper:
             raise InvalidInput("registration", "is closed")
         await self._connection.call(self._calls.report(lease, verdict, note, name))
 
+    def forget_all(self) -> None:
+        """End all leases without unregistering them, because their in-memory registry is emptied."""
+        with self._runtime.lock:
+            self._scheduler.close_all()
+
     def stop(self) -> None:
         """End all leases and the heartbeat loop, because the client closes."""
         with self._runtime.lock:

@@ -19,7 +19,7 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance, ServiceTransport
 from artemis.client.adapters.targets import TARGET_HEADER
-from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.cluster import Cluster
 from tests.cluster.calls import checked
 from tests.support.deployments import DRAIN_S, Deployment, Kind, accepts
 from tests.support.programs import nginx_command, running
@@ -115,6 +115,12 @@ def stop(site, send=os.kill):
     expect(site, "1", "unlisted")
 
 
+def stop_with_own_handler(site):
+    """The application has a handler for SIGTERM, which exits at once."""
+    site.variables["OWN_HANDLER"] = "1"
+    terminate(site, started(site))
+
+
 def interrupt(site):
     server = started(site)
     site.end_load()  # Ctrl+C has no drain
@@ -196,7 +202,7 @@ def switch_behind_nginx(site):
 def listen_elsewhere(site):
     """The new release registers the port of the old one."""
     old = started(site)
-    new = site.start(listen=free_ports(1)[0], release="2")
+    new = site.start(listen=site.other_port, release="2")
     if site.has_adapter:
         until(lambda: f"port {site.port} belongs to another server" in new.read("log"))
     terminate(site, old)
@@ -234,6 +240,7 @@ SUPERVISED = [*GUNICORNS, "uvicorn-workers", "uvicorn-0.35-workers"]
 SEQUENCES = {
     "stop": (stop, KINDS, ["uvicorn-workers", "uvicorn-0.28"]),
     "stop-all": (partial(stop, send=os.killpg), KINDS, ["gunicorn-gthread", "gunicorn-uvicorn", "uvicorn-workers"]),
+    "own-handler": (stop_with_own_handler, ["uvicorn", "uvicorn-workers", "gunicorn-lifespan"], ["uvicorn"]),
     "interrupt": (interrupt, KINDS, ["uvicorn"]),
     "reload": (reload, SUPERVISED, ["gunicorn-21", "uvicorn-0.35-workers"]),
     "stop-one-worker": (stop_one_worker, SUPERVISED, ["gunicorn-gevent"]),
@@ -257,7 +264,7 @@ def may_reset_connections(sequence, kind):
     """Whether a worker closes connections while its address has to stay listed, as it does without the adapter."""
     if sequence in ("reload", "stop-one-worker", "upgrade"):
         return kind.worker != "sync"
-    return sequence == "upgrade-and-quit" or kind == KINDS["uvicorn-0.29-workers"]
+    return kind == KINDS["uvicorn-0.29-workers"]
 
 
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
@@ -265,13 +272,12 @@ def may_reset_connections(sequence, kind):
 def test_a_server_loses_no_call_and_ends_like_its_control(
     sequence, name, node, install, service, tmp_path, record_property
 ):
-    def run(label):
-        arguments = (kind, tmp_path / label, variables, client, f"{service}-{label}")
-        with Deployment(*arguments, has_adapter=label == "adapter") as site:
-            SEQUENCES[sequence][0](site)
-            site.end_load()
-        record_property(label, f"{len(site.errors)} failed, {len(site.succeeded)} succeeded")
-        return site
+    def run(deployment):
+        with deployment:
+            SEQUENCES[sequence][0](deployment)
+            deployment.end_load()
+        label = "adapter" if deployment.has_adapter else "control"
+        record_property(label, f"{len(deployment.errors)} failed, {len(deployment.succeeded)} succeeded")
 
     kind = KINDS[name]
     packages = [install("sse-starlette==5.0.0")]
@@ -279,11 +285,16 @@ def test_a_server_loses_no_call_and_ends_like_its_control(
         packages.append(install(f"{kind.program}=={kind.version}"))
     variables = {"ARTEMIS_SERVERS": node, "PYTHONPATH": os.pathsep.join(packages)}
     with ArtemisClient([node]) as client, ThreadPoolExecutor(2) as pool:
-        site, control = pool.map(run, ["adapter", "control"])
+        # Not in the pool, because two threads could be given the same free port.
+        site = Deployment(kind, tmp_path / "adapter", variables, client, service, has_adapter=True)
+        control = Deployment(kind, tmp_path / "control", variables, client, f"{service}-control", has_adapter=False)
+        list(pool.map(run, [site, control]))
 
     assert [each.process.returncode for each in site.servers] == [each.process.returncode for each in control.servers]
     assert len(site.handled()) == len(set(site.handled()))
-    if may_reset_connections(sequence, kind):
+    if sequence == "upgrade-and-quit":
+        assert len(site.errors) <= 2  # SIGQUIT aborts the request that each worker is handling
+    elif may_reset_connections(sequence, kind):
         assert all(isinstance(each, httpx.NetworkError | httpx.RemoteProtocolError) for each in site.errors)
         assert len(site.errors) <= 4  # one for each caller and old worker
     else:

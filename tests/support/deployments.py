@@ -50,7 +50,7 @@ def app(environ, start_response):
 open(f"started-{{os.getpid()}}", "w").close()
 """
 ASGI = f"""{IMPORT}
-import asyncio, contextlib
+import asyncio, contextlib, signal
 from sse_starlette import EventSourceResponse
 from starlette.applications import Starlette
 from starlette.responses import PlainTextResponse
@@ -67,6 +67,8 @@ async def events(request):
 
 @contextlib.asynccontextmanager
 async def lifespan(app):
+    if os.environ.get("OWN_HANDLER"):
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(7))
     async with contextlib.AsyncExitStack() as stack:
         for name in [] if os.path.exists("gunicorn.conf.py") else names:
             from artemis.client.asgi import register
@@ -156,7 +158,7 @@ class Deployment(ExitStack):
         self.client = client
         self.service = service
         self.has_adapter = has_adapter
-        self.port = free_ports(1)[0]
+        self.port, self.other_port = free_ports(2)
         self.url = f"http://127.0.0.1:{self.port}/"
         self.servers = []
         self.succeeded = []

@@ -40,8 +40,15 @@ def test_state(artemis_registry, name):
         assert http.get("/").json() == [2, 2, [name], False]
         artemis_registry.advance(60)
         assert http.get("/").json() == [1, 1, [name], False]
-        with client.lock("job", timeout_s=5):
-            pass
+
+earlier = []
+
+@pytest.mark.parametrize("name", "ab")
+def test_leases_and_locks(artemis_registry, name):
+    assert all(registration.state == "closed" for registration in earlier)
+    earlier.append(client.register(Instance(service_id="stock", instance_id=name, url="http://a/")))
+    with client.lock("job", timeout_s=30) as lock:
+        assert lock.held
 """
 PLUGIN = "artemis.client.pytest_plugin"
 
@@ -56,7 +63,7 @@ def python(directory, *arguments, servers="127.0.0.1:1"):
 def test_each_test_has_an_empty_registry_whose_writes_the_application_sees_at_once(tmp_path):
     (tmp_path / "test_application.py").write_text(TESTS)
     done = python(tmp_path, "-m", "pytest", "-p", PLUGIN)
-    assert "8 passed" in done.stdout, done.stdout
+    assert "10 passed" in done.stdout, done.stdout
     assert not (tmp_path / "cache").exists()
 
 
