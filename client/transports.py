@@ -79,7 +79,8 @@ class ServiceTransport(httpx.BaseTransport):
             raise library.no_instance_error(exc) from exc
         while True:
             try:
-                response = transport.handle_request(library.rewrite_request(request, call))
+                rewritten = library.rewrite_request(request, call, is_inspected=self._custom_transport is not None)
+                response = transport.handle_request(rewritten)
             except library.module.TransportError as exc:
                 run_sync(library.retry_or_raise(request, call, exc))
             except BaseException as exc:
@@ -150,7 +151,8 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
             raise library.no_instance_error(exc) from exc
         while True:
             try:
-                response = await transport.handle_async_request(library.rewrite_request(request, call))
+                rewritten = library.rewrite_request(request, call, is_inspected=self._custom_transport is not None)
+                response = await transport.handle_async_request(rewritten)
             except library.module.TransportError as exc:
                 await library.retry_or_raise(request, call, exc)
             except BaseException as exc:

@@ -142,13 +142,19 @@ class HttpxLibrary:
         translated: Exception = kind(str(error))
         return translated
 
-    def rewrite_request(self, request: httpx.Request, call: ServiceCall) -> httpx.Request:
-        """Return a copy of ``request`` for the call's endpoint, with its share of the connect timeout."""
+    def rewrite_request(self, request: httpx.Request, call: ServiceCall, *, is_inspected: bool) -> httpx.Request:
+        """Return a copy of ``request`` for the call's endpoint, with its share of the connect timeout.
+
+        ``is_inspected``: it goes to a transport of the application, which may use its ``content``.
+        """
         url = request.url
         endpoint = call.endpoint
         # A shallow copy. The constructor would copy the URL and the headers, which are replaced anyway.
         rewritten = object.__new__(self._request_type)
-        rewritten.__dict__ = request.__dict__.copy()
+        rewritten.method = request.method
+        rewritten.stream = request.stream
+        if is_inspected and isinstance(request.stream, self.module.ByteStream):
+            rewritten.read()
         rewritten.url = self._url_type(endpoint, url.raw_path)
         rewritten.extensions = extensions = {**request.extensions}
         if timeouts := extensions.get("timeout"):
