@@ -37,6 +37,7 @@ from artemis.client.discovery.outliers import (
     UNFINISHED_SCORE,
     Address,
     AddressHealth,
+    FailureTracker,
     address_of,
     address_of_url,
 )
@@ -134,6 +135,10 @@ class ServiceRouter:
 
     def begin_first(self, service_id: str, scheme: str, service: ServiceView) -> ServiceCall:
         """Begin a call with the result of ``follow``. Raises ``NoInstance`` or ``ClientClosed``."""
+        if not hasattr(service, "failures"):
+            # After an upgrade and SIGHUP, a Gunicorn worker has this module, but its master's client of version 0.5.0.
+            # Calls then work and are retried, but eject nothing.
+            vars(service).update(failures=FailureTracker(), clock=monotonic, peers_of=lambda address, rule: ())
         if len(self._views) >= PARSED_MAX:
             self.forget_views()
         self._views[service_id] = service
