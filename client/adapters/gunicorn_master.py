@@ -72,7 +72,7 @@ class Hook:
         """Return the port of ``instance``, for a server that listens on ``address``."""
         # A Unix socket, a URL or another machine's IP address says that there is a proxy, which may be out of reach.
         is_checked = isinstance(address, tuple) and self.fields.get("url") is None and is_local_ip(instance.ip or "")
-        return Port(instance, [instance.ip or ""] if is_checked else [], self.fields["port"])
+        return Port(instance, [instance.ip or ""] if is_checked else [], self.fields["port"], may_be_nat=True)
 
 
 def _reachable_ip(bound_ip: str, machine_ip: str | None) -> str | None:

@@ -1,8 +1,8 @@
 """Decides whether the port that a server registers leads to that server.
 
 A server knows its own sockets. Any other port is either a proxy in front of it, or a mistake, such as a hard-coded port
-that the previous release still has open. So such a port is listed only while it is open, and while no other server has
-claimed it as its own.
+that the previous release still has open. So such a port is unlisted when it closes, and while another server claims it
+as its own.
 """
 
 from __future__ import annotations
@@ -32,8 +32,13 @@ CHECK_INTERVAL_S = 1.0
 class Port:
     """The registered port of a server. Its methods block for up to ``CONNECT_S`` for each of ``hosts``."""
 
-    def __init__(self, instance: Instance, hosts: Sequence[str], number: int | None) -> None:
-        """``hosts`` are the addresses at which to look for the port. Without any, it is assumed to be open."""
+    def __init__(
+        self, instance: Instance, hosts: Sequence[str], number: int | None, *, may_be_nat: bool = False
+    ) -> None:
+        """``hosts`` are the addresses at which to look for the port. Without any, it is assumed to be open.
+
+        ``may_be_nat``: a port that has never been open counts as one that is forwarded only for other machines.
+        """
         url = urlsplit(instance.url or "")
         number = number or url.port or (443 if url.scheme == "https" else 80)
         self._name = instance.instance_id
@@ -43,6 +48,7 @@ class Port:
         self._owner_seen_at: float | None = None
         self._was_open = not hosts
         self._was_proxy = False
+        self._may_be_nat = may_be_nat
         self.problem = f"this process does not listen on port {number}"
         """Why the port does not lead to the server, as of the last check."""
 
@@ -79,11 +85,14 @@ class Port:
         now = time.monotonic()
         if self._ownership.has_other_holder():
             self._owner_seen_at = now
+            self._may_be_nat = False
         # A supervisor keeps its port open for a moment after its last worker has released the claim.
         if self._owner_seen_at is not None and now < self._owner_seen_at + 2 * CHECK_INTERVAL_S:
             self.problem = f"port {self._number} belongs to another server"
             return False
-        if not self.is_open():
+        if self.is_open():
+            self._may_be_nat = False
+        elif not self._may_be_nat:
             return False
         own_ports = [str(address[1]) for address in listeners if isinstance(address, tuple)]
         if own_ports and self._hosts and not self._was_proxy:

@@ -286,6 +286,16 @@ def test_gunicorn_behind_a_unix_socket_lists_the_port_of_its_proxy(site):
         site.until_listed()
 
 
+def test_gunicorn_lists_a_forwarded_port_until_it_has_seen_it_close(site):
+    with site.gunicorn(FLASK, f"--bind=127.0.0.1:{free_ports(1)[0]}", arguments=f"port={site.port}"):
+        site.until_listed()
+        assert "only through a proxy" in site.log
+        with socket.create_server(("127.0.0.1", site.port)) as proxy:
+            proxy.settimeout(60)
+            proxy.accept()[0].close()
+        until_equal(site.listed, [])
+
+
 def test_a_reload_applies_changed_arguments_and_a_changed_address(site):
     def reload(arguments):
         (site.directory / "gunicorn.conf.py").write_text(site.recipe("gunicorn.conf.py", arguments))
