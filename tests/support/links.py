@@ -45,7 +45,7 @@ def run_clean(new_runner: Callable[[], asyncio.Runner], scenario: Callable[[], C
         asyncio.get_running_loop().set_exception_handler(lambda _loop, context: failures.append(context))
         await scenario()
         assert asyncio.all_tasks() == {asyncio.current_task()}
-        assert failures == []
+        assert failures == [], failures
 
     with new_runner() as runner:
         runner.run(watched())

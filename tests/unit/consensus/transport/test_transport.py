@@ -201,8 +201,8 @@ def test_versions_with_other_messages_say_so_once(
 
     class Greeter(Recorder):
         def on_connected(self, peer: str) -> None:
-            nodes.links["n1"].send(peer, hint(1))
-            nodes.links["n2"].send("n1", hint(1))
+            # Only on the transport that has connected: the other may already have been stopped.
+            nodes.links["n1" if peer == "n2" else "n2"].send(peer, hint(1))
 
     async def scenario() -> None:
         async with nodes:
