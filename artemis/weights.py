@@ -145,13 +145,17 @@ class TrafficSplit:
     def add(self, instance: Instance, weight: int, *, is_failover: bool = False) -> Pools:
         """Count an available instance with its own weight. Return its pools, which ``share`` takes."""
         pools = self.pools_of(instance, is_failover=is_failover)
-        for pool in pools:
-            self._counts[pool] += 1
-            self._own_totals[pool] += weight
-        self._count += 1
-        self._own_total += weight
-        self._unit_shares = None
+        self.add_to(pools, weight, 1)
         return pools
+
+    def add_to(self, pools: Pools, weight: int, count: int) -> None:
+        """Count several available instances that have these pools and this own weight."""
+        for pool in pools:
+            self._counts[pool] += count
+            self._own_totals[pool] += weight * count
+        self._count += count
+        self._own_total += weight * count
+        self._unit_shares = None
 
     def pool_shares(self) -> dict[str, float]:
         """Return the share of each pool that gets requests. Empty if the rule covers no available instance."""

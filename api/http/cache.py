@@ -15,6 +15,7 @@ import orjson
 
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.filters import DiscoveryFilters
+from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import EMPTY_TABLE, NO_RULE, Router, RoutingTable
 from artemis.api.service.slicing import (
     BATCH_BYTES,
@@ -91,10 +92,16 @@ async def with_members(routes: Routes | None, listed: Sequence[Record]) -> Route
 class ServiceEncoder:
     """Encodes a service in one format. Its identity is part of the cache key, so create each only once."""
 
-    __slots__ = ("_base", "_variants", "frame", "lists_hidden", "rows", "rule")
+    __slots__ = ("_base", "_variants", "frame", "lists_hidden", "requirement", "rows", "rule")
 
     def __init__(
-        self, rows: EncodeRows, frame: Frame | None = None, *, lists_hidden: bool = False, rule: str = NO_RULE
+        self,
+        rows: EncodeRows,
+        frame: Frame | None = None,
+        *,
+        lists_hidden: bool = False,
+        rule: str = NO_RULE,
+        requirement: Requirement = Requirement.NOTHING,
     ) -> None:
         """``frame`` wraps comma-separated JSON values. Without it, the format consists of plain lines."""
         self.rows = rows
@@ -103,6 +110,8 @@ class ServiceEncoder:
         """Whether the format also lists the instances that lookups hide."""
         self.rule = rule
         """The route rule of the tables that ``rows`` gets."""
+        self.requirement = requirement
+        """The shares of those tables hold among the instances that meet this."""
         self._base: ServiceEncoder | None = None
         self._variants: dict[str, ServiceEncoder] = {}
 
@@ -118,7 +127,9 @@ class ServiceEncoder:
         if rule not in self._variants:
             if len(self._variants) >= RULES_CACHED:  # requests choose the names
                 self._variants.clear()
-            variant = ServiceEncoder(self.rows, self.frame, lists_hidden=self.lists_hidden, rule=rule)
+            variant = ServiceEncoder(
+                self.rows, self.frame, lists_hidden=self.lists_hidden, rule=rule, requirement=self.requirement
+            )
             variant._base = self.without_rule
             self._variants[rule] = variant
         return self._variants[rule]
@@ -213,7 +224,7 @@ class EncodedServices:
                 records = await self.visible_records(service, wanted, with_hidden=encoder.lists_hidden)
                 fragment = b""
                 if records:
-                    table = await self._router.table(service, encoder.rule)
+                    table = await self._router.table(service, encoder.rule, encoder.requirement)
                     fragment = await encoder.encode_in_slices(service.service_id, records, table)
                 work += (
                     total_weight(records) + total_weight(service.all_records) * encoder.batch_size // LIGHT_BATCH_SIZE
@@ -239,7 +250,7 @@ class EncodedServices:
         Only for formats of plain lines. The view must be frozen.
         """
         encoder = encoder if service.routed else encoder.without_rule
-        version, table = self.version(service), await self._router.table(service, encoder.rule)
+        version, table = self.version(service), await self._router.table(service, encoder.rule, encoder.requirement)
         records = await self.visible_records(service, wanted, with_hidden=encoder.lists_hidden)
         for number, some in enumerate(chunks(records, LIGHT_BATCH_SIZE)):
             key = (encoder, service.service_id, number)
@@ -272,7 +283,7 @@ class EncodedServices:
 
     async def _encode(self, encoder: ServiceEncoder, service: ServiceView) -> bytes:
         service_id, version, routes = service.service_id, self.version(service), service.routes
-        table = await self._router.table(service, encoder.rule)
+        table = await self._router.table(service, encoder.rule, encoder.requirement)
         listed = () if routes is None else service.records
         records = await self.visible_records(service, None, with_hidden=encoder.lists_hidden)
         key = (encoder, service_id)

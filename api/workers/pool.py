@@ -16,11 +16,12 @@ from artemis.api.config.settings import Config
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage
 from artemis.api.protocols.common.deployment import Deployment
-from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
+from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.server.lifecycle import ListeningSocket, StartError
 from artemis.api.server.request_age import CLOCK
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.context import Deadline
+from artemis.api.service.discovery.omissions import SkipReason
 from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
 from artemis.api.workers.messages import Position, Settings, Setup, Tick
 from artemis.api.workers.shared_memory import (

@@ -24,13 +24,14 @@ from artemis.api.load.meter import StallLog
 from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage
 from artemis.api.metrics import CallbackCollector, EventLoopMetrics, handshake_metrics, stderr_metrics
 from artemis.api.protocols.common.deployment import Deployment
-from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
+from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.server import logs, stderr
 from artemis.api.server.interpreter import GrowthCollector, tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_START, ListeningSocket, Parts, StartError, serve
 from artemis.api.service.access.audit import refusal
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.discovery.filters import installed
+from artemis.api.service.discovery.omissions import SkipReason
 from artemis.api.workers.anonymous_file import create_anonymous_file
 from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
 from artemis.api.workers.messages import Settings, Setup, Tick

@@ -32,6 +32,21 @@ def shares(rows):
     return Shares({row.address: row.share for row in rows})
 
 
+def shares_by_ip(rows, canary):
+    """For clients that need IP addresses. Each of the canary's groups keeps its share while it has such an instance."""
+    whole, shown = Counter(), Counter()
+    by_ip = [row for row in rows if row.share and not row.instance.has_host_name]
+
+    def group_of(row):
+        return row.group if row.group in (canary or ()) else None
+
+    for row in rows:
+        whole[group_of(row)] += row.share
+    for row in by_ip:
+        shown[group_of(row)] += row.share
+    return Shares({row.address: row.share / shown[group_of(row)] * whole[group_of(row)] for row in by_ip})
+
+
 def called(rows):
     """For clients that know no weights. A list, so that an instance that is shown twice is noticed."""
     return sorted(row.address for row in rows if row.share)

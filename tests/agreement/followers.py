@@ -400,7 +400,7 @@ class XdsGrpc(Follower):
     def expected(self, region, name):
         if not name.startswith("primary."):
             return views.envoy_priorities(region, name)
-        rows = region.table(name.removeprefix("primary."))
+        rows = [row for row in region.table(name.removeprefix("primary.")) if not row.instance.has_host_name]
         return [Shares({row.address: 1}) for row in rows if row.is_primary and row.share]
 
 

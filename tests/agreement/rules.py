@@ -9,6 +9,7 @@ SERVING = ("up", "warning", "held")
 LISTED = (*SERVING, "down")
 AVAILABLE = ("up", "warning")
 FAILBACK_S = 30
+NAMED_MACHINE = 4
 
 
 @dataclass
@@ -42,12 +43,17 @@ class Instance:
         return machine(self.region, self.number)
 
     @property
+    def has_host_name(self):
+        return self.number == NAMED_MACHINE
+
+    @property
     def address(self):
         return f"{self.ip}:{self.port}"
 
 
 def machine(region, number):
-    return f"10.{('us', 'eu').index(region) + 1}.0.{number}"
+    """The address of a machine. That of ``NAMED_MACHINE`` is a host name."""
+    return f"host.{region}.example" if number == NAMED_MACHINE else f"10.{('us', 'eu').index(region) + 1}.0.{number}"
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,10 @@ BUGS = {
         ("api.service.discovery.routing:_shares_of", "own_weight(instance)", "1"),
         "envoy",
     ),
+    "an omitted instance takes its share along": (
+        ("api.service.discovery.routing:_shares_of", "shown.share(*key)", "split.share(*key)"),
+        "envoy",
+    ),
     "a share of 0 hides nothing": (
         ("api.service.discovery.routing:RoutingTable.excludes", "not share.weight", "False"),
         "java_lookup",

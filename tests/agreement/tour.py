@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.agreement.rules import Instance
+from tests.agreement.rules import NAMED_MACHINE, Instance
 
 
 def us(number):
@@ -27,6 +27,8 @@ def tour(scenario):
     )
     scenario.wait(1)
     scenario.set_canary("us", "orders", "next", 10)
+    scenario.register(Instance("snake", *us(NAMED_MACHINE)))
+    scenario.unregister(us(NAMED_MACHINE))
     scenario.change(us(3), "zone", "b")
     scenario.toggle_election("us", "orders")
     scenario.move_primary("us", "orders")

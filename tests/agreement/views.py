@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from tests.agreement import expected
 from tests.agreement.expected import Shares
-from tests.agreement.rules import AVAILABLE, LISTED, SERVING, machine, with_shares
+from tests.agreement.rules import AVAILABLE, LISTED, NAMED_MACHINE, SERVING, machine, with_shares
 
-MACHINES = (1, 2, 3)
+MACHINES = (1, 2, 3, NAMED_MACHINE)
 
 
 class View(NamedTuple):
@@ -149,7 +149,7 @@ def envoy_priorities(region, name):
     tiers = [region.table(name)]
     if name in region.policies and name not in region.failed_over and region.stale_copy is None:
         tiers.append(with_shares(region.imported(name), region.canaries.get(name)))
-    return list(filter(None, map(expected.shares, tiers)))
+    return list(filter(None, [expected.shares_by_ip(tier, region.canaries.get(name)) for tier in tiers]))
 
 
 @view(envoy_priorities, of_region=True)
@@ -192,9 +192,13 @@ def dns_name(name):
     return name.replace("@", ".service.") if "@" in name else f"{name}.service"
 
 
+def srv_host(target):
+    return ip_address(int(target[0], 16)) if target[1] == b"addr" else target.to_text(omit_final_dot=True)
+
+
 async def srv_weights(site, name):
     records = await site.resolve(name, "SRV")
-    return {f"{ip_address(int(each.target[0], 16))}:{each.port}": each.weight for each in records}
+    return {f"{srv_host(each.target)}:{each.port}": each.weight for each in records}
 
 
 @view(expected.shares)
@@ -202,9 +206,9 @@ async def dns_srv(site, name):
     return Shares(await srv_weights(site, dns_name(name)))
 
 
-@view(lambda rows: sorted(row.instance.ip for row in rows if row.share))
+@view(lambda rows: sorted(row.instance.ip for row in rows if row.share and not row.instance.has_host_name))
 async def dns_a(site, name):
-    return sorted(each.address for each in await site.resolve(dns_name(name), "A"))
+    return sorted(each.address for each in await site.resolve(dns_name(name), "A") if each.rdtype.name == "A")
 
 
 @view(expected.tags)
@@ -502,6 +506,7 @@ def explained(rows):
         "available": sum(row.state in AVAILABLE for row in rows),
         "states": {row.id: row.state for row in rows if row.state != "up"},
         "without a share": {row.id for row in rows if row.state in SERVING and not row.share},
+        "omitted": {row.id for row in rows if row.share and row.instance.has_host_name},
     }
 
 
@@ -516,4 +521,5 @@ async def why(site, name):
             each["instance_id"]: _WHY[code] for code in reversed(_WHY) for each in about if each["code"] == code
         },
         "without a share": {each["instance_id"] for each in about if each["code"] == "no-share"},
+        "omitted": {each["instance_id"] for each in about if each["code"] == "omitted"},
     }

@@ -106,6 +106,50 @@ def test_a_view_with_weights_follows_the_share(view):
     assert shares(view(linked)) == {STABLE_1: 0.5, STABLE_2: 0.5}
 
 
+NO_HOST = {"ip": "", "port": 0, "url": "unix:///run/orders"}
+NO_PORT = {"ip": "10.1.0.9", "port": 0, "url": "grpc://10.1.0.9"}
+HOST_NAME = {"ip": "orders.example", "url": "http://orders.example/"}
+
+
+def omissions(linked, query=""):
+    reasons = linked.api.get(f"/api/why?service=orders&{query}").json()["reasons"]
+    return [each["text"] for each in reasons if each["code"] == "omitted"]
+
+
+@pytest.mark.parametrize(
+    ("address", "views", "explanation"),
+    [
+        (
+            NO_HOST,
+            [traefik, envoy, consul, traefik_tags, haproxy],
+            "Consul, DNS, Envoy, Eureka, Prometheus, Traefik and",
+        ),
+        (NO_PORT, [traefik, envoy, haproxy], "DNS, Envoy, Eureka, Prometheus, Traefik and xDS omit it"),
+        (HOST_NAME, [envoy], "Envoy and xDS omit it, because it has a host name"),
+    ],
+)
+@pytest.mark.parametrize("group", ["stable", "next"])
+def test_shares_hold_among_the_instances_that_a_view_can_represent(address, views, explanation, group):
+    linked = orders()
+    set_canary(linked, 10)
+    assert omissions(linked) == []
+    linked.add(*(at("lab", "orders", number, group_id=group, **address) for number in range(4, 11)))
+    for view in views:
+        assert shares(view(linked)) == {STABLE_1: 0.45, STABLE_2: 0.45, NEXT: 0.1}
+    (text,) = omissions(linked, "instance=db-10")
+    assert text.startswith(explanation)
+    assert omissions(linked) == [text] * 5 + ["Some views omit 2 more instances."]
+
+
+def test_a_share_of_0_holds_although_a_view_omits_all_other_instances():
+    linked = orders()
+    linked.add(*(at("lab", "orders", number, group_id="stable", **HOST_NAME) for number in (1, 2)))
+    set_canary(linked, 10)
+    assert envoy(linked) == {NEXT: 1}
+    set_canary(linked, 0)
+    assert envoy(linked) == {}
+
+
 @pytest.mark.parametrize("view", [a_records, java, java_list, eureka])
 def test_a_view_without_weights_hides_a_share_of_0_while_another_group_serves(view):
     linked = orders()

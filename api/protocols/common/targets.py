@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Set
+from collections.abc import Iterable
 from sys import getsizeof
-from typing import Literal
 
 import msgspec
 
 from artemis.api.service.bounded_cache import BoundedCache
+from artemis.api.service.discovery.omissions import Requirement, SkipReason
 from artemis.api.service.discovery.routing import Endpoint, RoutingTable
 from artemis.api.service.text import shown
 from artemis.model import Instance, InstanceKey, Record, encode_instance, key_of
@@ -24,12 +24,6 @@ logger = logging.getLogger(__name__)
 
 REGION = "dc1"
 """The datacenter name in DNS and Consul if this node has no region."""
-
-SkipReason = Literal["no-host", "no-port", "host-name", "service-id"]
-"""Why a view skips an instance: it has no usable host or port, a host name where an IP address is required, or a
-service id that the view cannot express."""
-NO_PORT: frozenset[SkipReason] = frozenset(("no-port",))
-
 
 SEPARATOR = b",\n"
 JSON_LINE = b"%b" + SEPARATOR
@@ -62,19 +56,21 @@ class SkippedInstances:
         )
 
     def endpoints(
-        self, view: str, records: Iterable[Record], table: RoutingTable, *, skip_if: Set[SkipReason] = NO_PORT
+        self,
+        view: str,
+        records: Iterable[Record],
+        table: RoutingTable,
+        requirement: Requirement = Requirement.HOST_AND_PORT,
     ) -> list[Endpoint]:
-        """The rows of ``table`` for these records, skipping those without a host or with a reason in ``skip_if``."""
+        """The rows of ``table`` for these records, skipping those that do not meet ``requirement``."""
         found: list[Endpoint] = []
         skipped: dict[SkipReason, list[Instance]] = {"no-host": [], "no-port": [], "host-name": []}
         for record in records:
             endpoint = table.endpoint(record)
             if endpoint is None:
                 skipped["no-host"].append(record.instance)
-            elif not endpoint.port and "no-port" in skip_if:
-                skipped["no-port"].append(record.instance)
-            elif endpoint.is_name and "host-name" in skip_if:
-                skipped["host-name"].append(record.instance)
+            elif reason := requirement.skip_reason(endpoint.port, is_name=endpoint.is_name):
+                skipped[reason].append(record.instance)
             else:
                 found.append(endpoint)
         for reason, instances in skipped.items():

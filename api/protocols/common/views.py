@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from artemis.api.http.cache import EncodedServices, ServiceEncoder
@@ -23,7 +23,8 @@ from artemis.api.protocols.common.selection import (
     Selection,
     encode_lines,
 )
-from artemis.api.protocols.common.targets import NO_PORT, SkippedInstances, SkipReason
+from artemis.api.protocols.common.targets import SkippedInstances
+from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint, RoutingTable, rule_of
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.catalog.services import ServiceView
@@ -42,8 +43,7 @@ class View(NamedTuple):
     """Used in the path, the metrics and the log."""
     line: Callable[[Endpoint], bytes]
     """Encodes one instance, including the line break."""
-    skip_if: Set[SkipReason] = NO_PORT
-    """Reasons for which an instance is skipped."""
+    requirement: Requirement = Requirement.HOST_AND_PORT
     before: bytes = b"["
     frame: ServiceFrame = no_frame
     after: bytes = b"]"
@@ -125,7 +125,7 @@ class Views:
 
     async def _standby_lines(self, view: View, imported: ServiceView, service_id: str, rule: Rule) -> bytes:
         """Encode a frozen import under a route rule of the service that may fail over to it. It is not cached."""
-        table = await self._router.table_under(imported, rule, standby_for=service_id)
+        table = await self._router.table_under(imported, rule, view.requirement, standby_for=service_id)
         records = await self.line_cache.visible_records(imported, None)
         return await self._encoder(view, True).encode_in_slices(imported.service_id, records, table)
 
@@ -147,8 +147,8 @@ class Views:
         if key not in self._encoders:
 
             def lines(records: Iterable[Record], table: RoutingTable) -> bytes:
-                endpoints = self.skipped.endpoints(view.name, records, table, skip_if=view.skip_if)
+                endpoints = self.skipped.endpoints(view.name, records, table, view.requirement)
                 return b"".join([view.line(each) for each in endpoints if healthy in (None, each.gets_traffic)])
 
-            self._encoders[key] = ServiceEncoder(lines, lists_hidden=True)
+            self._encoders[key] = ServiceEncoder(lines, lists_hidden=True, requirement=view.requirement)
         return self._encoders[key]

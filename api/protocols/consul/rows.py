@@ -22,6 +22,7 @@ from artemis.api.protocols.consul.encoding import MEMBERS_SERVICE, Encoder, Entr
 from artemis.api.protocols.consul.filtering import RowFilter
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.cluster import health_of
+from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.slicing import BATCH_BYTES, HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, weight
 from artemis.api.service.work import hold
@@ -110,7 +111,7 @@ class Rows:
                     yield list(part.lines.splitlines())
                     start = part.end
                     continue
-                table = await self._router.table(view, self._rule)
+                table = await self._router.table(view, self._rule, Requirement.CONSUL_ADDRESS)
                 lines, rest, start = await self._encode_part(shape, table, records, start, slicer)
                 if rest is None:
                     encoded = [line for line in lines if isinstance(line, bytes)]
@@ -150,7 +151,7 @@ class Rows:
         services, slicer = await self._services(service), Slicer()
         for view in services:
             await slicer.spend(len(view))
-            table = await self._router.table(view, self._rule)
+            table = await self._router.table(view, self._rule, Requirement.CONSUL_ADDRESS)
             for record in await self._views.line_cache.visible_records(view, wanted, with_hidden=True):
                 if (entry := await self._entry(table, record, slicer)) is not None:
                     yield entry

@@ -26,6 +26,7 @@ from artemis.api.protocols.dns.dotted_tags import DottedTags
 from artemis.api.protocols.dns.messages import Host, NameQuery, NameResult
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.filters import DiscoveryFilters
+from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint, Router, RoutingTable
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
@@ -88,7 +89,7 @@ class NameDirectory:
                 version = hash((service_id, tag, service.version, self._filters.generation))
                 if version == lookup.version:
                     return None
-                table = await self._router.table(service.frozen())
+                table = await self._router.table(service.frozen(), requirement=Requirement.HOST_AND_PORT)
                 records = await self._filters.apply(service.service_id, service.records)
                 fresh_ms = FRESH_MS + int(len(records) * FRESH_MS_PER_RECORD)
                 hosts, is_volatile = await self._hosts(table, records, tag, with_text=lookup.with_text)

@@ -19,6 +19,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.selection import read_rule, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
+from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint
 from artemis.api.service.json_depth import decode_json
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
@@ -50,7 +51,7 @@ def line(target: Endpoint) -> bytes:
 
 
 _decoder = msgspec.json.Decoder(DiscoveryRequest)
-VIEW = View("envoy", line, skip_if=frozenset(("no-port", "host-name")))
+VIEW = View("envoy", line, Requirement.IP_AND_PORT)
 
 
 async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> ApiResponse:

@@ -20,6 +20,7 @@ from artemis.api.protocols.common.views import View, Views
 from artemis.api.protocols.xds.messages import ALL_SERVICES, NAMES_MAX, Target, Update, is_resource_name
 from artemis.api.service.discovery.feed import Behind
 from artemis.api.service.discovery.filters import DiscoveryFilters
+from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, joined, slices
@@ -65,7 +66,7 @@ def _encode_target(endpoint: Endpoint, weight: int) -> bytes:
     return msgspec.json.encode(Target(host, endpoint.port, weight, region, zone)) + b"\n"
 
 
-VIEW = View("xds", _line, skip_if=frozenset(("no-port", "host-name")))
+VIEW = View("xds", _line, Requirement.IP_AND_PORT)
 PRIMARY_VIEW = VIEW._replace(line=_primary_line)
 
 

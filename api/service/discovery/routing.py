@@ -21,6 +21,7 @@ import msgspec
 
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.filters import DiscoveryFilters
+from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.endpoints import Scheme, address_of, endpoint_of
 from artemis.api.service.native.consul import LEASED, decode
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
@@ -81,6 +82,8 @@ class Share(NamedTuple):
     """An integer up to ``WEIGHT_MAX``, proportional to ``fraction``. 0 only if that is 0."""
     fraction: float
     """Its part of the service's requests."""
+    pools: Pools = ()
+    """The pools that the share comes from. Instances with the same pools and own weight have the same share."""
 
 
 class Endpoint(msgspec.Struct, frozen=True, gc=False):
@@ -138,7 +141,7 @@ class RoutingTable:
     def __init__(self, service: ServiceView, shares: Mapping[int, Share] | None = None) -> None:
         self.service = service
         self.shares = shares or {}
-        """The share of each serving instance, by lease id. Empty if no route rule applies."""
+        """The share of each serving instance that the view can represent, by lease id. Empty without a route rule."""
 
     def state(self, record: Record, instance: Instance) -> State:
         """The state of a record of this service. ``instance`` is ``record.instance``, which callers have decoded."""
@@ -180,26 +183,31 @@ class Router:
 
     def __init__(self, filters: DiscoveryFilters | None = None) -> None:
         self._filters = filters
-        self._shares: BoundedCache[tuple[str, str, str], tuple[Hashable, Mapping[int, Share]]] = BoundedCache(
+        self._shares: BoundedCache[tuple[Hashable, ...], tuple[Hashable, Mapping[int, Share]]] = BoundedCache(
             SHARES_BYTES_MAX, lambda key, entry: sum(map(getsizeof, (*key, entry[1]))) + ENTRY_OVERHEAD_BYTES
         )
 
-    async def table(self, service: ServiceView, rule_name: str = CANARY) -> RoutingTable:
+    async def table(
+        self, service: ServiceView, rule_name: str = CANARY, requirement: Requirement = Requirement.NOTHING
+    ) -> RoutingTable:
         """The table of a service under the rule with this canonical name, if it has one.
 
-        It yields to the event loop only if a rule applies, and then freezes the view.
+        The shares hold among the instances that meet ``requirement``. This yields to the event loop only if a rule
+        applies, and then freezes the view.
         """
         rule = rule_of(service, rule_name)
-        return RoutingTable(service) if rule is None else await self.table_under(service, rule)
+        return RoutingTable(service) if rule is None else await self.table_under(service, rule, requirement)
 
-    async def table_under(self, service: ServiceView, rule: Rule, standby_for: str | None = None) -> RoutingTable:
+    async def table_under(
+        self, service: ServiceView, rule: Rule, requirement: Requirement, standby_for: str | None = None
+    ) -> RoutingTable:
         """The table of a service under a rule. It freezes the view.
 
         ``standby_for``: the service is an import, and gets the shares that it would have alone in a failover of the
         service with this id, to which the rule belongs.
         """
         service = service.frozen()
-        key = service.service_id, rule.name, standby_for or ""
+        key = service.service_id, rule.name, requirement, standby_for
         # Held instances keep their share, so the revision suffices. It covers only the service's own rules.
         version = service.revision, self._filters and self._filters.generation, standby_for and rule
         entry = self._shares.get(key)
@@ -207,7 +215,7 @@ class Router:
             records = service.records
             if self._filters is not None:
                 records = await self._filters.apply(service.service_id, records)
-            entry = version, await _shares_of(rule, RoutingTable(service), records, standby_for)
+            entry = version, await _shares_of(rule, RoutingTable(service), records, requirement, standby_for)
             self._shares.put(key, entry)
         return RoutingTable(service, entry[1])
 
@@ -220,7 +228,7 @@ def rule_of(service: ServiceView, name: str = CANARY) -> Rule | None:
 
 
 async def _shares_of(
-    rule: Rule, table: RoutingTable, records: Sequence[Record], standby_for: str | None
+    rule: Rule, table: RoutingTable, records: Sequence[Record], requirement: Requirement, standby_for: str | None
 ) -> dict[int, Share]:
     split = TrafficSplit(rule)
     # Instances with the same pools and own weight have the same share, and a service has few such classes.
@@ -233,12 +241,25 @@ async def _shares_of(
                 if standby_for is not None:
                     instance = instance.replace(service_id=standby_for)
                 pools = split.add(instance, weight, is_failover=standby_for is not None or record.source == "failover")
-                classes.setdefault((pools, weight), []).append(record.lease_id)
-    fractions = [split.share(*each) async for some in slices(list(classes)) for each in some]
-    weights = integer_weights(fractions, WEIGHT_MAX)
+                if requirement.is_met_by(record, instance):
+                    classes.setdefault((pools, weight), []).append(record.lease_id)
+
+    # Divide again without the instances that the view omits, so that their part stays in their group. An instance
+    # without a share takes no part in this: it must not get requests because a view omits all others.
+    shown = TrafficSplit(rule)
+    with_share: list[tuple[Pools, int]] = []
+    async for keys in slices(list(classes)):
+        for pools, weight in keys:
+            if split.share(pools, weight):
+                shown.add_to(pools, weight, len(classes[pools, weight]))
+                with_share.append((pools, weight))
+    fractions = {key: shown.share(*key) async for keys in slices(with_share) for key in keys}
+
+    weights = integer_weights([0.0, *fractions.values()], WEIGHT_MAX)
     shares: dict[int, Share] = {}
-    for fraction, lease_ids in zip(fractions, classes.values(), strict=True):
-        shares |= dict.fromkeys(lease_ids, Share(weights[fraction], fraction))
+    for (pools, weight), lease_ids in classes.items():
+        fraction = fractions.get((pools, weight), 0.0)
+        shares |= dict.fromkeys(lease_ids, Share(weights[fraction], fraction, pools))
     return shares
 
 

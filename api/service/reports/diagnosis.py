@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple, cast
 from artemis.api.service.checks.targets import describe_target
 from artemis.api.service.checks.text import status_text
 from artemis.api.service.clock import WallClock
+from artemis.api.service.discovery.omissions import explain_omission
 from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable, State
 from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.endpoints import address_of
@@ -29,6 +30,8 @@ from artemis.weights import CANARY, own_weight
 from artemis.worker_ids import configured_id, worker_prefix
 
 FINDINGS_MAX = 100
+OMISSIONS_MAX = 5
+"""How many omitted instances of a service are named. All may have host names, which must not hide other findings."""
 
 
 FindingCode = Literal[
@@ -41,6 +44,7 @@ FindingCode = Literal[
     "held",
     "not-up",
     "no-share",
+    "omitted",
     "expired",
     "unregistered",
     "removed",
@@ -111,12 +115,17 @@ class Diagnosis:
         records = () if view is None else view.frozen().all_records
         table = await self._table(service_id)
         findings: list[Finding] = []
+        omitted: list[Finding] = []
         available = 0
         async for chunk in slices(records, HEAVY_BATCH_SIZE):
             for record in chunk:
                 available += table.state(record, record.instance).is_up
                 if len(findings) <= FINDINGS_MAX and (current := self._registry.find_any(record.key)):
                     findings += [each for each in self._of_record(current, table, {}) if each.code != "listed"]
+                    omitted += _omission(current, table)
+        findings += omitted[:OMISSIONS_MAX]
+        if (more := len(omitted) - OMISSIONS_MAX) > 0:
+            findings.append(Finding("omitted", f"Some views omit {counted(more, 'more instance')}."))
         if not available:
             findings += reversed(await self._removals(lambda key, _: key.service_id == service_id, service_id))
         if not records:
@@ -168,11 +177,13 @@ class Diagnosis:
         chunk = dict.fromkeys(keys[: FINDINGS_MAX + 1])
         moves = await self._latest_moves(set(chunk)) if chunk else {}
         findings: list[Finding] = []
+        omitted: list[Finding] = []
         for key in chunk:
             table = await self._table(key.service_id)
             if (record := self._registry.find_any(key)) is not None:  # it may have ended meanwhile
                 findings += self._of_record(record, table, moves)
-        return findings
+                omitted += _omission(record, table)
+        return findings + omitted
 
     async def _table(self, service_id: str) -> RoutingTable:
         view = self._registry.whole_service(service_id)
@@ -365,6 +376,16 @@ class Diagnosis:
 
     def _time(self, clock_ms: int) -> str:
         return _format_time(clock_ms + self._offset_ms)
+
+
+def _omission(record: Record, table: RoutingTable) -> Iterator[Finding]:
+    """Yield a finding if an instance gets traffic, but not through every view."""
+    instance = record.instance
+    if not table.state(record, instance).is_serving or table.excludes(record):
+        return
+    share = table.share(record)
+    if text := explain_omission(record, instance, own_weight(instance) if share is None else share.weight):
+        yield Finding("omitted", text, record.key)
 
 
 async def _workers_of(instance_id: str, records: Sequence[Record]) -> list[InstanceKey]:
