@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"io"
 	"log"
+	"net"
 	"net/http"
 	"os/signal"
 	"strings"
@@ -12,8 +13,10 @@ import (
 	"time"
 )
 
+const address = "127.0.0.1:9001"
+const drain = 3 * time.Second // time for callers to learn that the instance is gone
 const names = `"region_id":"lab","service_id":"orders","instance_id":"orders-1"`
-const instance = `{"instances":[{` + names + `,"url":"http://10.0.0.7:8080/","lease_ttl_ms":20000}]}`
+const instance = `{"instances":[{` + names + `,"url":"http://` + address + `/","lease_ttl_ms":20000}]}`
 const key = `{"instance_keys":[{` + names + `}]}`
 
 var nodes = []string{"http://127.0.0.1:8081", "http://127.0.0.1:8082", "http://127.0.0.1:8083"}
@@ -37,8 +40,7 @@ func send(operation, body string) string {
 	return result.ResponseStatus.Status
 }
 
-func main() {
-	stop, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+func keepRegistered(stop context.Context) {
 	for operation, body := "register", instance; stop.Err() == nil; {
 		pause := time.Second
 		switch send(operation, body) {
@@ -54,5 +56,30 @@ func main() {
 		case <-time.After(pause):
 		}
 	}
-	send("unregister", key)
+}
+
+// unregister tries the nodes in turn, for long enough to outlast an election.
+func unregister() {
+	for end := time.Now().Add(15 * time.Second); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
+		if status := send("unregister", key); status == "success" || status == "partial_fail" {
+			return
+		}
+		nodes = append(nodes[1:], nodes[0])
+	}
+}
+
+func main() {
+	stop, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		log.Fatal(err)
+	}
+	http.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "hello\n") })
+	var server http.Server
+	go server.Serve(listener)
+
+	keepRegistered(stop)
+	unregister()
+	time.Sleep(drain)
+	server.Shutdown(context.Background()) // for a gRPC server: GracefulStop
 }

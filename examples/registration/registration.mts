@@ -24,4 +24,10 @@ for (let next = "register"; !stop.signal.aborted; ) {
   const pause = status === "success" ? instance.lease_ttl_ms / 3 : 1_000;
   await sleep(pause, null, { signal: stop.signal }).catch(() => {});
 }
-await send("unregister");
+// Try the nodes in turn, for long enough to outlast an election.
+for (const end = Date.now() + 15_000; Date.now() < end; await sleep(200)) {
+  const response = await send("unregister").catch(() => ({}));
+  if (["success", "partial_fail"].includes(response.response_status?.status)) break;
+  nodes.push(nodes.shift()!);
+}
+await sleep(3_000); // callers learn that the instance is gone; stop its server after this

@@ -1,0 +1,43 @@
+"""The Go program in ``examples/registration/`` stops without failing a request, although its node has died."""
+
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import subprocess
+
+import pytest
+
+from jepsen_lite.cluster import HOST, Cluster, free_ports
+from tests.cluster.calls import checked
+from tests.support import programs
+from tests.support.paths import ROOT
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.skipif(not shutil.which("go"), reason="needs go")]
+
+
+def test_the_go_example_unregisters_at_another_node_and_then_drains(tmp_path):
+    (port,) = free_ports(1)
+    with checked(Cluster(tmp_path / "cluster")) as cluster, contextlib.ExitStack() as stack:
+        source = (ROOT / "examples/registration/registration.go").read_text().replace(":9001", f":{port}")
+        for number, node in enumerate(cluster.ids, 1):
+            source = source.replace(f':808{number}"', f':{cluster.addresses[node].http_port}"')
+        # Neither the lease nor the drain may end by itself during the test.
+        source = source.replace("20000", "600000").replace("drain = 3 * time.Second", "drain = time.Hour")
+        (tmp_path / "main.go").write_text(source)
+        subprocess.run(["go", "build", "-o", "orders", "main.go"], cwd=tmp_path, check=True, timeout=600)
+        program = stack.enter_context(programs.running(tmp_path, str(tmp_path / "orders")))
+
+        def is_listed():
+            return "orders-1" in cluster.text("n2", "/api/discovery/prometheus", 10)
+
+        until(is_listed, "the instance is registered")
+        cluster.kill("n1")
+        os.kill(program.pid, signal.SIGTERM)
+        until(lambda: not is_listed(), "the instance is unregistered")
+        with socket.create_connection((HOST, port), 10) as connection:
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            assert connection.recv(100).startswith(b"HTTP/1.0 200")
+        cluster.heal()
