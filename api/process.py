@@ -25,7 +25,7 @@ from artemis.api.app import create_app
 from artemis.api.config.addresses import Address
 from artemis.api.config.machine import RESERVED_FILES
 from artemis.api.config.permissions import write_failure
-from artemis.api.config.rules import port_mapping_warning, secret_warnings, weaknesses
+from artemis.api.config.rules import port_mapping_warning, secret_warnings, weaknesses, xds_addresses
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
 from artemis.api.config.tls import check_import_certificate, config_error, load_certificates
@@ -56,6 +56,7 @@ from artemis.api.metrics import (
 from artemis.api.protocols.admin.probes import summary
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
+from artemis.api.protocols.xds.messages import Port
 from artemis.api.protocols.xds.process import XdsProcess
 from artemis.api.reload import Reloader, cluster_settings, member_info, record_legacy_access
 from artemis.api.server import logs, stderr, systemd
@@ -108,7 +109,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
         listeners.append(ListeningSocket(bind(config.http.probe_listen, "probe_listen")))
     raft_socket = None if config.raft_listen is None else bind(config.raft_listen, "raft_listen")
     dns_sockets = None if config.dns.listen is None else _bind_dns(config.dns.listen)
-    xds_address = None if config.xds_listen is None else _check_xds_address(config.xds_listen)
+    xds_ports = [_check_xds_address(key, address) for key, address in xds_addresses(config).items()]
     _create_data_dir(config.data_dir)
     logs.configure(config.log_level, config.log_format)
     if warning := port_mapping_warning(config):
@@ -127,7 +128,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     audit = _open_audit_log(config)
     reloader = Reloader(live, certificates, audit)
     node_config = _node_config(config, live.secrets, reloader.link_tls, raft_socket, rejoin=rejoin)
-    parts = _parts(config, listeners, node_config, dns_sockets, xds_address, audit, reloader)
+    parts = _parts(config, listeners, node_config, dns_sockets, xds_ports, audit, reloader)
     tune_interpreter()
     faulthandler.enable()  # logs a traceback when systemd's watchdog aborts a hung process
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -153,10 +154,10 @@ def _bind_dns(address: Address) -> DnsSockets:
     return sockets
 
 
-def _check_xds_address(address: Address) -> str:
-    """Resolve ``xds_listen``, and check that the xDS process will be able to bind it. Raises ``StartError``."""
-    with bind(address, "xds_listen") as bound:
-        return address_of(bound.getsockname()[0], address.port)
+def _check_xds_address(key: str, address: Address) -> Port:
+    """Resolve an xDS address, and check that the xDS process will be able to bind it. Raises ``StartError``."""
+    with bind(address, key) as bound:
+        return Port(key, address_of(bound.getsockname()[0], address.port))
 
 
 def _node_config(
@@ -254,7 +255,7 @@ def _parts(
     listeners: Sequence[ListeningSocket],
     node_config: NodeConfig,
     dns_sockets: DnsSockets | None,
-    xds_address: str | None,
+    xds_ports: Sequence[Port],
     audit: AuditLog | None,
     reloader: Reloader,
 ) -> Parts[Node]:
@@ -294,9 +295,11 @@ def _parts(
             processes=workers,
         )
         metrics.register(CallbackCollector(worker_metrics, workers.children if workers else (), app.resources))
-        if xds_address is not None:
-            xds = XdsProcess(app.state.deps, app.state.views, xds_address, listeners[0].certificates)
+        if xds_ports:
+            xds = XdsProcess(app.state.deps, app.state.views, xds_ports, listeners[0].certificates)
             reloader.deployment.children.append(xds.child)
+            reloader.deployment.job_findings.append(xds.findings)
+            reloader.deployment.xds_watchers = xds.list_watchers
             metrics.register(CallbackCollector(xds_metrics, xds))
             tasks.append(asyncio.ensure_future(xds.run()))
         tasks.append(_start_capacity_job(node, app.resources, reloader, metrics))

@@ -234,7 +234,7 @@ def _fields(row: Row) -> Iterator[str]:
 def listeners(service: str) -> None:
     """List the clients that watch SERVICE, or any service, on each node in --server.
 
-    BEHIND is the number of changes that a client has not received yet.
+    BEHIND is the number of changes that a client has not received yet. Each xDS stream counts as a client.
 
     Example: artemis listeners orders --server http://10.0.0.2:8080
     """
@@ -244,8 +244,20 @@ def listeners(service: str) -> None:
     else:
         result = _listeners_of_all_servers(service)
         header.append("NODE")
-    rows = [(each.get("address"), _watched(each), each["behind"], each.get("url")) for each in result["listeners"]]
-    show(result, table(header, *(row[: len(header)] for row in rows)))
+    if any("client_id" in each for each in result["listeners"]):
+        header.append("XDS CLIENT")
+    rows = []
+    for each in result["listeners"]:
+        cells = {
+            "ADDRESS": each.get("address"),
+            "SERVICES": _watched(each),
+            "BEHIND": each["behind"],
+            "NODE": each.get("url"),
+        }
+        if "client_id" in each:
+            cells["XDS CLIENT"] = f"{each['client_id']} ({each['user_agent']})"
+        rows.append([cells.get(column) for column in header])
+    show(result, table(header, *rows))
     if result["truncated"]:
         hint(f"These are {len(rows)} of {result['count']} clients.")
 

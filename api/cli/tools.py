@@ -35,7 +35,7 @@ from artemis.api.cli.tls import tls
 from artemis.api.cli.token import token
 from artemis.api.cli.traffic import bring_back, pull_out, traffic
 from artemis.api.cli.watch import watch
-from artemis.api.cli.xds import xds_bootstrap
+from artemis.api.cli.xds.command import xds_bootstrap
 from artemis.errors import ArtemisError
 
 PROGRAM = "artemis"

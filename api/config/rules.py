@@ -106,6 +106,15 @@ def weaknesses(config: Config) -> list[str]:
             found.append(f"anyone who can reach xds_listen can read all services (access = {config.http.access.mode})")
         if tls.cert_file is None:
             found.append("xDS streams and their tokens can be read on the network (no TLS for clients)")
+    for key, address in xds_addresses(config).items():
+        if key == "xds_listen" or address.is_loopback:
+            continue
+        if config.http.access.mode != "enforce":
+            found.append(f"anyone who can reach {key} can read all services (access = {config.http.access.mode})")
+        elif tls.client_certificates == "required":
+            found.append(f"{key} admits clients without the certificate that listen requires")
+        if key == "xds_plain_listen":
+            found.append("xDS streams and their tokens can be read and changed on the network (xds_plain_listen)")
     if raft is not None and not raft.is_loopback:
         if tls.members != "require" and not config.secret_file:
             found.append("anyone who can reach raft_listen can impersonate a member (no secret_file, no tls_members)")
@@ -157,18 +166,39 @@ def _dns_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[
     yield "region", re.fullmatch("[A-Za-z0-9_-]{0,63}", region) is not None, rule
 
 
+def xds_addresses(config: Config) -> dict[str, Address]:
+    """Return the addresses on which a node serves xDS, by their settings."""
+    addresses = {
+        "xds_listen": config.xds_listen,
+        "xds_tls_listen": config.xds_tls_listen,
+        "xds_plain_listen": config.xds_plain_listen,
+    }
+    return {key: address for key, address in addresses.items() if address is not None}
+
+
 def _xds_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:
-    own = config.xds_listen
-    if own is None:
+    addresses = xds_addresses(config)
+    if not addresses:
         return
     values = flatten(config)
-    for key in ("listen", "raft_listen", "plain_listen", "probe_listen", "dns_listen"):
-        other = values[key]
-        if isinstance(other, Address):
-            yield "xds_listen", not _overlap(own, other), f"must differ from {key} ({other})"
-    is_protected = config.http.access.mode != "off" or config.tls.client_certificates == "required"
-    rule = "requires access = warn or enforce, because other machines can connect; insecure allows it"
-    yield "xds_listen", own.is_loopback or is_protected or config.insecure, rule
+    earlier = ["listen", "raft_listen", "plain_listen", "probe_listen", "dns_listen"]
+    for key, own in addresses.items():
+        for other_key in earlier:
+            if isinstance(other := values[other_key], Address):
+                yield key, not _overlap(own, other), f"must differ from {other_key} ({other})"
+        earlier.append(key)
+        is_protected = config.http.access.mode != "off"
+        if key == "xds_listen":
+            is_protected = is_protected or config.tls.client_certificates == "required"
+        else:
+            yield key, config.xds_listen is not None, "requires xds_listen"
+            yield (
+                key,
+                config.tls.cert_file is not None,
+                "requires tls_cert_file; without it, all callers use xds_listen",
+            )
+        rule = "requires access = warn or enforce, because other machines can connect; insecure allows it"
+        yield key, own.is_loopback or is_protected or config.insecure, rule
     # Top-level packages of grpcio and xds-protos. Finding them does not import them.
     is_installed = all(find_spec(package) is not None for package in ("grpc", "envoy", "udpa"))
     yield "xds_listen", is_installed, 'requires the extra xds: pip install ".[server,xds]"'

@@ -393,6 +393,13 @@ class Config(Struct, frozen=True, kw_only=True):
         "Address on which this node serves xDS to gRPC applications and Envoy, with the TLS and access rules of listen."
         " Requires the extra xds. If unset, xDS is disabled.",
     ] = None
+    xds_tls_listen: Annotated[
+        HostPort | None,
+        "Additional xDS address with TLS but without client certificates, which gRPC Java cannot present.",
+    ] = None
+    xds_plain_listen: Annotated[
+        HostPort | None, "Additional xDS address without TLS, which gRPC Node cannot use for xDS."
+    ] = None
     audit: AuditSettings = AuditSettings()
     backup: BackupSettings = BackupSettings()
     imports: ImportSettings = ImportSettings()

@@ -26,6 +26,8 @@ TICK_SECONDS = 1.0
 SILENT_TICKS_MAX = 10
 """A process is restarted after this silence. It is counted in ticks, so a stalled node does not blame the process."""
 START_TICKS_MAX = 60
+REPORTED_SECONDS = 300.0
+"""How long a failure is reported. A process that crashes repeatedly is up most of the time."""
 NODE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that only the node handles, although a terminal or a service manager sends them to the whole group."""
 
@@ -44,6 +46,16 @@ class ChildState:
     """What an operator should know although the process is serving."""
     dropped_log_lines: int = 0
     """The total across restarts. Always 0 for a worker, which has metrics of its own."""
+    last_failure: str | None = None
+    failed_at: float = 0.0
+    """On the monotonic clock, which the processes of a node share."""
+
+    def recent_failure(self) -> str | None:
+        """Describe the last failure, unless it is older than ``REPORTED_SECONDS``."""
+        if self.last_failure is None or time.monotonic() - self.failed_at >= REPORTED_SECONDS:
+            return None
+        state = "is down" if self.problem else "was restarted"
+        return f"the {self.name} process {state}, because {self.last_failure} (failure {self.failures}); see the log"
 
 
 class ChildProcess(ChildState):
@@ -134,6 +146,8 @@ class ChildProcess(ChildState):
             self._up_since = None
             if failure is not None:
                 self.failures += 1
+                self.last_failure = failure
+                self.failed_at = time.monotonic()
                 logger.error("the %s process is restarted in %g s, because %s", self.name, delay_s, failure)
             await asyncio.sleep(delay_s)
 

@@ -1,7 +1,8 @@
-"""The xDS protocol, message by message. ``tests/cluster/test_xds_clients.py`` has the real clients."""
+"""The xDS protocol, message by message. ``tests/cluster/xds/`` has the real clients."""
 
 import asyncio
 import contextlib
+import random
 
 import grpc
 import httpx
@@ -10,10 +11,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
 from artemis.api.cli import tools
+from artemis.api.config.addresses import Address
 from artemis.api.config.settings import AccessSettings, HttpSettings
-from artemis.api.protocols.xds import process, publisher, server, service, streams
-from artemis.api.protocols.xds.messages import NAMES_MAX, TlsSettings
+from artemis.api.protocols.xds import alternatives, process, publisher, server, service, streams
+from artemis.api.protocols.xds.messages import NAMES_MAX, SERVICE_CONFIG_KEY, TOKEN_KEY, TlsSettings
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
+from jepsen_lite.cluster import free_ports
 from tests.support.http import ADMIN, Api, snake_instance, snake_key
 from tests.support.loopback import LoopbackCluster
 from tests.support.xds import AdsStream, certificate_pem, eventually, resources_of, weights_of, xds_server
@@ -147,6 +150,76 @@ async def test_the_primary_has_a_name_unless_a_service_has_taken_it(site):
     assert await stream.weights() == [{"10.0.0.3:80": 1}]
 
 
+async def test_a_port_in_the_name_is_ignored_unless_a_service_has_that_id(site):
+    stream, primary = site.stream(), site.stream()
+    assert await stream.follow("orders:2") == await primary.follow("primary.orders:50051") == []
+    await site.register(instance(1, metadata={"tags": "primary"}))
+    assert await stream.weights() == await primary.weights() == [{"10.0.0.1:80": 1}]
+    await site.register(instance(2, "orders:2"))
+    assert await stream.weights() == [{"10.0.0.2:80": 1}]
+    await site.unregister(instance(2, "orders:2"))
+    assert await stream.weights() == []
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_an_endpoint_stays_in_its_locality_and_has_the_weight_that_envoy_gets(site, seed):
+    rng = random.Random(seed)
+    stream, envoy = site.stream(), site.stream("envoy")
+    await site.register(instance(100))
+    localities = {}
+    for number in range(1, 16):
+        fields = {"group_id": rng.choice(["", "next", "beta"]), "zone_id": rng.choice("ab")}
+        if number % 5 == 0:
+            canary = {"group_id": "next", "percent": rng.randint(1, 99)}
+            await site.post("rules/set", service_id="orders", rule="canary", canary=canary, by="ann", reason="test")
+        await site.register(instance(number, weight=rng.randint(1, 3), **fields))
+        name = f"orders:{number}"  # a new name gets the current state
+        assignments = []
+        for each in (stream, envoy):
+            found = await each.ask(ENDPOINTS, [name])
+            while name not in found:
+                found = resources_of(await each.receive())
+            assignments.append(found[name])
+        assert weights_of(assignments[0]) == weights_of(assignments[1], as_envoy=True)
+        for group in assignments[0].endpoints:
+            for endpoint in group.lb_endpoints:
+                assert (
+                    localities.setdefault(endpoint.endpoint.address.socket_address.address, group.locality)
+                    == group.locality
+                )
+
+
+async def test_other_types_get_one_empty_response_and_a_finding(site):
+    stream = site.stream("envoy")
+    for number in range(streams.TYPES_MAX - len(streams.SERVED_TYPES)):
+        assert await stream.ask(f"type.example/T{number}", ["layer"]) == {}
+        stream.send(f"type.example/T{number}", ["layer"], response_nonce="1")
+    assert await stream.follow("orders") == []
+    await eventually(lambda: any("which is not served" in each.message for each in site.process.findings()))
+    stream.send("type.example/Another", [])
+    assert (await stream.status())[0] == "RESOURCE_EXHAUSTED"
+
+
+async def test_a_service_config_applies_only_to_its_own_stream(site):
+    config = '{"methodConfig": [{"name": [{"service": "Orders"}], "timeout": "1s"}]}'
+    own = await site.stream().ask(LISTENER, ["a"], metadata={SERVICE_CONFIG_KEY: config})
+    other = await site.stream().ask(LISTENER, ["a"], metadata={"team": {"name": "shop"}})
+    assert [b"/Orders/" in each["a"].SerializeToString() for each in (own, other)] == [True, False]
+    for invalid in ("{", "[" * 60_000, '{"retryThrottling":' + "[" * 60_000, config.replace("1s", "-1s"), 7):
+        stream = site.stream()
+        stream.send(LISTENER, ["a"], metadata={SERVICE_CONFIG_KEY: invalid})
+        assert (await stream.status())[0] == "INVALID_ARGUMENT"
+
+
+async def test_streams_are_listed_under_the_services_that_their_names_stand_for(site):
+    for name in ("Orders", "primary.orders:1", "stock"):
+        await site.stream().follow(name)
+    assert (await site.process.list_watchers(""))[0] == 3
+    count, rows = await site.process.list_watchers("orders")
+    assert (count, [row.services for row in rows]) == (2, [["orders"], ["primary.orders:1"]])
+    assert {(row.address, row.client_id, row.behind) for row in rows} == {("127.0.0.1", "tester", 0)}
+
+
 async def test_a_primary_needs_no_weight(site):
     await site.register(instance(1), instance(2, metadata={"tags": "primary", "weight": "0"}))
     assert await site.stream().follow("primary.orders") == [{"10.0.0.2:80": 1}]
@@ -241,7 +314,87 @@ async def test_only_a_current_node_replaces_a_newer_version(unstarted, is_curren
         assert await stream.status() == ("UNAVAILABLE", message)
 
 
+@pytest.mark.parametrize("alternative", ["ready", "unknown", "none"])
+async def test_an_outdated_node_closes_its_port_only_if_another_member_is_ready(unstarted, monkeypatch, alternative):
+    site, probes = unstarted, []
+
+    async def find_alternative(_urls, _tls):
+        probes.append(alternative)
+        return alternative
+
+    monkeypatch.setattr(process, "find_alternative", find_alternative)
+    monkeypatch.setattr(process, "PROBE_SECONDS", 0.02)
+    monkeypatch.setattr(server, "MOVE_SECONDS", 3600 if alternative == "ready" else 0.3)
+    site.node.apply_lag_ms = 60_000
+    await site.start()
+    stream = site.stream()
+    await stream.follow("orders")
+    await eventually(lambda: len(probes) > 5)
+    monkeypatch.setattr(server, "OUTDATED_TICKS_MAX", 3)
+    if alternative == "none":
+        await eventually(lambda: len(probes) > 20)
+        assert list(await stream.ask(LISTENER, ["a"])) == ["a"]
+        return
+    assert await stream.status() == ("UNAVAILABLE", "this node may be out of date; try another member")
+    monkeypatch.setattr(server, "OUTDATED_TICKS_MAX", 10_000)
+    if alternative == "ready":
+        assert (await site.stream().status())[0] in ("UNAVAILABLE", "CANCELLED")
+    else:
+        assert await site.stream().follow("orders") == []
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        (b"HTTP/1.0 200 OK\r\nx-artemis-xds: on\r\n\r\n", "ready"),
+        (b"HTTP/1.0 200 OK\r\n\r\n", "ready"),
+        (b"HTTP/1.0 200 OK\r\nx-artemis-xds: off\r\n\r\n", "none"),
+        (b"HTTP/1.0 503 Service Unavailable\r\n\r\n", "none"),
+        (b"HTTP/1.0 403 Forbidden\r\n\r\n", "unknown"),
+        (b"", "unknown"),
+    ],
+)
+async def test_a_member_is_ruled_out_only_by_its_response_or_a_refused_connection(monkeypatch, response, expected):
+    async def respond(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(response)
+        writer.close()
+
+    monkeypatch.setattr(alternatives, "TIMEOUT_SECONDS", 30)
+    dead, alive = free_ports(2)
+    async with await asyncio.start_server(respond, "127.0.0.1", alive):
+        urls = [f"http://127.0.0.1:{port}" for port in (dead, alive, dead)]
+        assert await alternatives.find_alternative(urls, None) == expected
+
+
+async def test_two_nodes_do_not_share_a_port(site):
+    with pytest.raises(OSError, match="in use"):
+        server._require_unused(Address(f"127.0.0.1:{site.port}"))
+
+
 # Access
+
+
+async def test_a_token_may_come_in_the_node_metadata(unstarted, monkeypatch):
+    site = unstarted
+    await site.start(access=AccessSettings(mode="enforce"))
+    reader = (await site.post("tokens/create", id="reader", right="read"))["token"]
+    assert list(await site.stream().ask(LISTENER, ["a"], metadata={TOKEN_KEY: reader})) == ["a"]
+    stream = site.stream()
+    stream.send(LISTENER, ["a"], metadata={TOKEN_KEY: f"{reader}x"})
+    assert (await stream.status())[0] == "UNAUTHENTICATED"
+    await eventually(lambda: list(site.process.findings()))
+    (finding,) = site.process.findings()
+    assert finding.message.startswith("the xDS client 'tester' at 127.0.0.1 was refused with UNAUTHENTICATED")
+    assert reader not in finding.message
+    monkeypatch.setattr(service, "PROBLEM_SECONDS", 0)
+    await eventually(lambda: not list(site.process.findings()))
+
+    # A stream that sends nothing is judged by its headers.
+    monkeypatch.setattr(service, "FIRST_REQUEST_SECONDS", 0.01)
+    late = site.stream(token=reader)
+    assert (await site.stream().status())[0] == "UNAUTHENTICATED"
+    assert await late.follow("a") == []
 
 
 async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstarted):
@@ -280,9 +433,8 @@ async def test_the_wildcard_of_ipv4_serves_no_client_of_ipv6(unstarted):
 
 
 async def test_bad_requests_are_refused_with_the_reason(site):
-    route = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
     for type_url, names, code, reason in (
-        (route, ["orders"], "INVALID_ARGUMENT", "is not served"),
+        ("", ["orders"], "INVALID_ARGUMENT", "the type '' must have"),
         (LISTENER, [""], "INVALID_ARGUMENT", "must have 1 to 255 bytes"),
         (CLUSTER, ["é" * 128], "INVALID_ARGUMENT", "must have 1 to 255 bytes"),
         (ENDPOINTS, ["*"], "INVALID_ARGUMENT", "neither be *"),

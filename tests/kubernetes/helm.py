@@ -27,7 +27,7 @@ EVERYTHING = {
     "tls": {"existingSecret": "tls", "clientCertificates": "required"},
     "tokens": {"access": "enforce", "anonymousRead": ["10.0.0.0/8", "fd00::/8"]},
     "dns": {"enabled": True, "allowed": ["10.0.0.0/8"], "service": {"clusterIP": "198.51.100.253"}},
-    "xds": {"enabled": True},
+    "xds": {"enabled": True, "withoutClientCertificates": True, "withoutTls": True},
     "settings": {
         "quota_instances": 2_000_000,
         "console": False,

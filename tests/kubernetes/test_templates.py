@@ -69,6 +69,18 @@ def test_the_service_for_clients_reaches_xds():
     assert {"name": "xds", "containerPort": config_of(objects, "10.0.0.1").xds_listen.port} in member["ports"]
 
 
+@pytest.mark.parametrize(
+    ("value", "kind", "port"), [("withoutClientCertificates", "tls", 8503), ("withoutTls", "plain", 8504)]
+)
+def test_the_service_for_clients_reaches_a_further_xds_port(value, kind, port):
+    objects = rendered({"xds": {"enabled": True, value: True}, "tls": {"existingSecret": "tls"}})
+    name = f"xds-{kind}"
+    assert objects["Service", "artemis"]["spec"]["ports"][2:] == [{"name": name, "port": port, "targetPort": name}]
+    (member,) = pod_of(objects, MEMBERS)["containers"]
+    assert {"name": name, "containerPort": port} in member["ports"]
+    assert getattr(config_of(objects, "10.0.0.1"), f"xds_{kind}_listen").port == port
+
+
 def test_services_can_preserve_the_addresses_of_clients():
     service = {"type": "NodePort", "externalTrafficPolicy": "Local"}
     objects = rendered({"service": service, "dns": {"enabled": True, "allowed": ["10.0.0.0/8"], "service": service}})

@@ -17,6 +17,7 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
+from artemis.api.protocols.xds.messages import Port
 from artemis.api.protocols.xds.process import XdsProcess
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
 from artemis.api.protocols.xds.server import serve
@@ -27,8 +28,8 @@ TYPES = {LISTENER: Listener, CLUSTER: Cluster, ENDPOINTS: ClusterLoadAssignment}
 WAIT_S = 30
 
 
-def request(type_url, names, agent="gRPC Python", **fields):
-    node = {"id": "tester", "user_agent_name": agent}
+def request(type_url, names, agent="gRPC Python", metadata=None, **fields):
+    node = {"id": "tester", "user_agent_name": agent, "metadata": metadata}
     return DiscoveryRequest(node=node, type_url=type_url, resource_names=names, **fields)
 
 
@@ -128,7 +129,7 @@ async def eventually(condition):
 async def xds_server(app, host="127.0.0.1"):
     """Both sides in this process. Yields the ``XdsProcess`` and its port at once, while the port may be closed."""
     (port,) = free_ports(1)
-    process = XdsProcess(app.state.deps, app.state.views, f"{host}:{port}", None)
+    process = XdsProcess(app.state.deps, app.state.views, [Port("xds_listen", f"{host}:{port}")], None)
     near, far = socket.socketpair()
     server = asyncio.ensure_future(serve(process.setup(far.detach())))
     reader, writer = await asyncio.open_unix_connection(sock=near)

@@ -23,7 +23,7 @@ from starlette.responses import PlainTextResponse, Response
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.routing import ProtectedRoute
 from artemis.api.jobs.supervisor import ChildState
-from artemis.api.protocols.common.deployment import Deployment
+from artemis.api.protocols.common.deployment import XDS_HEADER, Deployment
 from artemis.api.service import operations
 from artemis.api.service.reports.health import warning_texts
 from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
@@ -58,7 +58,8 @@ def operation_routes(
             if _flag(request, "verbose")
             else ("ok" if ready else "not ready")
         )
-        return PlainTextResponse(text, 200 if ready else 503)
+        has_xds = any(child.name == "xds" for child in deployment.children)
+        return PlainTextResponse(text, 200 if ready else 503, {XDS_HEADER: "on" if has_xds else "off"})
 
     async def metrics(_request: Request) -> Response:
         try:

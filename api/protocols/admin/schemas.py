@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.api.protocols.common.watchers import Listener
 from artemis.api.service.reports.health import HealthFinding
 from artemis.auth.tokens import TokenPermission
 from artemis.health.definitions import Outcome
@@ -97,15 +98,6 @@ class ProbedCheck(Struct, kw_only=True):
     reason: str | None = None
     code: int | None = None
     summary: str
-
-
-class Listener(Struct, kw_only=True):
-    """A watcher, and the number of changes that it has not received yet."""
-
-    address: Annotated[str | None, Meta(description="Absent behind a proxy.")] = None
-    services: Annotated[list[str] | None, Meta(description="At most 20. Absent if all services are watched.")] = None
-    service_count: int | None = None
-    behind: int
 
 
 class Listeners(Struct):

@@ -76,7 +76,13 @@ def routes(components: Components) -> Iterator[BaseRoute]:
 
     status = NodeRoutes(deps, components.deployment)
     status_specs = (
-        route(GET, "/listeners", WatcherList(deps).get, operations.LIST_WATCHERS, response="cluster-status"),
+        route(
+            GET,
+            "/listeners",
+            WatcherList(deps, components.deployment).get,
+            operations.LIST_WATCHERS,
+            response="cluster-status",
+        ),
         route(GET, "/report", status.report, operations.GET_REPORT, response="cluster-status"),
         route(GET, "/debug", status.debug, operations.DEBUG),
         route(POST, "/reload", status.reload, operations.RELOAD),

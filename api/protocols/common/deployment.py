@@ -14,11 +14,14 @@ from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import flatten, format_value
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.jobs.supervisor import ChildState
+from artemis.api.protocols.common.watchers import Listener
 from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
 from artemis.api.service.regions.links import Links
 from artemis.api.service.reports.health import HealthFinding
 
+XDS_HEADER = "x-artemis-xds"
+"""In the responses of ``/readyz``: ``on`` if the node has an xDS process, otherwise ``off``."""
 HIDDEN = "(hidden)"
 _SECRET = re.compile(r"secret|password|token|key")
 
@@ -46,14 +49,16 @@ class Deployment:
     """Probes the target of a health check once from this node, and changes nothing. Raises ``Unavailable``."""
     links: Links | None = None
     """The job that follows other regions."""
+    xds_watchers: Callable[[str], Awaitable[tuple[int, list[Listener]]]] | None = None
+    """Counts and lists the xDS streams that follow a service."""
 
     def findings(self, deps: Dependencies, *, services: bool = True) -> list[HealthFinding]:
         """Return everything that needs an operator, as far as this node knows. ``services``: include lost ones."""
         node_id = deps.node.status().node_id
         found = list(deps.layer.reports.findings(services=services))
         for child in self.children:
-            if child.warning:
-                found.append(HealthFinding("child-process", "warning", child.warning, node_id))
+            for text in filter(None, (child.warning, child.recent_failure())):
+                found.append(HealthFinding("child-process", "warning", text, node_id))
         found += self.collect_job_findings()
         found += [HealthFinding("insecure", "warning", f"insecure: {each}", node_id) for each in self.weaknesses]
         return found

@@ -6,6 +6,8 @@ from typing import Literal
 
 import msgspec
 
+from artemis.api.protocols.common.watchers import Listener
+
 ALL_SERVICES = "*"
 """The name under which Envoy subscribes to the list of all services."""
 NAME_BYTES_MAX = 255
@@ -14,7 +16,12 @@ NAMES_MAX = 10_000
 """Names in one request."""
 TICK_SECONDS = 0.5
 """Interval of ``NodeState`` and ``Report``, which are also the heartbeats of the two processes."""
+TOKEN_KEY = "artemis.token"
+SERVICE_CONFIG_KEY = "artemis.service_config"
+"""Keys in the node metadata of a bootstrap file, which a client sends with the first request of each stream."""
 
+Alternative = Literal["ready", "none", "unknown"]
+"""Whether another member could serve the clients of a node: one is ready, none is, or some do not respond."""
 StatusName = Literal["UNAUTHENTICATED", "PERMISSION_DENIED", "UNAVAILABLE", "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"]
 """The gRPC status codes with which a stream is closed."""
 
@@ -24,12 +31,20 @@ def is_resource_name(name: str) -> bool:
     return 0 < len(name.encode()) <= NAME_BYTES_MAX and name != ALL_SERVICES and not name.startswith("xdstp:")
 
 
+class Port(msgspec.Struct, frozen=True):
+    """An address on which the xDS process listens."""
+
+    setting: str
+    """``xds_listen``, ``xds_tls_listen`` or ``xds_plain_listen``, which determines how the port is secured."""
+    address: str
+    """An IP address and a port."""
+
+
 class XdsServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The command-line argument of the xDS process."""
 
     node_fd: int
-    listen: str
-    """An IP address and a port."""
+    ports: tuple[Port, ...]
     client_percent: int
     exempt: tuple[str, ...]
 
@@ -42,6 +57,8 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False):
     weight: int
     region: str
     zone: str
+    weight_class: str
+    """Targets of one class have the same weight. Unlike the weight, it does not change with other instances."""
 
 
 # From the node
@@ -54,6 +71,8 @@ class NodeState(msgspec.Struct, frozen=True, tag=True):
     is_current: bool
     """False if the node may have missed changes, as without a quorum."""
     revision: int
+    alternative: Alternative = "unknown"
+    """Meaningful only while the node is not current."""
 
 
 class TlsSettings(msgspec.Struct, frozen=True, tag=True):
@@ -89,6 +108,14 @@ class Deny(msgspec.Struct, frozen=True, tag=True):
     message: str
 
 
+class ListStreams(msgspec.Struct, frozen=True, tag=True):
+    """Requests a ``StreamList``."""
+
+    request_id: int
+    service_id: str
+    """Canonical, or empty for all streams."""
+
+
 # From the xDS process
 
 
@@ -119,6 +146,14 @@ class Unwatch(msgspec.Struct, frozen=True, tag=True):
     name: str
 
 
+class StreamList(msgspec.Struct, frozen=True, tag=True):
+    """The response to ``ListStreams``."""
+
+    request_id: int
+    count: int
+    rows: list[Listener]
+
+
 class Report(msgspec.Struct, tag=True):
     """The state of the xDS process, and its counters since it started."""
 
@@ -130,8 +165,10 @@ class Report(msgspec.Struct, tag=True):
     last_rejection: str = ""
     refused: dict[str, int] = {}
     """Streams that were refused or closed, by status code."""
+    problems: list[str] = []
+    """What has recently gone wrong for clients: the latest case of each kind."""
     dropped_log_lines: int = 0
 
 
-FromNode = NodeState | TlsSettings | Update | Admit | Deny
-ToNode = Opened | Closed | Watch | Unwatch | Report
+FromNode = NodeState | TlsSettings | Update | Admit | Deny | ListStreams
+ToNode = Opened | Closed | Watch | Unwatch | StreamList | Report

@@ -1,16 +1,10 @@
-"""Follows the routing tables of the names that xDS streams subscribe to. It runs in the node.
-
-| name | stands for |
-|---|---|
-| ``orders``, ``orders@eu`` | the instances of a local or an imported service that get traffic |
-| ``primary.orders`` | those of ``orders`` with the tag ``primary``, unless a service has this very id, as in DNS |
-| ``*`` | the ids of all local services |
-"""
+"""Follows the routing tables of the names that xDS streams subscribe to. It runs in the node."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
+from hashlib import blake2b
 from ipaddress import IPv6Address
 from typing import NoReturn
 
@@ -18,6 +12,7 @@ import msgspec
 
 from artemis.api.protocols.common.views import View, Views
 from artemis.api.protocols.xds.messages import ALL_SERVICES, NAMES_MAX, Target, Update, is_resource_name
+from artemis.api.protocols.xds.names import Selector, selectors_of
 from artemis.api.service.discovery.feed import Behind
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
@@ -28,8 +23,8 @@ from artemis.catalog.roles import PRIMARY_TAG
 from artemis.changes import ALL_SOURCES
 from artemis.model import canonical
 from artemis.region_ids import plain_id
+from artemis.weights import DEFAULT_GROUP, group_name, own_weight
 
-PRIMARY_PREFIX = f"{PRIMARY_TAG}."
 LOCALITY_CHARACTERS_MAX = 64
 """Regions and zones are truncated to this, so that a few instances cannot make a response too large."""
 SWEEP_SECONDS = 1.0
@@ -63,7 +58,19 @@ def _encode_target(endpoint: Endpoint, weight: int) -> bytes:
         host = str(IPv6Address(host).ipv4_mapped or host)  # Envoy cannot connect to an IPv4-mapped address
     region = endpoint.region[:LOCALITY_CHARACTERS_MAX]
     zone = (endpoint.instance.zone_id or "")[:LOCALITY_CHARACTERS_MAX]
-    return msgspec.json.encode(Target(host, endpoint.port, weight, region, zone)) + b"\n"
+    return msgspec.json.encode(Target(host, endpoint.port, weight, region, zone, _weight_class(endpoint))) + b"\n"
+
+
+def _weight_class(endpoint: Endpoint) -> str:
+    """Name what the weight of an instance follows from: its own weight, and its pools in the route rule."""
+    # The usual pool of a canary is the group's name, so the class also stays when that rule is set or deleted.
+    pools: tuple[str, ...] = (group_name(endpoint.instance),)
+    if endpoint.share is not None and endpoint.share.pools:
+        pools = endpoint.share.pools
+    weight = own_weight(endpoint.instance)
+    if pools == (DEFAULT_GROUP,):
+        return str(weight)
+    return f"{weight}/{blake2b(msgspec.json.encode(pools), digest_size=8).hexdigest()}"  # names may be long
 
 
 VIEW = View("xds", _line, Requirement.IP_AND_PORT)
@@ -86,6 +93,10 @@ class Publisher:
         self._send = send
         self._versions: dict[str, Hashable] = {}
         """The watched names, each with the version that was last sent, or None."""
+        self._selectors: dict[str, list[Selector]] = {}
+        """The interpretations of each watched name."""
+        self._names_by_service: dict[str, set[str]] = {}
+        """The watched names that may stand for each service."""
         self._due: dict[str, None] = {}
         """The names to compare in the next pass."""
         self._has_due = asyncio.Event()
@@ -95,10 +106,18 @@ class Publisher:
     def watch(self, name: str) -> None:
         """Send the content of a canonical name soon, and then its changes."""
         self._versions[name] = None
+        self._selectors[name] = selectors_of(name)
+        for selector in self._selectors[name]:
+            self._names_by_service.setdefault(selector.service_id, set()).add(name)
         self._mark_due(name)
 
     def unwatch(self, name: str) -> None:
         del self._versions[name]
+        del self._selectors[name]
+        for service_id in {selector.service_id for selector in selectors_of(name)}:
+            self._names_by_service[service_id].remove(name)
+            if not self._names_by_service[service_id]:
+                del self._names_by_service[service_id]
         self._due.pop(name, None)
 
     def jobs(self) -> list[Awaitable[NoReturn]]:
@@ -110,9 +129,14 @@ class Publisher:
             self._due[name] = None
             self._has_due.set()
 
+    def _mark_service_due(self, service_id: str) -> None:
+        for name in self._names_by_service.get(service_id, ()):
+            self._mark_due(name)
+
     async def _follow_changes(self) -> NoReturn:
         feed = self._layer.feed
         with feed.subscribe(sources=ALL_SOURCES) as subscription:
+            subscription.is_internal = True
             while True:
                 batch = await subscription.next()
                 if isinstance(batch, Behind):
@@ -121,10 +145,9 @@ class Publisher:
                         self._mark_due(name)
                     continue
                 for service_id in {change.service_id for change in batch.changes}:
-                    self._mark_due(service_id)
-                    self._mark_due(PRIMARY_PREFIX + service_id)
+                    self._mark_service_due(service_id)
                     if "@" in service_id:
-                        self._mark_due(plain_id(service_id))  # an import may be a lower priority of this service
+                        self._mark_service_due(plain_id(service_id))  # an import may be one of its lower priorities
                     elif service_id not in self._last_seen:
                         self._mark_due(ALL_SERVICES)
                 await asyncio.sleep(0)  # ``next`` does not yield while there is a backlog
@@ -134,7 +157,9 @@ class Publisher:
             await asyncio.sleep(SWEEP_SECONDS * max(1, len(self._versions) / SWEEP_NAMES))
             async for names in slices(list(self._versions), HEAVY_BATCH_SIZE):
                 for name in names:
-                    if name == ALL_SERVICES or self._version_of(name) != self._versions.get(name):
+                    if name not in self._versions:
+                        continue
+                    if name == ALL_SERVICES or self._version_of(name) != self._versions[name]:
                         self._mark_due(name)
 
     async def _publish(self) -> NoReturn:
@@ -167,23 +192,27 @@ class Publisher:
             return Update(name, revision, [service_id.encode() for service_id in self._last_seen])
         return Update(name, revision, await self._priorities(name))
 
-    def _primary_of(self, name: str) -> str | None:
-        """Return the id of the service whose primary ``name`` stands for, or None for an ordinary name."""
-        if name.startswith(PRIMARY_PREFIX) and self._layer.catalog.whole_service(name) is None:
-            return name.removeprefix(PRIMARY_PREFIX)
-        return None
+    def _resolve(self, name: str) -> Selector:
+        """Return the most literal interpretation of a watched name whose service exists, or else the last one."""
+        selectors = self._selectors[name]
+        for selector in selectors[:-1]:
+            if self._layer.catalog.whole_service(selector.service_id) is not None:
+                # If ``orders:2`` loses its instances, its callers must not be sent to ``orders``.
+                self._selectors[name] = [each for each in selectors if each.rewrites <= selector.rewrites]
+                return selector
+        return selectors[-1]
 
     def _version_of(self, name: str) -> Hashable:
         """Return a value that differs whenever the content of a service's or a primary's name does."""
-        service_ids = self._layer.imports.by_priority(self._primary_of(name) or name)
+        service_ids = self._layer.imports.by_priority(self._resolve(name).service_id)
         services = map(self._layer.catalog.service, service_ids)
         revisions = [None if service is None else service.revision for service in services]
         return *service_ids, *revisions, self._filters and self._filters.generation
 
     async def _priorities(self, name: str) -> list[bytes]:
-        service_id = self._primary_of(name)
-        if service_id is None:
-            tiers = (await self._views.lines_by_priority(VIEW, [name]))[name]
+        _, service_id, only_primary = self._resolve(name)
+        if not only_primary:
+            tiers = (await self._views.lines_by_priority(VIEW, [service_id]))[service_id]
         else:
             # No lower priorities: a caller that cannot reach the primary must not write to that of another region.
             tiers = (await self._views.lines_by_priority(PRIMARY_VIEW, [service_id]))[service_id][:1]

@@ -1,4 +1,4 @@
-"""Encodes xDS resources: the smallest that gRPC and Envoy accept.
+"""Encodes xDS resources. A field that is omitted here is a default that gRPC callers cannot change.
 
 Concatenating two encoded protobuf messages merges them. So each resource is encoded as a ``DiscoveryResponse`` with
 nothing else in it, and the endpoints of a service are encoded once for all streams and spellings of its name.
@@ -7,12 +7,13 @@ nothing else in it, and the endpoints of a service are encoded once for all stre
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.config.route.v3.route_components_pb2 import Route
 from envoy.extensions.filters.http.router.v3.router_pb2 import Router
 from envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2 import (
     HttpConnectionManager,
@@ -20,10 +21,15 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryResponse
 
 from artemis.api.protocols.xds.messages import Target
+from artemis.api.protocols.xds.service_config import RETRYABLE_CODES, ServiceConfig, nanoseconds
 
 LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
 CLUSTER = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+
+CALLS_IN_FLIGHT_MAX = 2**31 - 1
+"""As good as no limit, like a direct channel. By default, gRPC fails all calls beyond 1,024 (gRFC A32)."""
+DEFAULT_ROUTE = Route(match={"prefix": ""})
 
 _target_decoder = msgspec.json.Decoder(Target)
 
@@ -34,20 +40,42 @@ def response(type_url: str, revision: int, nonce: int, resources: Iterable[bytes
     return b"".join([head.SerializeToString(), *resources])
 
 
-def listener(name: str) -> bytes:
-    """Encode the listener of the target ``xds:///name``, which routes every call to the cluster of that name."""
-    route = {"match": {"prefix": ""}, "route": {"cluster": name}}
-    manager = HttpConnectionManager(route_config={"virtual_hosts": [{"domains": ["*"], "routes": [route]}]})
+def routes(config: ServiceConfig) -> list[Route]:
+    """Translate the retries and timeouts of a caller into routes without a cluster. The first that matches applies."""
+    translated = []
+    for name, method in config.by_method():
+        route = Route(match={"path" if name.method else "prefix": name.path})
+        if method.timeout is not None:
+            route.route.max_stream_duration.max_stream_duration.FromNanoseconds(nanoseconds(method.timeout))
+        policy = method.retry_policy
+        if policy is not None and (codes := policy.code_names().intersection(RETRYABLE_CODES.values())):
+            retries = route.route.retry_policy
+            retries.retry_on = ",".join(sorted(codes)).lower().replace("_", "-")
+            retries.num_retries.value = policy.max_attempts - 1
+            retries.retry_back_off.base_interval.FromNanoseconds(nanoseconds(policy.initial_backoff))
+            retries.retry_back_off.max_interval.FromNanoseconds(nanoseconds(policy.max_backoff))
+        translated.append(route)
+    return [*translated, DEFAULT_ROUTE]
+
+
+def listener(name: str, caller_routes: Sequence[Route]) -> bytes:
+    """Encode the listener of the target ``xds:///name``, whose routes all lead to the cluster of that name."""
+    manager = HttpConnectionManager()
+    host = manager.route_config.virtual_hosts.add(domains=["*"], routes=caller_routes)
+    for route in host.routes:
+        route.route.cluster = name
     manager.http_filters.add(name="router").typed_config.Pack(Router())
     message = Listener(name=name)
     message.api_listener.api_listener.Pack(manager)
     return _resource(LISTENER, message.SerializeToString())
 
 
-def cluster(name: str) -> bytes:
+def cluster(name: str, *, for_envoy: bool) -> bytes:
     """Encode a cluster whose endpoints come over the same stream."""
     source = {"ads": {}, "resource_api_version": "V3"}
     message = Cluster(name=name, type="EDS", eds_cluster_config={"eds_config": source})
+    if not for_envoy:  # Envoy keeps its own defaults, which a static cluster can override
+        message.circuit_breakers.thresholds.add(max_requests={"value": CALLS_IN_FLIGHT_MAX})
     return _resource(CLUSTER, message.SerializeToString())
 
 
@@ -62,8 +90,9 @@ def localities(tiers: Iterable[bytes], *, for_envoy: bool) -> bytes:
     for priority, targets in enumerate(_distinct(tiers)):
         groups: defaultdict[tuple[str, str, str], list[Target]] = defaultdict(list)
         for target in targets:
-            # gRPC follows the weights of localities and ignores those of endpoints, so each weight gets a locality.
-            sub_zone = "" if for_envoy else str(target.weight)
+            # gRPC follows the weights of localities and ignores those of endpoints, so each class gets a locality.
+            # It reconnects to an endpoint whose locality is renamed, so the name must not contain the effective weight.
+            sub_zone = "" if for_envoy else target.weight_class
             groups[target.region, target.zone, sub_zone].append(target)
         for (region, zone, sub_zone), members in groups.items():
             group = message.endpoints.add(
@@ -94,7 +123,10 @@ def _distinct(tiers: Iterable[bytes]) -> list[list[Target]]:
             address = target.host, target.port
             if address in targets:
                 first = targets[address]
-                targets[address] = msgspec.structs.replace(first, weight=first.weight + target.weight)
+                # No class has the sum as its weight, so the address becomes a class of its own.
+                targets[address] = msgspec.structs.replace(
+                    first, weight=first.weight + target.weight, weight_class=f"{target.host}:{target.port}"
+                )
             elif address not in taken:
                 targets[address] = target
         taken.update(targets)

@@ -1,7 +1,7 @@
 """Entry point of the xDS process. It listens while its node is ready, and exits with the node.
 
-Refusing streams would not be enough: a gRPC client retries on the same connection for as long as that is open, and only
-a closed port sends it to another member.
+Refusing streams would not be enough: a gRPC client retries on the same connection for as long as that is open. It tries
+another member only if its next connection is refused, or gets no response within 250 ms (gRFC A61).
 """
 
 from __future__ import annotations
@@ -10,14 +10,25 @@ import asyncio
 import contextlib
 import socket
 import sys
+from functools import partial
 from typing import NoReturn
 
 import grpc
 import msgspec
 import uvloop
 
+from artemis.api.config.addresses import Address
 from artemis.api.jobs.frames import read_frame
-from artemis.api.protocols.xds.messages import TICK_SECONDS, FromNode, NodeState, TlsSettings, Update, XdsServerSettings
+from artemis.api.protocols.xds.messages import (
+    TICK_SECONDS,
+    FromNode,
+    ListStreams,
+    NodeState,
+    Port,
+    TlsSettings,
+    Update,
+    XdsServerSettings,
+)
 from artemis.api.protocols.xds.service import STREAMS_MAX, AggregatedDiscovery
 from artemis.api.server import stderr
 from artemis.api.server.interpreter import GrowthCollector, tune_interpreter
@@ -28,14 +39,13 @@ REQUEST_BYTES_MAX = 1024 * 1024
 SILENT_TICKS_MAX = 10
 """A node that has sent nothing for this long is stalled, and its clients are sent to other members."""
 OUTDATED_TICKS_MAX = 60
-"""A node that may be out of date closes its port briefly at this interval. It cannot tell whether it is cut off or the
-cluster has no quorum: in the first case its clients move, and in the second they return."""
+"""A node that may be out of date disconnects its clients at this interval, unless no other member can serve them."""
 MOVE_SECONDS = 2.0
-"""How long the port then stays closed. Clients reconnect after about a second."""
+"""How long new connections are then refused or delayed. Clients reconnect after about a second."""
 STOP_SECONDS = 0.5
 """Time for the streams to deliver their status before their connections are closed."""
 OPTIONS = {
-    "grpc.so_reuseport": 0,  # or a second node could bind the same address
+    "grpc.so_reuseport": 1,  # a server binds its port while its predecessor still has it
     "grpc.max_receive_message_length": REQUEST_BYTES_MAX,
     "grpc.max_allowed_incoming_connections": STREAMS_MAX + 1_000,  # room to tell further clients why they are refused
     # When a member dies, all its clients arrive at once. By default, grpcio cancels some once 1,000 are waiting.
@@ -57,10 +67,10 @@ _decoder = msgspec.msgpack.Decoder[FromNode](FromNode)
 
 
 class XdsServer:
-    """Opens and closes the port as the node's messages demand."""
+    """Opens and closes the ports as the node's messages demand."""
 
     def __init__(self, setup: XdsServerSettings, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._address = setup.listen
+        self._ports = setup.ports
         self._reader = reader
         self._discovery = AggregatedDiscovery(setup, writer)
         self._tls: TlsSettings | None = None
@@ -80,36 +90,55 @@ class XdsServer:
                         discovery.state = message
                         discovery.topics.revision = message.revision
                         # Without streams, closing the port would only turn new clients away.
-                        is_outdated = not message.is_current and bool(discovery.streams)
-                        self._outdated_ticks = self._outdated_ticks + 1 if is_outdated else 0
+                        if message.is_current or message.alternative == "none" or not discovery.streams:
+                            self._outdated_ticks = 0
+                        else:
+                            self._outdated_ticks += 1
                         self._has_state.set()
                     case TlsSettings():
                         self._tls = message
                     case Update():
                         discovery.topics.apply(message)
+                    case ListStreams():
+                        discovery.list_streams(message)
                     case _:
                         discovery.on_decision(message)
 
     async def listen(self) -> NoReturn:
-        """Run a gRPC server whenever the node is ready, and a new one after each change of the TLS files."""
+        """Open the ports whenever the node is ready, and anew after each change of the TLS files."""
         while True:
             while self._problem(self._tls) is not None:
                 await self._tick()
-            tls = self._tls
-            server = self._create(tls)
-            await server.start()
-            self._discovery.report.is_listening = True
-            try:
+            for port in self._ports:
+                _require_unused(Address(port.address))
+            if await self._serve(self._tls) == _OUTDATED:
+                await asyncio.sleep(MOVE_SECONDS)
+                self._outdated_ticks = 0
+
+    async def _serve(self, tls: TlsSettings | None) -> str:
+        """Keep the ports open until a problem requires closing them, and return that problem."""
+        servers = [self._create(port, tls) for port in self._ports]
+        try:
+            while True:
+                for server in servers:
+                    await server.start()
+                self._discovery.report.is_listening = True
                 while (problem := self._problem(tls)) is None:
                     await self._tick()
                 for stream in self._discovery.streams.values():
                     stream.fail("UNAVAILABLE", problem)
-            finally:
-                self._discovery.report.is_listening = False
-                await server.stop(STOP_SECONDS)
-            if problem == _OUTDATED:
+                if problem != _OUTDATED or self._discovery.state.alternative == "ready":
+                    return problem
+                # This node may be cut off, or the last one. So connections are delayed instead of refused: they wait in
+                # the backlog of servers that have not started. Clients with another member move, and no call fails.
+                previous = servers
+                servers = [self._create(port, tls) for port in self._ports]
+                await _stop(previous)
                 await asyncio.sleep(MOVE_SECONDS)
                 self._outdated_ticks = 0
+        finally:
+            self._discovery.report.is_listening = False
+            await _stop(servers)
 
     def _problem(self, tls: TlsSettings | None) -> str | None:
         """Return why a server with these TLS settings must not run, or None."""
@@ -127,6 +156,7 @@ class XdsServer:
         """Report to the node, and wait for its next state or for one tick."""
         report = self._discovery.report
         report.streams = len(self._discovery.streams)
+        report.problems = self._discovery.recent_problems()
         report.dropped_log_lines = stderr.dropped_lines()
         if self._silent_ticks < SILENT_TICKS_MAX:  # reports would pile up for a stalled node
             self._discovery.send(report)
@@ -136,20 +166,32 @@ class XdsServer:
             self._silent_ticks += 1
         self._has_state.clear()
 
-    def _create(self, tls: TlsSettings | None) -> grpc.aio.Server:
-        """Return a bound server. Raises ``RuntimeError`` if the address is in use, which ends the process."""
-        methods = {"StreamAggregatedResources": grpc.stream_stream_rpc_method_handler(self._discovery.serve)}
-        handler = grpc.method_handlers_generic_handler(SERVICE, methods)
+    def _create(self, port: Port, tls: TlsSettings | None) -> grpc.aio.Server:
+        """Return a server that listens, but does not accept yet. A ``RuntimeError`` from binding ends the process."""
+        method = grpc.stream_stream_rpc_method_handler(partial(self._discovery.serve, port))
+        handler = grpc.method_handlers_generic_handler(SERVICE, {"StreamAggregatedResources": method})
         server = grpc.aio.server(handlers=[handler], options=list(OPTIONS.items()))
-        if tls is None:
-            server.add_insecure_port(self._address)
+        if tls is None or port.setting == "xds_plain_listen":
+            server.add_insecure_port(port.address)
             return server
         self._discovery.revoked = RevocationLists(tls.revocation_lists) if tls.revocation_lists else None
+        client_cas = None if port.setting == "xds_tls_listen" else tls.client_cas
         credentials = grpc.ssl_server_credentials(
-            [(tls.key, tls.certificate)], tls.client_cas, require_client_auth=tls.client_cas is not None
+            [(tls.key, tls.certificate)], client_cas, require_client_auth=client_cas is not None
         )
-        server.add_secure_port(self._address, credentials)
+        server.add_secure_port(port.address, credentials)
         return server
+
+
+def _require_unused(address: Address) -> None:
+    """Raise ``OSError`` if another process listens on an address. With ``SO_REUSEPORT``, both would get its clients."""
+    with socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind((address.host, address.port))
+
+
+async def _stop(servers: list[grpc.aio.Server]) -> None:
+    await asyncio.gather(*(server.stop(STOP_SECONDS) for server in servers))
 
 
 async def serve(setup: XdsServerSettings) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
+import time
 from itertools import count
 from typing import TYPE_CHECKING, TypeAlias
 from urllib.parse import unquote
@@ -14,8 +16,23 @@ from google.protobuf.message import DecodeError
 
 from artemis.api.jobs.frames import frame
 from artemis.api.load.limits import LimitReached, ResourceLimits
-from artemis.api.protocols.xds.messages import Admit, Closed, Deny, NodeState, Opened, Report, ToNode, XdsServerSettings
-from artemis.api.protocols.xds.streams import Stream, StreamError, Topics
+from artemis.api.protocols.common.watchers import ROWS_MAX
+from artemis.api.protocols.xds.messages import (
+    TOKEN_KEY,
+    Admit,
+    Closed,
+    Deny,
+    ListStreams,
+    NodeState,
+    Opened,
+    Port,
+    Report,
+    StreamList,
+    ToNode,
+    XdsServerSettings,
+)
+from artemis.api.protocols.xds.streams import SERVED_TYPES, Stream, StreamError, Topics, metadata_entry
+from artemis.api.service.text import shown
 
 if TYPE_CHECKING:
     from artemis.consensus.tls.certificates import RevocationLists
@@ -27,8 +44,32 @@ state."""
 RETRY_SECONDS = 0.1
 REJECTION_CHARACTERS_MAX = 500
 TOKEN_HEADERS = ("authorization", "x-consul-token")
+TOKEN_BYTES_MAX = 16 * 1024
+FIRST_REQUEST_SECONDS = 5.0
+"""How long a stream's admission waits for its first request, which may have a token."""
+FIRST_REQUESTS_MAX = 256
+"""First requests that are read at the same time. Their senders are not authorized yet, and each may send 1 MiB."""
+PROBLEM_SECONDS = 300.0
+"""How long a problem is reported. A refused gRPC client tries again within 2.5 minutes."""
 
 Context: TypeAlias = grpc.aio.ServicerContext
+
+
+def _decode(encoded: bytes) -> DiscoveryRequest:
+    try:
+        return DiscoveryRequest.FromString(encoded)
+    except DecodeError as exc:
+        raise StreamError("INVALID_ARGUMENT", "the message is not a DiscoveryRequest") from exc
+
+
+def _identify(stream: Stream, first_request: bytes) -> list[tuple[bytes, bytes]]:
+    """Record who the client is, and return the token in its node metadata as a header. Raises ``StreamError``."""
+    if first_request is grpc.aio.EOF:
+        return []
+    request = _decode(first_request)
+    stream.identify(request)
+    token = metadata_entry(request, TOKEN_KEY)
+    return [] if token is None else [(b"authorization", b"Bearer " + token.encode()[:TOKEN_BYTES_MAX])]
 
 
 class AggregatedDiscovery:
@@ -38,7 +79,9 @@ class AggregatedDiscovery:
         self._limits = ResourceLimits(client_percent=setup.client_percent, exempt=setup.exempt)
         self._stream_limit = self._limits.add("xDS streams", STREAMS_MAX)
         self._unread_limit = self._limits.add("unread xDS responses", UNREAD_BYTES_MAX)
-        self._is_ipv4_only = not setup.listen.startswith("[")
+        self._first_requests = asyncio.Semaphore(FIRST_REQUESTS_MAX)
+        self._problems: dict[str, tuple[float, str]] = {}
+        """By kind: the time and the description of the latest problem."""
         self._node = node
         self._ids = count()
         self.streams: dict[int, Stream] = {}
@@ -62,13 +105,28 @@ class AggregatedDiscovery:
         else:
             stream.wakeup.set()
 
-    async def serve(self, _requests: object, context: Context) -> None:
+    def list_streams(self, query: ListStreams) -> None:
+        """Send the node a list of the streams that follow a service, or any."""
+        streams = [stream for stream in self.streams.values() if stream.has_subscriptions]
+        if query.service_id:
+            subscribers = self.topics.subscribers_of(query.service_id)
+            streams = [stream for stream in streams if stream in subscribers]
+        self.send(StreamList(query.request_id, len(streams), [stream.describe() for stream in streams[:ROWS_MAX]]))
+
+    def recent_problems(self) -> list[str]:
+        now = time.monotonic()
+        return [text for at, text in self._problems.values() if now - at < PROBLEM_SECONDS]
+
+    def _note_problem(self, kind: str, stream: Stream, text: str) -> None:
+        self._problems[kind] = time.monotonic(), f"the xDS client {shown(stream.node_id)} at {stream.address} {text}"
+
+    async def serve(self, port: Port, _requests: object, context: Context) -> None:
         """Handle ``StreamAggregatedResources``. grpcio cancels this when the client leaves."""
         # The peer is ``ipv4:10.0.0.7:40000`` or ``ipv6:%5B::1%5D:40000``.
         address = unquote(context.peer()).partition(":")[2].rpartition(":")[0].strip("[]")
-        stream = Stream(self.topics, self._limits.client_at((address, 0)))
+        stream = Stream(self.topics, self._limits.client_at((address, 0)), address)
         try:
-            await self._serve(stream, address, context)
+            await self._serve(stream, port, context)
         except LimitReached as exc:
             stream.fail("RESOURCE_EXHAUSTED", exc.message)
         except StreamError as exc:
@@ -76,38 +134,57 @@ class AggregatedDiscovery:
         assert stream.error is not None
         status = stream.error.status
         self.report.refused[status] = self.report.refused.get(status, 0) + 1
+        if status != "UNAVAILABLE":  # that one follows from the node's own state, which has findings of its own
+            self._note_problem(status, stream, f"was refused with {status}: {stream.error.message}")
         context.set_code(grpc.StatusCode[status])
         context.set_details(stream.error.message)
 
-    async def _serve(self, stream: Stream, address: str, context: Context) -> None:
+    async def _serve(self, stream: Stream, port: Port, context: Context) -> None:
         """Return once the stream has an error. Raises ``StreamError`` or ``LimitReached``."""
-        if self._is_ipv4_only and ":" in address:
+        if ":" in stream.address and not port.address.startswith("["):
             # grpcio takes 0.0.0.0 for [::], which would open the port to clients that HTTP never sees.
-            raise StreamError("UNAVAILABLE", "xds_listen is an IPv4 address, and this client uses IPv6")
+            raise StreamError("UNAVAILABLE", f"{port.setting} is an IPv4 address, and this client uses IPv6")
         stream_id = next(self._ids)
         metadata = context.invocation_metadata()
         headers = [(name.encode(), value.encode()) for name, value in metadata if name in TOKEN_HEADERS]
-        opened = Opened(stream_id, address, headers, self._certificate_names(context))
-        self._stream_limit.acquire(stream.client)
-        self.streams[stream_id] = stream
-        tasks: list[asyncio.Task[None]] = []
-        is_announced = False
-        try:
+        certificate_names = self._certificate_names(context)
+        with contextlib.ExitStack() as cleanup:
+            self._stream_limit.acquire(stream.client)
+            cleanup.callback(self._stream_limit.release, stream.client)
+            self.streams[stream_id] = stream
+            cleanup.callback(self.streams.pop, stream_id)
+            cleanup.callback(stream.close)
+
+            # gRPC cannot send a token in a header, so the first request is read before the stream is authorized.
+            reading = await self._begin_first_read(context)
+            if reading is not None and reading.done():
+                headers += _identify(stream, reading.result())
+            elif reading is not None:
+                cleanup.callback(reading.cancel)
+
             await self._node.drain()
-            self.send(opened)
-            is_announced = True
+            self.send(Opened(stream_id, stream.address, headers, certificate_names))
+            cleanup.callback(self.send, Closed(stream_id))
             await stream.wakeup.wait()  # for the node's decision
             if stream.error is None:
-                tasks.append(asyncio.create_task(self._read(stream, address, context)))
+                cleanup.callback(asyncio.create_task(self._read(stream, context, reading)).cancel)
+                del reading  # Envoy's first request has 80 kB
                 await self._write(stream, context)
-        finally:
-            for task in tasks:
-                task.cancel()
-            stream.close()
-            del self.streams[stream_id]
-            self._stream_limit.release(stream.client)
-            if is_announced:
-                self.send(Closed(stream_id))
+
+    async def _begin_first_read(self, context: Context) -> asyncio.Task[bytes] | None:
+        """Wait briefly for the first request. Returns the read, which may be unfinished, or None if not begun."""
+        reading = None
+        try:
+            async with asyncio.timeout(FIRST_REQUEST_SECONDS), self._first_requests:
+                reading = asyncio.create_task(context.read())
+                await asyncio.wait([reading])
+        except TimeoutError:
+            pass  # cancelling the read would lose the request
+        except asyncio.CancelledError:
+            if reading is not None:
+                reading.cancel()
+            raise
+        return reading
 
     def _certificate_names(self, context: Context) -> list[str]:
         """Return the names in the client's certificate, which grpcio has verified. Raises ``StreamError``."""
@@ -122,13 +199,15 @@ class AggregatedDiscovery:
         names = (*properties.get("x509_common_name", ()), *properties.get("x509_subject_alternative_name", ()))
         return sorted({name.decode(errors="replace") for name in names})
 
-    async def _read(self, stream: Stream, address: str, context: Context) -> None:
+    async def _read(self, stream: Stream, context: Context, begun: asyncio.Task[bytes] | None) -> None:
+        """Apply the requests of an admitted stream. ``begun`` is a read that has already been started."""
         try:
-            while (encoded := await context.read()) is not grpc.aio.EOF:
-                self._on_request(stream, address, DiscoveryRequest.FromString(encoded))
+            encoded = await (begun or context.read())
+            del begun
+            while encoded is not grpc.aio.EOF:
+                self._on_request(stream, _decode(encoded))
                 await self._node.drain()  # new names wait for the node, instead of piling up
-        except DecodeError:
-            stream.fail("INVALID_ARGUMENT", "the message is not a DiscoveryRequest")
+                encoded = await context.read()
         except LimitReached as exc:
             stream.fail("RESOURCE_EXHAUSTED", exc.message)
         except StreamError as exc:
@@ -136,16 +215,20 @@ class AggregatedDiscovery:
         except ConnectionError:
             stream.fail("UNAVAILABLE", "the node has stopped")
 
-    def _on_request(self, stream: Stream, address: str, request: DiscoveryRequest) -> None:
+    def _on_request(self, stream: Stream, request: DiscoveryRequest) -> None:
         # A current node ignores the client's version, which may be from before a restore or from another cluster.
         version = request.version_info
         if not self.state.is_current and version.isdecimal() and int(version[:20]) > self.topics.revision:
             raise StreamError("UNAVAILABLE", "this node may be out of date, and the client has a newer state")
         stream.on_request(request)
+        if request.type_url not in SERVED_TYPES:
+            type_name = shown(request.type_url.rpartition("/")[2])
+            self._note_problem("type", stream, f"has requested {type_name}, which is not served")
         if request.HasField("error_detail"):
             self.report.rejections += 1
             reason = request.error_detail.message[:REJECTION_CHARACTERS_MAX]
-            self.report.last_rejection = f"{stream.node_id} at {address}: {reason!r}"
+            self.report.last_rejection = f"{shown(stream.node_id)} at {stream.address}: {reason!r}"
+            self._note_problem("rejection", stream, f"has rejected a response: {reason!r}")
 
     async def _write(self, stream: Stream, context: Context) -> None:
         while stream.error is None:

@@ -8,33 +8,44 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.queue import Client
+from artemis.api.protocols.common.watchers import SERVICES_SHOWN, Listener
 from artemis.api.protocols.xds import resources
 from artemis.api.protocols.xds.messages import (
     ALL_SERVICES,
     NAME_RULE,
     NAMES_MAX,
+    SERVICE_CONFIG_KEY,
     StatusName,
     Unwatch,
     Update,
     Watch,
     is_resource_name,
 )
+from artemis.api.protocols.xds.names import selectors_of
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
+from artemis.api.protocols.xds.service_config import parse_service_config
 from artemis.api.service.text import shown
+from artemis.errors import InvalidInput
 from artemis.model import canonical
 
 TOPICS_MAX = 2 * NAMES_MAX
 """Distinct names that the node follows. Each counts for the client that was the first to subscribe to it."""
 SUBSCRIPTIONS_MAX = 300_000
 """Names of all streams and types together. A gRPC channel takes three."""
+SERVED_TYPES = (LISTENER, CLUSTER, ENDPOINTS)
+TYPES_MAX = 32
+"""Resource types that one stream may request, including those that are not served."""
 RESPONSE_BYTES_MAX = 4 * 1024 * 1024
 """gRPC's default limit for a received message."""
+LABEL_CHARACTERS_MAX = 100
+"""The id and the user agent of a client are truncated to this."""
 
 
 class StreamError(Exception):
@@ -44,6 +55,16 @@ class StreamError(Exception):
         super().__init__(message)
         self.status = status
         self.message = message
+
+
+def metadata_entry(request: DiscoveryRequest, key: str) -> str | None:
+    """Return an entry of the client's node metadata. Raises ``StreamError``."""
+    entries = request.node.metadata.fields
+    if key not in entries:
+        return None
+    if not entries[key].HasField("string_value"):
+        raise StreamError("INVALID_ARGUMENT", f"{key} in the node metadata must be a string")
+    return str(entries[key].string_value)
 
 
 @dataclass(eq=False)
@@ -111,11 +132,20 @@ class Topics:
         assert topic.content is not None
         if for_envoy not in topic.encoded:
             if name == ALL_SERVICES:
-                topic.encoded[for_envoy] = b"".join([resources.cluster(each.decode()) for each in topic.content])
+                clusters = [resources.cluster(each.decode(), for_envoy=for_envoy) for each in topic.content]
+                topic.encoded[for_envoy] = b"".join(clusters)
             else:
                 topic.encoded[for_envoy] = resources.localities(topic.content, for_envoy=for_envoy)
         encoded = topic.encoded[for_envoy]
         return encoded if name == ALL_SERVICES else resources.assignment(name, encoded)
+
+    def subscribers_of(self, service_id: str) -> set[Stream]:
+        """Return the streams with a name that may stand for the service with this canonical id."""
+        streams: set[Stream] = set()
+        for name, topic in self._topics.items():
+            if any(selector.service_id == service_id for selector in selectors_of(name)):
+                streams.update(stream for stream, _ in topic.subscribers)
+        return streams
 
     def service_ids(self) -> set[str] | None:
         """Return the content of ``ALL_SERVICES``, which must have a subscriber. None until the node has sent it."""
@@ -134,15 +164,19 @@ class Response(NamedTuple):
 class Stream:
     """One stream of the aggregated discovery service, in its state-of-the-world variant."""
 
-    def __init__(self, topics: Topics, client: Client) -> None:
+    def __init__(self, topics: Topics, client: Client, address: str = "") -> None:
         self.client = client
+        self.address = address
         self.node_id = ""
         """What the client calls itself."""
         self.error: StreamError | None = None
         self.wakeup = asyncio.Event()
         """Set when there may be a response to send, or an ``error``."""
         self._topics = topics
+        self._agent = ""
         self._is_envoy = False
+        self._routes = [resources.DEFAULT_ROUTE]
+        self._charged_routes = 0
         self._nonce = 0
         self._names: dict[str, set[str]] = {}
         """The subscribed names, by type."""
@@ -159,14 +193,40 @@ class Stream:
         self._changed.setdefault(CLUSTER if name == ALL_SERVICES else ENDPOINTS, set()).add(name)
         self.wakeup.set()
 
+    def identify(self, first_request: DiscoveryRequest) -> None:
+        """Record who the client says it is."""
+        node = first_request.node
+        self.node_id = node.id[:LABEL_CHARACTERS_MAX]
+        self._agent = f"{node.user_agent_name} {node.user_agent_version}".strip()[:LABEL_CHARACTERS_MAX]
+        self._is_envoy = node.user_agent_name == "envoy"
+
+    @property
+    def has_subscriptions(self) -> bool:
+        return any(self._names.values())
+
+    def describe(self) -> Listener:
+        """Return the row of this stream in the list of watchers."""
+        row = Listener(
+            address=self.address,
+            behind=len(self._changed.get(ENDPOINTS, ())),
+            protocol="xds",
+            client_id=self.node_id,
+            user_agent=self._agent,
+        )
+        if ALL_SERVICES not in self._names.get(CLUSTER, ()):
+            names = self._names.get(ENDPOINTS, ())
+            row.services = sorted(map(canonical, islice(names, SERVICES_SHOWN)))
+            row.service_count = len(names)
+        return row
+
     def on_request(self, request: DiscoveryRequest) -> None:
         """Apply a request. Raises ``StreamError`` or ``LimitReached``, after which the stream must be closed.
 
         Only changed names cause a response. Responding to an acknowledgement or a rejection would start a loop.
         """
         if not self._names:  # gRPC describes itself in the first request only
-            self.node_id = shown(request.node.id)
-            self._is_envoy = request.node.user_agent_name == "envoy"
+            self._read_service_config(request)
+            self.identify(request)
         type_url = request.type_url
         names = self._names_in(request)
         before = self._names.get(type_url)
@@ -184,13 +244,30 @@ class Stream:
             self._changed.setdefault(type_url, set())
             self.wakeup.set()
 
+    def _read_service_config(self, request: DiscoveryRequest) -> None:
+        if (text := metadata_entry(request, SERVICE_CONFIG_KEY)) is None:
+            return
+        try:
+            self._routes = resources.routes(parse_service_config(text))
+        except InvalidInput as exc:
+            raise StreamError("INVALID_ARGUMENT", f"the bootstrap file has an invalid {exc.message}") from exc
+        # Each route takes about as much memory as a subscribed name.
+        self._topics.subscriptions.acquire(self.client, len(self._routes))
+        self._charged_routes = len(self._routes)
+
     def _names_in(self, request: DiscoveryRequest) -> set[str]:
         type_url = request.type_url
-        if type_url not in (LISTENER, CLUSTER, ENDPOINTS):
-            text = "is not served; the types are Listener, Cluster and ClusterLoadAssignment of API version 3"
-            raise StreamError("INVALID_ARGUMENT", f"the type {shown(type_url.rpartition('/')[2])} {text}")
-        if (count := len(request.resource_names)) > NAMES_MAX:
-            raise StreamError("RESOURCE_EXHAUSTED", f"a request may have {NAMES_MAX} resource names, not {count}")
+        if type_url not in SERVED_TYPES:
+            # There are no resources of this type. Ending the stream would also cost Envoy its endpoints.
+            if not is_resource_name(type_url):
+                raise StreamError("INVALID_ARGUMENT", f"the type {shown(type_url)} {NAME_RULE}")
+            if len({*self._names, *SERVED_TYPES, type_url}) > TYPES_MAX:
+                raise StreamError("RESOURCE_EXHAUSTED", f"a stream may request {TYPES_MAX} resource types")
+            return set()
+        # Each listener repeats the caller's routes.
+        names_max = NAMES_MAX // len(self._routes) if type_url == LISTENER else NAMES_MAX
+        if (count := len(request.resource_names)) > names_max:
+            raise StreamError("RESOURCE_EXHAUSTED", f"a request may have {names_max} resource names, not {count}")
         # No names mean all clusters, unless the stream has named some before: then they mean none.
         if type_url == CLUSTER and not count and self._names.get(CLUSTER) in (None, {ALL_SERVICES}):
             return {ALL_SERVICES}
@@ -218,7 +295,7 @@ class Stream:
         names: set[str] = set()
         if LISTENER in self._changed:
             type_url = LISTENER
-            parts = [resources.listener(name) for name in self._names[LISTENER]]
+            parts = [resources.listener(name, self._routes) for name in self._names[LISTENER]]
         elif CLUSTER in self._changed:
             type_url = CLUSTER
             parts = self._clusters()
@@ -233,6 +310,9 @@ class Stream:
                     break  # the others follow in further responses
                 parts.append(part)
                 names.add(name)
+        elif unserved := self._changed.keys() - {ENDPOINTS}:
+            type_url = min(unserved)
+            parts = []
         else:
             return None
         encoded = resources.response(type_url, self._topics.revision, self._nonce + 1, parts)
@@ -244,9 +324,10 @@ class Stream:
     def _clusters(self) -> list[bytes]:
         names = self._names[CLUSTER]
         if ALL_SERVICES not in names:
-            return [resources.cluster(name) for name in names]
+            return [resources.cluster(name, for_envoy=self._is_envoy) for name in names]
         others = names - {ALL_SERVICES} - (self._topics.service_ids() or set())
-        return [self._topics.encode(ALL_SERVICES, for_envoy=True), *map(resources.cluster, others)]
+        named = [resources.cluster(name, for_envoy=self._is_envoy) for name in others]
+        return [self._topics.encode(ALL_SERVICES, for_envoy=self._is_envoy), *named]
 
     def mark_sent(self, response: Response) -> None:
         """Record that the result of ``next_response`` is being sent. Call this without an await in between."""
@@ -258,5 +339,7 @@ class Stream:
 
     def close(self) -> None:
         """Release all subscriptions."""
+        if self._charged_routes:
+            self._topics.subscriptions.release(self.client, self._charged_routes)
         for type_url in self._names:
             self._set_names(type_url, set())

@@ -348,6 +348,7 @@ class Subscription:
         "_waiter",
         "client",
         "hidden",
+        "is_internal",
         "regions",
         "services",
     )
@@ -370,6 +371,8 @@ class Subscription:
         self._position = position
         self._reloads = reloads
         self.hidden = hidden
+        self.is_internal = False
+        """True if it belongs to the node itself, and so is not listed as a watcher."""
         self.regions = regions
         """If there are any, only the changes of their imports are delivered."""
         self.services = services

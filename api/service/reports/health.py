@@ -104,8 +104,8 @@ def warning_texts(findings: list[HealthFinding], node_id: str) -> list[str]:
     """The findings as the plain warnings of one node. They name no service, because ``/readyz`` needs no token."""
     texts = []
     for finding in findings:
-        # Readiness and regions have fields of their own.
-        if finding.service is not None or finding.code in ("not-ready", "import-stale", "failover"):
+        # Readiness and regions have fields of their own. The problem of an xDS client may quote a service.
+        if finding.service is not None or finding.code in ("not-ready", "import-stale", "failover", "xds-client"):
             continue
         if finding.member in (None, node_id):
             texts.append(finding.message)

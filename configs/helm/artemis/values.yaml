@@ -98,6 +98,9 @@ dns:
 # Serves xDS to gRPC applications and Envoy, on port 8502 of the Service for clients.
 xds:
   enabled: false
+  # Further ports of a cluster with TLS: 8503 for gRPC Java, and 8504 for gRPC Node.
+  withoutClientCertificates: false
+  withoutTls: false
 
 # Further settings of docs/reference/settings.md, such as {region: eu, consul: true}.
 settings: {}

@@ -95,6 +95,12 @@ spec:
         {{- end }}
         {{- if .Values.xds.enabled }}
           {{- $_ := set $settings "xds_listen" (printf "%s:8502" $host) }}
+          {{- if .Values.xds.withoutClientCertificates }}
+            {{- $_ := set $settings "xds_tls_listen" (printf "%s:8503" $host) }}
+          {{- end }}
+          {{- if .Values.xds.withoutTls }}
+            {{- $_ := set $settings "xds_plain_listen" (printf "%s:8504" $host) }}
+          {{- end }}
         {{- end }}
         {{- range $key, $value := $settings }}
         - {name: ARTEMIS_{{ upper $key }}, value: {{ include "artemis.literal" $value }}}
@@ -109,6 +115,12 @@ spec:
         {{- end }}
         {{- if .Values.xds.enabled }}
         - {name: xds, containerPort: 8502}
+        {{- if .Values.xds.withoutClientCertificates }}
+        - {name: xds-tls, containerPort: 8503}
+        {{- end }}
+        {{- if .Values.xds.withoutTls }}
+        - {name: xds-plain, containerPort: 8504}
+        {{- end }}
         {{- end }}
       {{- if not .Values.maintenance }}
       lifecycle:

@@ -8,11 +8,14 @@
   "listen" "service" "raft_listen" "service" "probe_listen" "service" "auto_rejoin" "storage" "read_replica" "replicas"
   "access" "tokens.access" "anonymous_read" "tokens.anonymousRead" "anonymous_register" "tokens.anonymousRegister"
   "tls_cert_file" "tls" "tls_key_file" "tls" "tls_ca_file" "tls" "tls_members" "tls" "tls_client_certificates" "tls"
-  "dns_listen" "dns" "dns_domain" "dns" "dns_allowed" "dns" "xds_listen" "xds" -}}
+  "dns_listen" "dns" "dns_domain" "dns" "dns_allowed" "dns" "xds_listen" "xds" "xds_tls_listen" "xds" "xds_plain_listen" "xds" -}}
 {{- range $key, $_ := .Values.settings -}}
   {{- if hasKey $owners $key -}}
     {{- fail (printf "settings.%s: the chart manages this setting; see the value %s" $key (get $owners $key)) -}}
   {{- end -}}
+{{- end -}}
+{{- if and (or .Values.xds.withoutClientCertificates .Values.xds.withoutTls) (not (and .Values.xds.enabled .Values.tls.existingSecret)) -}}
+  {{- fail "xds.withoutClientCertificates and xds.withoutTls require xds.enabled and tls.existingSecret" -}}
 {{- end -}}
 {{- if and .Values.dns.enabled (not .Values.dns.allowed) -}}
   {{- fail "dns.enabled requires dns.allowed, the networks that may query" -}}

@@ -23,6 +23,12 @@ spec:
     - {name: http, port: 8080, targetPort: http}
     {{- if .Values.xds.enabled }}
     - {name: xds, port: 8502, targetPort: xds}
+    {{- if .Values.xds.withoutClientCertificates }}
+    - {name: xds-tls, port: 8503, targetPort: xds-tls}
+    {{- end }}
+    {{- if .Values.xds.withoutTls }}
+    - {name: xds-plain, port: 8504, targetPort: xds-plain}
+    {{- end }}
     {{- end }}
 ---
 # Gives each member a DNS name, by which the members find each other before any of them is ready.

@@ -198,6 +198,34 @@ def test_a_wrong_flag_is_one_line_with_key_value_and_what_is_allowed(
         assert part in message
 
 
+@pytest.mark.parametrize(
+    ("setting", "flags", "expected"),
+    [
+        ("xds_tls_listen", {}, []),
+        ("xds_tls_listen", {"tls_client_certificates": "required"}, ["without the certificate that listen requires"]),
+        ("xds_tls_listen", {"access": "warn"}, ["anyone who can reach xds_tls_listen"]),
+        ("xds_plain_listen", {}, ["can be read and changed on the network"]),
+    ],
+)
+def test_an_xds_port_that_is_less_secure_than_listen_is_a_weakness(setting, flags, expected):
+    files = {f"tls_{name}_file": f"{name}.pem" for name in ("cert", "key", "ca")}
+    secure = {
+        **files,
+        "access": "enforce",
+        "tls_client_certificates": "accepted",
+        "xds_listen": "0.0.0.0:8502",
+        **flags,
+    }
+    assert weaknesses(read({**secure, setting: "127.0.0.1:8503"})) == []
+    for found, part in zip(weaknesses(read({**secure, setting: "0.0.0.0:8503"})), expected, strict=True):
+        assert part in found
+    assert "must differ from xds_listen" in refused({**secure, setting: "127.0.0.1:8502"})
+    assert "requires xds_listen" in refused({**files, setting: "127.0.0.1:8503"})
+    assert "requires tls_cert_file" in refused({"xds_listen": "127.0.0.1:8502", setting: "127.0.0.1:8503"})
+    without_tokens = {**secure, "access": "off", "tls_client_certificates": "required", setting: "0.0.0.0:8503"}
+    assert "requires access = warn or enforce" in refused(without_tokens)
+
+
 def test_an_open_xds_port_is_a_weakness_although_listen_is_on_loopback() -> None:
     assert weaknesses(read({"xds_listen": "0.0.0.0:8502", "access": "warn"})) == [
         "anyone who can reach xds_listen can read all services (access = warn)",

@@ -1,74 +1,37 @@
-"""Real grpcio, gRPC Go and Envoy follow the routing table over xDS. Their calls are counted at the backends."""
+"""Envoy and gRPC in four languages follow the routing table over xDS. Their calls are counted at the backends."""
 
 import contextlib
 import json
 import os
 import re
-import shlex
-import shutil
 import signal
 import socket
-import socketserver
 import ssl
 import subprocess
 import sys
-import threading
-from collections import Counter, defaultdict
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
-import dns.message
-import dns.rdatatype
-import dns.rrset
-import grpc
-import httpx
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
-from jepsen_lite.process import NodeProcess
-from jepsen_lite.proxy import ProxiedCluster
-from jepsen_lite.reaper import Reaper
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION
 from tests.cluster.calls import checked
+from tests.cluster.xds.scenario import SeverableXdsCluster, metric, start_cluster
 from tests.support import programs
-from tests.support.paths import ROOT
+from tests.support.grpc_callers import LANGUAGES
 from tests.support.waiting import until, until_equal
 from tests.support.xds import certificate_pem, key_pem
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-HOSTS = {"n1": "127.0.0.11", "n2": "127.0.0.12", "n3": "127.0.0.13"}
-"""Where the members serve xDS. They share a port, as they must behind one DNS name."""
-PYTHON_CALLER = (sys.executable, "-P", str(ROOT / "tests" / "support" / "grpc_caller.py"))
-TOLERANCE = 0.06
-"""gRPC chooses among weights at random. A sample that misses by more is taken again."""
-ENVOY_LISTENER = """
-  listeners:
-    - address: {socket_address: {address: 127.0.0.1, port_value: PORT}}
-      filter_chains:
-        - filters:
-            - name: http
-              typed_config:
-                "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
-                stat_prefix: orders
-                route_config:
-                  virtual_hosts: [{name: all, domains: ["*"], routes: [{match: {prefix: /}, route: {cluster: orders}}]}]
-                http_filters:
-                  - name: router
-                    typed_config: {"@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router}
-"""  # noqa: E501
-ENVOY_RESOLVER = """
-      typed_dns_resolver_config:
-        name: envoy.network.dns_resolver.cares
-        typed_config:
-          "@type": type.googleapis.com/envoy.extensions.network.dns_resolver.cares.v3.CaresDnsResolverConfig
-          resolvers: [{socket_address: {address: 127.0.0.1, port_value: PORT}}]
+ENVOY_RUNTIME = """
+layered_runtime:
+  layers: [{name: remote, rtds_layer: {name: remote, rtds_config: {ads: {}, initial_fetch_timeout: 1s}}}]
 """
 ENVOY_TLS = """
       transport_socket:
@@ -83,181 +46,20 @@ ENVOY_TLS = """
 """
 
 
-@pytest.fixture(scope="module")
-def go_caller():
-    if missing := [name for name in ("go", "envoy") if shutil.which(name) is None]:
-        pytest.skip(f"needs {', '.join(missing)}")
-    program = Path(sys.prefix) / "grpc-go"
-    command = ["go", "build", "-buildvcs=false", "-o", program, "."]
-    subprocess.run(command, cwd=ROOT / "tests" / "grpc_go", check=True, timeout=900)
-    return str(program)
-
-
-class XdsCluster(Cluster):
-    def __init__(self, directory, **options):
-        (self.xds_port,) = free_ports(1)
-        super().__init__(directory, **options)
-
-    def command_of(self, node):
-        return [*super().command_of(node), f"--xds-listen={HOSTS[node]}:{self.xds_port}"]
-
-
-class SeverableXdsCluster(XdsCluster, ProxiedCluster):
-    pass
-
-
-class MemberNames(socketserver.BaseRequestHandler):
-    """A name server for which every name has the addresses in its server's ``hosts``."""
-
-    def handle(self):
-        query = dns.message.from_wire(self.request[0])
-        response = dns.message.make_response(query, recursion_available=True)
-        (question,) = query.question
-        if question.rdtype == dns.rdatatype.A:
-            response.answer.append(dns.rrset.from_text(question.name, 60, "IN", "A", *self.server.hosts))
-        self.request[1].sendto(response.to_wire(), self.client_address)
-
-
-class Scenario:
-    """Backends, and callers that call them all the time."""
-
-    def __init__(self, stack, directory, go_caller, capsys):
-        self.stack, self.directory, self._go_caller, self._capsys = stack, directory, go_caller, capsys
-        self._reaper = stack.enter_context(contextlib.closing(Reaper()))
-        self.backends, self.ports, self.callers = {}, {}, {}
-        self._calls = defaultdict(list)
-        """By caller, the backend of each call."""
-
-    def artemis(self, line):
-        self._capsys.readouterr()
-        code = tools.main(shlex.split(line))
-        output = self._capsys.readouterr()
-        assert code == 0, output.err
-        return output.out
-
-    def start_backend(self, name, host=HOST):
-        def count(_request, context):
-            self._calls[dict(context.invocation_metadata())["caller"]].append(name)
-            return b""
-
-        handler = grpc.method_handlers_generic_handler("Orders", {"Count": grpc.unary_unary_rpc_method_handler(count)})
-        server = self.backends[name] = grpc.server(self.stack.enter_context(ThreadPoolExecutor(2)), [handler])
-        self.ports[name] = server.add_insecure_port(f"{host}:0")
-        server.start()
-        self.stack.callback(lambda: server.stop(0).wait())
-        return f"{host}:{self.ports[name]}"
-
-    def deploy(self, name, options="", host=HOST):
-        self.artemis(f"register orders {name} --url grpc://{self.start_backend(name, host)} {options}")
-
-    def run(self, name, command, bootstrap=None):
-        environment = {} if bootstrap is None else {"GRPC_XDS_BOOTSTRAP_CONFIG": bootstrap}
-        process = NodeProcess(name, command, self.directory / f"{name}.log", environment)
-        process.start(self._reaper)
-        self.stack.callback(process.reap)
-        self.stack.callback(process.strike)
-        return process
-
-    def start_grpc_callers(self, bootstrap, target="orders", suffix=""):
-        for library, program in (("grpcio", PYTHON_CALLER), ("go", [self._go_caller])):
-            name = library + suffix
-            self.callers[name] = self.run(name, [*program, f"xds:///{target}", name], bootstrap)
-        return [f"grpcio{suffix}", f"go{suffix}"]
-
-    def stop_callers(self, names):
-        for name in names:
-            self.callers.pop(name).strike()
-
-    def start_name_server(self, cluster):
-        server = self.stack.enter_context(socketserver.UDPServer((HOST, 0), MemberNames))
-        server.hosts = [HOSTS[node] for node in cluster.ids]
-        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
-        self.stack.callback(server.shutdown)
-        return server.server_address[1]
-
-    def start_envoy(self, cluster, dns_port, edit=lambda config: config):
-        """Envoy with the configuration of the manual, and a caller in front of it."""
-        port, self._admin_port = free_ports(2)
-        (config,) = programs.snippets("xDS", programs.PAGE.parent / "reference" / "views.md")
-        config = config.replace("8502", str(cluster.xds_port))
-        config = config.replace("static_resources:\n", "static_resources:" + ENVOY_LISTENER.replace("PORT", str(port)))
-        config = config.replace("STRICT_DNS\n", "STRICT_DNS" + ENVOY_RESOLVER.replace("PORT", str(dns_port)))
-        config += f"admin: {{address: {{socket_address: {{address: {HOST}, port_value: {self._admin_port}}}}}}}\n"
-        path = self.directory / "envoy.yml"
-        path.write_text(edit(config))
-        self.run("proxy", ["envoy", "-c", str(path), "--concurrency", "1", "--disable-hot-restart", "-l", "warn"])
-        programs.eventually(lambda: self.envoy_admin("ready"), "Envoy is ready")
-        self.callers["envoy"] = self.run("envoy", [*PYTHON_CALLER, f"{HOST}:{port}", "envoy"])
-
-    def start_all_callers(self, cluster):
-        """They reach the members by one DNS name."""
-        dns_port = self.start_name_server(cluster)
-        address = f"dns://{HOST}:{dns_port}/xds.example:{cluster.xds_port}"
-        bootstrap = self.artemis(f"xds-bootstrap --address {address}")
-        self.start_grpc_callers(bootstrap)
-        self.start_envoy(cluster, dns_port)
-        return bootstrap
-
-    def envoy_admin(self, path):
-        response = httpx.get(f"http://{HOST}:{self._admin_port}/{path}", trust_env=False)
-        assert response.status_code == 200
-        return response.text
-
-    def expect(self, callers=None, **parts):
-        """Wait until each caller divides a sample of its calls among exactly these backends, in these parts."""
-        wanted = {name: part / sum(parts.values()) for name, part in parts.items()}
-        size = 60 if len(set(parts.values())) == 1 else 300
-        starts = {caller: len(self._calls[caller]) for caller in callers or self.callers}
-        samples = {}
-
-        def lagging():
-            for caller, start in list(starts.items()):
-                sample = Counter(self._calls[caller][start:][-size:])
-                samples[caller] = dict(sample)
-                is_close = all(abs(sample[name] / size - part) <= TOLERANCE for name, part in wanted.items())
-                if sample.total() == size and sample.keys() == wanted.keys() and is_close:
-                    del starts[caller]
-            return {caller: samples[caller] for caller in starts}
-
-        until_equal(lagging, {})
-
-    def failures(self):
-        lines = {name: process.log_path.read_text().splitlines() for name, process in self.callers.items()}
-        return [(name, line) for name in lines for line in lines[name] if line.startswith("call failed")]
-
-
-@pytest.fixture
-def scenario(tmp_path, go_caller, capsys):
-    with contextlib.ExitStack() as stack:
-        yield Scenario(stack, tmp_path, go_caller, capsys)
-    for log in tmp_path.glob("*/n?.log"):
-        assert "has rejected a response" not in log.read_text()
-
-
-def start_cluster(scenario, monkeypatch, kind=XdsCluster, **options):
-    cluster = scenario.stack.enter_context(checked(kind(scenario.directory / "here", **options)))
-    monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(address.url for address in cluster.addresses.values()))
-    return cluster
-
-
-def metric(cluster, node, name):
-    found = re.search(rf"^{re.escape(name)} (\S+)$", cluster.text(node, "/metrics", 10), re.MULTILINE)
-    return found and float(found[1])
-
-
 def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypatch):
     exporter = Cluster(scenario.directory / "eu", size=1, arguments=["--region=eu"])
     scenario.stack.enter_context(checked(exporter))
     cluster = start_cluster(scenario, monkeypatch, size=1)
     link(exporter, cluster, REGION)
-    bootstrap = scenario.start_all_callers(cluster)
+    bootstrap = scenario.start_all_callers(cluster, ENVOY_RUNTIME)
 
     # The service appears after its callers, whose calls fail at once until then.
-    until_equal(lambda: {name for name, _ in scenario.failures()}, {"grpcio", "go", "envoy"})
+    until_equal(lambda: {name for name, _ in scenario.failures()}, {*LANGUAGES, "envoy"})
     scenario.deploy("a1")
     scenario.deploy("a2")
     scenario.expect(a1=1, a2=1)
     failures = scenario.failures()
+    until_equal(lambda: "v3.Runtime', which is not served" in scenario.artemis("status"), True)
 
     # A rolling deploy.
     for old, new, kept in (("a1", "b1", "a2"), ("a2", "b2", "b1")):
@@ -292,7 +94,8 @@ def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypat
     far = scenario.start_backend("far")
     scenario.artemis(f"register orders far --url grpc://{far} --server {exporter.addresses['n1'].url}")
     scenario.artemis("failover set orders --to eu --min-up 2 --reason test --by ann")
-    named = scenario.start_grpc_callers(bootstrap, "ORDERS@eu", "-eu")
+    named = scenario.start_grpc_callers(bootstrap, "ORDERS@eu", "-eu", ["python", "go", "node"])
+    named += scenario.start_grpc_callers(bootstrap, "orders.service.eu", "-eu", ["java"])
     scenario.expect(named, far=1)
     scenario.stop_callers(named)
     scenario.expect(b1=1, b2=1)
@@ -341,12 +144,16 @@ def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypat
         return report.get("state_age_ms", 0)
 
     until_equal(lambda: state_age_ms() > 10_000, True)
+    refused = metric(cluster, "n3", 'artemis_xds_refused_total{code="UNAVAILABLE"}')
     # New callers skip the dead members in their file, and the last one serves them what it has.
     late = scenario.start_grpc_callers(all_members, suffix="-late")
     scenario.expect(a=1, b=1)
     assert scenario.failures() == []
     scenario.stop_callers(late)
-    until_equal(lambda: state_age_ms() > 60_000, True, seconds=90)
+    until_equal(lambda: state_age_ms() > 45_000, True, seconds=90)
+    assert metric(cluster, "n3", 'artemis_xds_refused_total{code="UNAVAILABLE"}') == refused, (
+        "clients were sent away in vain"
+    )
     scenario.expect(a=1, b=1)
 
     cluster.heal()
@@ -355,15 +162,25 @@ def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypat
     assert scenario.failures() == []
 
 
-def test_callers_leave_a_member_that_is_cut_off(scenario, monkeypatch):
+@pytest.mark.parametrize("can_ask_others", [True, pytest.param(False, marks=pytest.mark.repetition)])
+def test_callers_leave_a_member_that_is_cut_off(scenario, monkeypatch, can_ask_others):
     cluster = start_cluster(scenario, monkeypatch, SeverableXdsCluster)
+    if not can_ask_others:
+        scenario.environment |= {
+            "GRPC_EXPERIMENTAL_ENABLE_NEW_PICK_FIRST": "true",
+            "GRPC_PF_USE_HAPPY_EYEBALLS": "true",
+        }
     scenario.deploy("a")
     scenario.deploy("b")
     cluster.kill("n2", "n3")  # so that all callers choose n1
     scenario.start_all_callers(cluster)
     scenario.expect(a=1, b=1)
+    if not can_ask_others:
+        silent = scenario.stack.enter_context(socket.create_server((HOST, 0)))
+        for node in ("n2", "n3"):
+            cluster.restart(node, f"--advertise=http://{HOST}:{silent.getsockname()[1]}/{node}")
     cluster.heal()
-    until_equal(lambda: metric(cluster, "n1", "artemis_xds_streams"), 3)
+    until_equal(lambda: metric(cluster, "n1", "artemis_xds_streams"), len(scenario.callers))
 
     cluster.links.isolate("n1")
     scenario.artemis(f"pull-out orders a --reason test --by ann --timeout 30s --server {cluster.addresses['n2'].url}")
@@ -382,6 +199,7 @@ def test_callers_outlive_the_xds_process(scenario, monkeypatch):
     scenario.deploy("b")
     scenario.expect(a=1, b=1)
     assert metric(cluster, "n1", 'artemis_child_process_failures_total{process="xds"}') == 1
+    until_equal(lambda: "the xds process was restarted, because it has exited" in scenario.artemis("status"), True)
     assert scenario.failures() == []
 
 
@@ -391,10 +209,12 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     for name in ("billing", "edge", "former"):
         scenario.artemis(f"tls issue {folder} {name}")
     scenario.artemis(f"tls revoke {folder} former")
-    http_port, xds_port = free_ports(2)
+    http_port, xds_port, tls_port, plain_port = free_ports(4)
     flags = {
         "listen": f"{HOST}:{http_port}",
         "xds-listen": f"{HOST}:{xds_port}",
+        "xds-tls-listen": f"{HOST}:{tls_port}",
+        "xds-plain-listen": f"{HOST}:{plain_port}",
         "data-dir": folder / "data",
         "access": "enforce",
         "tls-client-certificates": "accepted",
@@ -413,7 +233,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
 
     def bootstrap(name):
         files = f"--cert-file {folder / name / 'cert.pem'} --key-file {folder / name / 'key.pem'}" if name else ""
-        return scenario.artemis(f"xds-bootstrap --ca-file {folder / 'ca.pem'} {files}")
+        return scenario.artemis(f"xds-bootstrap --address {HOST}:{xds_port} --ca-file {folder / 'ca.pem'} {files}")
 
     def with_credentials(config):
         """Envoy's certificate names no token, so it is the one in the metadata that admits it."""
@@ -423,12 +243,31 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
         return config.replace("STRICT_DNS\n", "STATIC" + ENVOY_TLS.replace("FOLDER", str(folder / "edge")))
 
     def expect_refusal(name, reason):
-        """Of a new caller of each library."""
-        refused = scenario.start_grpc_callers(bootstrap(name), suffix=f"-{name}")
+        """Of a new caller in each language that has client certificates."""
+        refused = scenario.start_grpc_callers(bootstrap(name), suffix=f"-{name}", languages=["python", "go"])
         until_equal(lambda: {caller for caller, line in scenario.failures() if re.search(reason, line)}, set(refused))
         scenario.stop_callers(refused)
 
-    scenario.start_grpc_callers(bootstrap("billing"))
+    scenario.start_grpc_callers(bootstrap("billing"), languages=["python", "go"])
+    (folder / "token").write_text(json.loads(scenario.artemis("token create shop --right read --json"))["token"])
+    store = folder / "truststore"
+    keytool = ["keytool", "-importcert", "-noprompt", "-file", folder / "ca.pem", "-keystore", store]
+    subprocess.run([*keytool, "-storepass", "changeit"], check=True, timeout=120)
+    scenario.environment["JAVA_TOOL_OPTIONS"] += (
+        f" -Djavax.net.ssl.trustStore={store} -Djavax.net.ssl.trustStorePassword=changeit"
+    )
+    for language in LANGUAGES:
+        command = f"xds-bootstrap --language {language}"
+        if language in ("python", "go"):
+            command += f" --ca-file {folder / 'ca.pem'}"
+        else:
+            anonymous = scenario.artemis(f"{command} --id {language}")
+            refused = scenario.start_grpc_callers(anonymous, suffix="-anonymous", languages=[language])
+            finding = f"the xDS client '{language}' at {HOST} was refused with UNAUTHENTICATED"
+            until_equal(lambda finding=finding: finding in scenario.artemis("status"), True)
+            scenario.stop_callers(refused)
+        with_token = scenario.artemis(f"{command} --caller-token-file {folder / 'token'}")
+        scenario.start_grpc_callers(with_token, suffix="-token", languages=[language])
     scenario.start_envoy(SimpleNamespace(xds_port=xds_port), 9, with_credentials)
     scenario.expect(a=1)
     expect_refusal("", "(?i)unavailable")
@@ -458,9 +297,10 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
 
     # Callers that lose their permission keep what they know, and learn nothing more.
     scenario.artemis("token delete billing")
+    scenario.artemis("token delete shop")
     scenario.artemis("pull-out orders a --reason test --by ann")
     scenario.expect(["envoy"], b=1)
-    scenario.expect(["grpcio", "go"], a=1, b=1)
+    scenario.expect(scenario.callers.keys() - {"envoy"}, a=1, b=1)
     assert scenario.failures() == []
     assert not re.search("Traceback|has rejected a response|other.example", node.log_path.read_text())
 

@@ -1,0 +1,1 @@
+"""``artemis xds-bootstrap``: the file that tells gRPC applications where the xDS servers are."""

@@ -1,0 +1,152 @@
+"""The options of ``artemis xds-bootstrap``, and the part of the file that describes the caller."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+import msgspec
+
+from artemis.api.cli.options import FILE, CliCommand, not_blank, seconds
+from artemis.api.cli.output import EXIT_USAGE, CommandError, show, warn
+from artemis.api.cli.xds.servers import Caller, xds_members, xds_servers
+from artemis.api.protocols.xds.messages import SERVICE_CONFIG_KEY, TOKEN_KEY
+from artemis.api.protocols.xds.service_config import (
+    BACKOFF_MULTIPLIER,
+    MethodConfig,
+    MethodName,
+    RetryPolicy,
+    ServiceConfig,
+    parse_service_config,
+)
+from artemis.errors import InvalidInput
+from artemis.text_files import decode_text, parse_token
+
+T = TypeVar("T")
+
+RETRIES_MAX = 4
+"""gRPC makes at most five attempts."""
+FILE_BYTES_MAX = 1024 * 1024
+
+
+def _target(text: str) -> str:
+    """Parse ``--address``: ``HOST:PORT``, or a gRPC target with a scheme of its own. Raises ``BadParameter``."""
+    if text.lower().startswith(("http://", "https://")) or not re.fullmatch(r"\S+:\d+|unix\S*:\S+", text):
+        raise click.BadParameter(f"must be HOST:PORT or a gRPC target such as dns:///xds.example:8502, not {text!r}")
+    return text
+
+
+@click.command("xds-bootstrap", cls=CliCommand, short_help="Print the bootstrap file for gRPC applications.")
+@click.option(
+    "--address",
+    type=_target,
+    metavar="TARGET",
+    help="One gRPC target for all members, such as a DNS name or load balancer with its port.",
+)
+@click.option(
+    "--language",
+    type=click.Choice(["python", "go", "java", "node"], case_sensitive=False),
+    help="The application's gRPC library. With TLS, Java and Node need files of their own.",
+)
+@click.option(
+    "--id",
+    "caller_id",
+    type=not_blank,
+    metavar="NAME",
+    help="The application's name in artemis listeners. It also fixes the order of the members. [default: host name]",
+)
+@click.option("--retries", type=click.IntRange(0, RETRIES_MAX), help="Retries of a call that fails with UNAVAILABLE.")
+@click.option("--call-timeout", type=seconds, metavar="TIME", help="Timeout of each call or stream, with its retries.")
+@click.option("--service-config", type=FILE, metavar="PATH", help="A gRPC service config with retries and timeouts.")
+@click.option(
+    "--caller-token-file", type=FILE, metavar="PATH", help="A token for the application, to copy into the file."
+)
+@click.option("--ca-file", metavar="PATH", help="Where the application finds the CA of the nodes' certificates.")
+@click.option("--cert-file", metavar="PATH", help="Where the application finds its client certificate.")
+@click.option("--key-file", metavar="PATH", help="Where the application finds the key of that certificate.")
+def xds_bootstrap(
+    *,
+    address: str | None,
+    language: str | None,
+    caller_id: str | None,
+    retries: int | None,
+    call_timeout: float | None,
+    service_config: Path | None,
+    caller_token_file: Path | None,
+    ca_file: str | None,
+    cert_file: str | None,
+    key_file: str | None,
+) -> None:
+    """Print a bootstrap file with all members that have xds_listen. Applications find it in GRPC_XDS_BOOTSTRAP.
+
+    Callers prefer the first member, so each file has another order. The command says if a running channel needs
+    --address to leave a member that is down.
+
+    With xDS, gRPC ignores the application's own service config. State its retries and timeouts here.
+
+    Example: artemis xds-bootstrap --retries 2 > xds.json
+    """
+    if (cert_file is None) != (key_file is None):
+        raise CommandError("--cert-file and --key-file must be given together", EXIT_USAGE)
+    if cert_file is not None and language in ("java", "node"):
+        raise CommandError(f"gRPC {language.title()} cannot present a certificate; use --caller-token-file", EXIT_USAGE)
+    metadata = {}
+    if caller_token_file is not None:
+        metadata[TOKEN_KEY] = _read("--caller-token-file", caller_token_file, parse_token)
+    if config := _service_config(service_config, retries, call_timeout):
+        metadata[SERVICE_CONFIG_KEY] = config
+
+    members = xds_members(order_by=caller_id)
+    for url, settings in members.items():
+        if metadata and "xds_tls_listen" not in settings:  # the setting is as old as the metadata
+            warn(f"the member at {url} ignores the token, retries and timeouts of this file until it is upgraded")
+    caller = Caller(language, ca_file, cert_file, key_file, has_token=caller_token_file is not None)
+    node: dict[str, Any] = {"id": caller_id or socket.gethostname(), "locality": {}}  # Node requires a locality
+    if metadata:
+        node["metadata"] = metadata
+    bootstrap = {"xds_servers": xds_servers(members, caller, address), "node": node}
+    show(bootstrap, [json.dumps(bootstrap, indent=2)])
+
+
+def _service_config(path: Path | None, retries: int | None, timeout_s: float | None) -> str | None:
+    """Return the caller's service config in JSON, if it has one. The options apply to methods that the file omits."""
+    config = ServiceConfig() if path is None else _read("--service-config", path, parse_service_config)
+    for part in dict.fromkeys(config.unsupported()):
+        warn(f"{path}: xDS does not support {part}; it is ignored")
+    if retries is not None or timeout_s is not None:
+        default = MethodConfig([MethodName()])
+        if retries:
+            default.retry_policy = RetryPolicy(retries + 1, "0.1s", "0.8s", BACKOFF_MULTIPLIER, ["UNAVAILABLE"])
+        if timeout_s is not None:
+            default.timeout = f"{timeout_s:.3f}s"
+        config.method_config.append(default)
+    if not config.method_config:
+        return None
+    text = msgspec.json.encode(config).decode()
+    try:
+        parse_service_config(text)  # as the members will
+    except InvalidInput as exc:
+        raise CommandError(f"with --retries and --call-timeout, the {exc.message}", EXIT_USAGE) from exc
+    return text
+
+
+def _read(option: str, path: Path, parse: Callable[[str], T]) -> T:
+    """Parse the text file of an option. Raises ``CommandError``."""
+    try:
+        with path.open("rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+        if len(content) > FILE_BYTES_MAX:
+            raise ValueError("is too large")
+        return parse(decode_text(content))
+    except OSError as exc:
+        problem = exc.strerror
+    except InvalidInput as exc:
+        problem = exc.rule
+    except ValueError as exc:
+        problem = str(exc)
+    raise CommandError(f"{option} {path}: {problem}", EXIT_USAGE)

@@ -1,0 +1,56 @@
+"""Finds out whether another member could serve the xDS clients of a node that has no quorum.
+
+Raft cannot tell: its links are equally silent whether this node is cut off or the others are down. So the node asks
+their readiness probes, at the addresses that clients use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Iterable
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from urllib.parse import urlsplit
+
+from artemis.api.protocols.common.deployment import XDS_HEADER
+from artemis.api.protocols.xds.messages import Alternative
+
+TIMEOUT_SECONDS = 2.0
+
+
+async def find_alternative(urls: Iterable[str | None], tls: ssl.SSLContext | None) -> Alternative:
+    """Return the best that the members at these URLs offer. None stands for a member that cannot be asked."""
+    best: Alternative = "none"
+    for url in urls:
+        # One at a time, because the node shares its few threads with other jobs.
+        result = "unknown" if url is None else await asyncio.to_thread(_probe, url, tls)
+        if result == "ready":
+            return "ready"
+        if result == "unknown":
+            best = "unknown"
+    return best
+
+
+def _probe(url: str, tls: ssl.SSLContext | None) -> Alternative:
+    # httpx would take megabytes of memory for this one request, and does not say whether a connection was refused.
+    try:
+        parts = urlsplit(url)
+        connection: HTTPConnection
+        if parts.scheme == "https":
+            connection = HTTPSConnection(parts.netloc, timeout=TIMEOUT_SECONDS, context=tls)
+        else:
+            connection = HTTPConnection(parts.netloc, timeout=TIMEOUT_SECONDS)
+        with contextlib.closing(connection):
+            connection.request("GET", f"{parts.path}/readyz")
+            with connection.getresponse() as response:
+                status = response.status
+                serves_xds = response.getheader(XDS_HEADER) != "off"  # versions up to 0.5.0 do not say
+    except ConnectionRefusedError:
+        return "none"
+    except (OSError, HTTPException, ValueError):
+        return "unknown"
+    if status == HTTPStatus.SERVICE_UNAVAILABLE or not serves_xds:
+        return "none"
+    return "ready" if status == HTTPStatus.OK else "unknown"

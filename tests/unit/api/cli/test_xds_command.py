@@ -1,0 +1,154 @@
+"""``artemis xds-bootstrap`` for members with various settings. ``tests/cluster/xds`` has the real clients."""
+
+import codecs
+import json
+from collections import Counter
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+from artemis.api.cli import tools
+from artemis.api.cli.xds import servers
+from artemis.api.protocols.xds.messages import SERVICE_CONFIG_KEY, TOKEN_KEY
+
+IPV4 = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
+OPEN = {
+    "xds_listen": "0.0.0.0:8502",
+    "xds_tls_listen": "",
+    "xds_plain_listen": "",
+    "tls_cert_file": "",
+    "tls_client_certificates": "ignored",
+    "access": "off",
+}
+TLS = OPEN | {"tls_cert_file": "cert.pem", "access": "enforce"}
+CERTIFICATES = TLS | {"tls_client_certificates": "accepted"}
+ALL_PORTS = CERTIFICATES | {"xds_tls_listen": "0.0.0.0:8503", "xds_plain_listen": "0.0.0.0:8504"}
+RETRIES = {
+    "maxAttempts": 3,
+    "initialBackoff": ".1s",
+    "maxBackoff": "1s",
+    "backoffMultiplier": 2,
+    "retryableStatusCodes": ["unavailable", 8],
+}
+
+
+@pytest.fixture
+def bootstrap(monkeypatch, capsys, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "token").write_bytes(codecs.BOM_UTF8 + b"secret\r\n")
+
+    def run(options="", settings=OPEN, hosts=IPV4):
+        members = [{"node_id": host, "url": f"http://{host}:8080"} for host in hosts]
+        transport = httpx.MockTransport(lambda _: httpx.Response(200, json={"properties": settings}))
+        monkeypatch.setattr(servers, "read", lambda _: {"members": members})
+        monkeypatch.setattr(servers, "http", lambda: httpx.Client(transport=transport))
+        code = tools.main(["xds-bootstrap", *options.split()])
+        output = capsys.readouterr()
+        file = json.loads(output.out or "{}")
+        uris = [each["server_uri"] for each in file.get("xds_servers", ())]
+        return SimpleNamespace(code=code, file=file, uris=uris, stderr=output.err)
+
+    return run
+
+
+@pytest.mark.parametrize(("scheme", "hosts"), [("ipv4", IPV4), ("ipv6", ("[fd00::1]", "[fd00::2]"))])
+def test_the_first_entry_lists_all_members(bootstrap, scheme, hosts):
+    done = bootstrap("--id a", hosts=hosts)
+    first, *members = done.uris
+    assert sorted(members) == [f"{host}:8502" for host in hosts]
+    assert first == f"{scheme}:{','.join(members)}"
+    as_go_reads_it = {key.lower(): value for key, value in done.file["xds_servers"][0].items()}
+    assert as_go_reads_it["server_uri"] == f"dns:///{members[0]}"
+    for_node = bootstrap("--id a --language node", hosts=hosts)
+    assert (for_node.uris, for_node.stderr) == ([first], "")
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"options": "--language go"},
+        {"options": "--language java"},
+        {"settings": TLS},
+        {"hosts": ("10.0.0.1", "10.0.0.2", "n3.example")},
+        {"hosts": ("10.0.0.1", "10.0.0.2", "[fd00::3]")},
+    ],
+)
+def test_a_caller_that_cannot_use_a_list_is_told_what_to_use(bootstrap, case):
+    done = bootstrap(**case)
+    assert len(done.uris) == 3
+    assert "Use --address" in done.stderr
+
+
+def test_files_spread_over_the_members_and_an_id_fixes_their_order(bootstrap):
+    assert len({bootstrap().uris[1] for _ in range(60)}) == 3
+    firsts = Counter(bootstrap(f"--id app-{number}").uris[1] for number in range(60))
+    assert min(firsts[f"{host}:8502"] for host in IPV4) >= 10
+    assert len({tuple(bootstrap("--id app").uris) for _ in range(10)}) == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "port", "kind"),
+    [
+        (ALL_PORTS, "--cert-file c --key-file k", 8502, "tls"),
+        (ALL_PORTS, "--caller-token-file token", 8503, "tls"),
+        (ALL_PORTS, "--language java", 8503, "tls"),
+        (ALL_PORTS, "--language node", 8504, "insecure"),
+        (TLS, "--language java", 8502, "tls"),
+        (CERTIFICATES, "", 8502, "tls"),
+        (CERTIFICATES, "--language node --address 127.0.0.1:9", 9, "insecure"),
+    ],
+)
+def test_a_caller_gets_the_most_secure_port_that_it_can_use(bootstrap, settings, options, port, kind):
+    (entry,) = bootstrap(options, settings, IPV4[:1]).file["xds_servers"]
+    assert entry["server_uri"].endswith(f":{port}")
+    assert [each["type"] for each in entry["channel_creds"]] == [kind]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ("--language java", "set xds_tls_listen"),
+        ("--caller-token-file token", "set xds_tls_listen"),
+        ("--language node", "set xds_plain_listen"),
+        ("--language node --ca-file ca", "cannot use TLS"),
+        ("--language java --cert-file c --key-file k", "cannot present a certificate"),
+        ("--caller-token-file missing", "No such file"),
+        ("--retries 5", "not in the range"),
+    ],
+)
+def test_a_file_that_cannot_work_is_not_printed(bootstrap, options, reason):
+    done = bootstrap(options, CERTIFICATES)
+    assert (done.code > 0, done.file) == (True, {})
+    assert reason in done.stderr
+
+
+def test_what_has_no_effect_is_named(bootstrap, tmp_path):
+    retries = RETRIES | {"backoffMultiplier": 1.5, "retryableStatusCodes": ["UNAVAILABLE", "ABORTED"]}
+    config = {"methodConfig": [{"name": [{"service": "S"}], "retryPolicy": retries, "waitForReady": True}]}
+    (tmp_path / "config").write_text(json.dumps(config, indent=2), "utf-8-sig", newline="\r\n")
+    of_older_member = {key: value for key, value in OPEN.items() if key not in ("xds_tls_listen", "xds_plain_listen")}
+    done = bootstrap("--service-config config --call-timeout 1500ms --caller-token-file token", of_older_member)
+    metadata = done.file["node"]["metadata"]
+    assert metadata[TOKEN_KEY] == "secret"
+    assert json.loads(metadata[SERVICE_CONFIG_KEY])["methodConfig"][1] == {"name": [{}], "timeout": "1.500s"}
+    for part in ("waitForReady", "backoffMultiplier", "ABORTED", "until it is upgraded", "token without TLS"):
+        assert part in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("method_config", "reason"),
+    [
+        ({"name": [{}], "timeout": "5"}, "timeout"),
+        ({"name": [{}], "timout": "5s"}, "unknown field `timout`"),
+        ({"name": [{"method": "M"}]}, "requires its service"),
+        ({"name": [{}], "retryPolicy": RETRIES | {"initialBackoff": "0s"}}, "above 0"),
+        ({"name": [{"service": str(number)} for number in range(201)]}, "may name 200"),
+        ({"name": [{}], "retryPolicy": RETRIES}, "two entries for all methods"),
+    ],
+)
+def test_an_invalid_service_config_is_refused(bootstrap, tmp_path, method_config, reason):
+    (tmp_path / "config").write_text(json.dumps({"methodConfig": [method_config]}))
+    done = bootstrap("--service-config config --retries 1")
+    assert done.code == 2
+    assert reason in done.stderr
