@@ -148,43 +148,36 @@ class AggregatedDiscovery:
         metadata = context.invocation_metadata()
         headers = [(name.encode(), value.encode()) for name, value in metadata if name in TOKEN_HEADERS]
         certificate_names = self._certificate_names(context)
-        with contextlib.ExitStack() as cleanup:
-            self._stream_limit.acquire(stream.client)
-            cleanup.callback(self._stream_limit.release, stream.client)
-            self.streams[stream_id] = stream
-            cleanup.callback(self.streams.pop, stream_id)
-            cleanup.callback(stream.close)
-
+        self._stream_limit.acquire(stream.client)
+        self.streams[stream_id] = stream
+        first_read: asyncio.Task[bytes] | None = None
+        reader: asyncio.Task[None] | None = None
+        is_announced = False
+        try:
             # gRPC cannot send a token in a header, so the first request is read before the stream is authorized.
-            reading = await self._begin_first_read(context)
-            if reading is not None and reading.done():
-                headers += _identify(stream, reading.result())
-            elif reading is not None:
-                cleanup.callback(reading.cancel)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(FIRST_REQUEST_SECONDS), self._first_requests:
+                    first_read = asyncio.create_task(context.read())
+                    await asyncio.wait([first_read])  # a timeout must not cancel the read, which would lose the request
+                    headers += _identify(stream, first_read.result())
 
             await self._node.drain()
             self.send(Opened(stream_id, stream.address, headers, certificate_names))
-            cleanup.callback(self.send, Closed(stream_id))
+            is_announced = True
             await stream.wakeup.wait()  # for the node's decision
             if stream.error is None:
-                cleanup.callback(asyncio.create_task(self._read(stream, context, reading)).cancel)
-                del reading  # Envoy's first request has 80 kB
+                reader = asyncio.create_task(self._read(stream, context, first_read))
+                first_read = None  # frees the request once it is applied; Envoy's has 80 kB
                 await self._write(stream, context)
-
-    async def _begin_first_read(self, context: Context) -> asyncio.Task[bytes] | None:
-        """Wait briefly for the first request. Returns the read, which may be unfinished, or None if not begun."""
-        reading = None
-        try:
-            async with asyncio.timeout(FIRST_REQUEST_SECONDS), self._first_requests:
-                reading = asyncio.create_task(context.read())
-                await asyncio.wait([reading])
-        except TimeoutError:
-            pass  # cancelling the read would lose the request
-        except asyncio.CancelledError:
-            if reading is not None:
-                reading.cancel()
-            raise
-        return reading
+        finally:
+            for task in (first_read, reader):
+                if task is not None:
+                    task.cancel()
+            stream.close()
+            del self.streams[stream_id]
+            self._stream_limit.release(stream.client)
+            if is_announced:
+                self.send(Closed(stream_id))
 
     def _certificate_names(self, context: Context) -> list[str]:
         """Return the names in the client's certificate, which grpcio has verified. Raises ``StreamError``."""

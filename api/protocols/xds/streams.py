@@ -226,7 +226,7 @@ class Stream:
         """
         if not self._names:  # gRPC describes itself in the first request only
             self._read_service_config(request)
-            self.identify(request)
+            self.identify(request)  # the request may have come too late for the admission
         type_url = request.type_url
         names = self._names_in(request)
         before = self._names.get(type_url)
