@@ -200,6 +200,16 @@ async def test_other_types_get_one_empty_response_and_a_finding(site):
     assert (await stream.status())[0] == "RESOURCE_EXHAUSTED"
 
 
+async def test_go_gets_the_endpoints_of_its_listener_and_again_when_it_requests_them(site):
+    await site.register(instance(1))
+    other, go = site.stream(), site.stream("gRPC Go")
+    for stream in (other, go):
+        await stream.ask(LISTENER, ["orders"])
+        stream.send(LISTENER, ["orders"], response_nonce="1")
+    assert await go.weights() == await go.follow("orders") == [{"10.0.0.1:80": 1}]
+    assert list(await other.ask(CLUSTER, ["orders"])) == ["orders"]
+
+
 async def test_a_service_config_applies_only_to_its_own_stream(site):
     config = '{"methodConfig": [{"name": [{"service": "Orders"}], "timeout": "1s"}]}'
     own = await site.stream().ask(LISTENER, ["a"], metadata={SERVICE_CONFIG_KEY: config})

@@ -17,6 +17,7 @@ from artemis.api.cli.output import EXIT_USAGE, CommandError, show, warn
 from artemis.api.cli.xds.servers import Caller, xds_members, xds_servers
 from artemis.api.protocols.xds.messages import SERVICE_CONFIG_KEY, TOKEN_KEY
 from artemis.api.protocols.xds.service_config import (
+    ATTEMPTS_MAX,
     BACKOFF_MULTIPLIER,
     MethodConfig,
     MethodName,
@@ -29,8 +30,7 @@ from artemis.text_files import decode_text, parse_token
 
 T = TypeVar("T")
 
-RETRIES_MAX = 4
-"""gRPC makes at most five attempts."""
+RETRIES_MAX = ATTEMPTS_MAX - 1
 FILE_BYTES_MAX = 1024 * 1024
 
 
@@ -114,24 +114,30 @@ def xds_bootstrap(
 
 
 def _service_config(path: Path | None, retries: int | None, timeout_s: float | None) -> str | None:
-    """Return the caller's service config in JSON, if it has one. The options apply to methods that the file omits."""
+    """Return the caller's service config in JSON, if it has one. The options change its entry for all methods."""
     config = ServiceConfig() if path is None else _read("--service-config", path, parse_service_config)
     for part in dict.fromkeys(config.unsupported()):
         warn(f"{path}: xDS does not support {part}; it is ignored")
     if retries is not None or timeout_s is not None:
-        default = MethodConfig([MethodName()])
-        if retries:
+        default = next((each for name, each in config.by_method() if not name.path), None)
+        if default is None:
+            default = MethodConfig([MethodName()])
+            config.method_config.append(default)
+        if retries == 0:
+            default.retry_policy = None
+        elif retries is not None:
             default.retry_policy = RetryPolicy(retries + 1, "0.1s", "0.8s", BACKOFF_MULTIPLIER, ["UNAVAILABLE"])
         if timeout_s is not None:
             default.timeout = f"{timeout_s:.3f}s"
-        config.method_config.append(default)
     if not config.method_config:
         return None
     text = msgspec.json.encode(config).decode()
     try:
         parse_service_config(text)  # as the members will
     except InvalidInput as exc:
-        raise CommandError(f"with --retries and --call-timeout, the {exc.message}", EXIT_USAGE) from exc
+        raise CommandError(
+            f"with its entry for all methods, the service config is invalid: {exc.rule}", EXIT_USAGE
+        ) from exc
     return text
 
 

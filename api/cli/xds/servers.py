@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 from artemis.api.cli.api_client import http, read
+from artemis.api.cli.options import options
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, warn
 from artemis.api.config.addresses import Address, Url
 
@@ -112,7 +113,9 @@ def _explain_credentials(
         hint("The certificate of each member must name the host of --address; see artemis tls issue.")
     if caller.language == "java":
         hint("Java ignores the CA in this file. Add it to the JVM's truststore with keytool -importcert.")
-    elif caller.language is None:
+    elif caller.ca_file is None and options().cacert is not None:
+        warn("without --ca-file, the caller trusts only the CAs of its system")
+    if caller.language is None:
         hint("This file is for Python and Go. For Java or Node, pass --language.")
 
 
@@ -182,13 +185,12 @@ def xds_members(order_by: str | None) -> dict[Url, Settings]:
         raise CommandError("no member that responds serves xDS; set xds_listen, for example to 127.0.0.1:8502")
     # The file outlives an outage, so a member that is down now is assumed to be like the others.
     example = next(iter(members.values()))
-    port = Address(example["xds_listen"]).port
+    settings_of_ports = ("xds_listen", "xds_tls_listen", "xds_plain_listen")
+    ports = {setting: Address(example[setting]).port for setting in settings_of_ports if example.get(setting)}
     for node_id in silent:
-        hint(f"{node_id} is assumed to serve xDS on port {port}.")
-        assumed = members[urls[node_id]] = dict(example)
-        for setting in ("xds_listen", "xds_tls_listen", "xds_plain_listen"):
-            if example.get(setting):
-                assumed[setting] = urls[node_id].address.with_port(Address(example[setting]).port)
+        hint(f"{node_id} is assumed to serve xDS on port {', '.join(map(str, ports.values()))}.")
+        url = urls[node_id]
+        members[url] = example | {setting: url.address.with_port(port) for setting, port in ports.items()}
     return members
 
 

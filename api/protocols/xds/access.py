@@ -13,6 +13,8 @@ from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import XDS
 from artemis.errors import ArtemisError
 
+_NO_CREDENTIALS = "xDS requires the read permission; see --caller-token-file and --cert-file of artemis xds-bootstrap"
+
 
 class StreamGrants:
     """The grants of the open streams of one xDS process."""
@@ -29,7 +31,11 @@ class StreamGrants:
         try:
             principal = self._guard.authorize(XDS, credentials, XDS.name)
         except DENIALS as denial:
-            self._deny(stream.stream_id, denial)
+            if isinstance(denial, Unauthenticated) and not stream.headers and not stream.certificate_names:
+                # The message for HTTP points to the admin token, which does not belong in a bootstrap file.
+                self._send(Deny(stream.stream_id, "UNAUTHENTICATED", _NO_CREDENTIALS))
+            else:
+                self._deny(stream.stream_id, denial)
             return
         grant = self._grants[stream.stream_id] = Grant(self._guard.authorizer, XDS, credentials, XDS.name, principal)
         self._guard.monitor(grant, partial(self._deny, stream.stream_id))

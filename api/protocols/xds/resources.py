@@ -21,7 +21,13 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryResponse
 
 from artemis.api.protocols.xds.messages import Target
-from artemis.api.protocols.xds.service_config import RETRYABLE_CODES, ServiceConfig, nanoseconds
+from artemis.api.protocols.xds.service_config import (
+    ATTEMPTS_MAX,
+    BACKOFF_NANOSECONDS_MIN,
+    RETRYABLE_CODES,
+    ServiceConfig,
+    nanoseconds,
+)
 
 LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
 CLUSTER = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
@@ -51,9 +57,10 @@ def routes(config: ServiceConfig) -> list[Route]:
         if policy is not None and (codes := policy.code_names().intersection(RETRYABLE_CODES.values())):
             retries = route.route.retry_policy
             retries.retry_on = ",".join(sorted(codes)).lower().replace("_", "-")
-            retries.num_retries.value = policy.max_attempts - 1
-            retries.retry_back_off.base_interval.FromNanoseconds(nanoseconds(policy.initial_backoff))
-            retries.retry_back_off.max_interval.FromNanoseconds(nanoseconds(policy.max_backoff))
+            retries.num_retries.value = min(policy.max_attempts, ATTEMPTS_MAX) - 1
+            backoff = retries.retry_back_off
+            backoff.base_interval.FromNanoseconds(max(nanoseconds(policy.initial_backoff), BACKOFF_NANOSECONDS_MIN))
+            backoff.max_interval.FromNanoseconds(max(nanoseconds(policy.max_backoff), BACKOFF_NANOSECONDS_MIN))
         translated.append(route)
     return [*translated, DEFAULT_ROUTE]
 

@@ -49,6 +49,8 @@ FIRST_REQUEST_SECONDS = 5.0
 """How long a stream's admission waits for its first request, which may have a token."""
 FIRST_REQUESTS_MAX = 256
 """First requests that are read at the same time. Their senders are not authorized yet, and each may send 1 MiB."""
+IMPLY_SECONDS = 1.0
+"""How long a stream has, after an acknowledgement, to request endpoints before ``Stream.imply_endpoints`` applies."""
 PROBLEM_SECONDS = 300.0
 """How long a problem is reported. A refused gRPC client tries again within 2.5 minutes."""
 
@@ -82,6 +84,8 @@ class AggregatedDiscovery:
         self._first_requests = asyncio.Semaphore(FIRST_REQUESTS_MAX)
         self._problems: dict[str, tuple[float, str]] = {}
         """By kind: the time and the description of the latest problem."""
+        self._timers: dict[Stream, asyncio.TimerHandle] = {}
+        """The pending calls of ``Stream.imply_endpoints``."""
         self._node = node
         self._ids = count()
         self.streams: dict[int, Stream] = {}
@@ -170,9 +174,9 @@ class AggregatedDiscovery:
                 first_read = None  # frees the request once it is applied; Envoy's has 80 kB
                 await self._write(stream, context)
         finally:
-            for task in (first_read, reader):
-                if task is not None:
-                    task.cancel()
+            for pending in (first_read, reader, self._timers.pop(stream, None)):
+                if pending is not None:
+                    pending.cancel()
             stream.close()
             del self.streams[stream_id]
             self._stream_limit.release(stream.client)
@@ -214,6 +218,10 @@ class AggregatedDiscovery:
         if not self.state.is_current and version.isdecimal() and int(version[:20]) > self.topics.revision:
             raise StreamError("UNAVAILABLE", "this node may be out of date, and the client has a newer state")
         stream.on_request(request)
+        if (timer := self._timers.pop(stream, None)) is not None:
+            timer.cancel()
+        if request.response_nonce and stream.lacks_endpoints:
+            self._timers[stream] = asyncio.get_running_loop().call_later(IMPLY_SECONDS, stream.imply_endpoints)
         if request.type_url not in SERVED_TYPES:
             type_name = shown(request.type_url.rpartition("/")[2])
             self._note_problem("type", stream, f"has requested {type_name}, which is not served")

@@ -6,6 +6,7 @@ file carries that config in its node metadata, and the xDS process returns it to
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Annotated, Any
 
@@ -19,15 +20,30 @@ METHODS_MAX = 200
 CONFIG_BYTES_MAX = 64 * 1024
 RETRYABLE_CODES = {1: "CANCELLED", 4: "DEADLINE_EXCEEDED", 8: "RESOURCE_EXHAUSTED", 13: "INTERNAL", 14: "UNAVAILABLE"}
 """The only status codes that a route can retry (gRFC A44)."""
+ATTEMPTS_MAX = 5
+"""A direct channel treats a higher ``maxAttempts`` as this (gRFC A6)."""
+BACKOFF_NANOSECONDS_MIN = 1_000_000
+"""Node rejects a route with a shorter backoff."""
 BACKOFF_MULTIPLIER = 2
 """Routes have no field for it."""
 
-Duration = Annotated[str, Meta(pattern=r"^([0-9]{1,9}|[0-9]{0,9}\.[0-9]{1,9})s\Z")]
+_DURATION = re.compile(r"([0-9]{1,9}|[0-9]{0,9}\.[0-9]{1,9})s")
+
 Name = Annotated[str, Meta(max_length=255)]
 
 
 class _Section(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True):
     """A part of a gRPC service config. Fields of the type ``Any`` are valid, but routes cannot express them."""
+
+
+class DurationFields(_Section):
+    """A duration as gRPC Node also accepts it."""
+
+    seconds: Annotated[int, Meta(ge=0, lt=10**9)] = 0
+    nanos: Annotated[int, Meta(ge=0, lt=10**9)] = 0
+
+
+Duration = str | DurationFields
 
 
 class MethodName(_Section):
@@ -74,6 +90,10 @@ class MethodConfig(_Section):
     max_request_message_bytes: Any = None
     max_response_message_bytes: Any = None
 
+    def __post_init__(self) -> None:
+        if self.timeout is not None:
+            nanoseconds(self.timeout)
+
 
 class ServiceConfig(_Section):
     method_config: list[MethodConfig] = []
@@ -99,7 +119,7 @@ class ServiceConfig(_Section):
             if policy.backoff_multiplier != BACKOFF_MULTIPLIER:
                 yield f"a backoffMultiplier other than {BACKOFF_MULTIPLIER}"
             for code in sorted(policy.code_names().difference(RETRYABLE_CODES.values())):
-                yield f"retries of the status {code}"
+                yield f"retries of {code}, only of {', '.join(RETRYABLE_CODES.values())}"
 
 
 def parse_service_config(text: str) -> ServiceConfig:
@@ -107,7 +127,7 @@ def parse_service_config(text: str) -> ServiceConfig:
     if len(text.encode()) > CONFIG_BYTES_MAX:
         raise InvalidInput("service config", f"must have at most {CONFIG_BYTES_MAX} bytes")
     try:
-        config = msgspec.json.decode(text, type=ServiceConfig, strict=False)
+        config = msgspec.convert(_with_standard_keys(msgspec.json.decode(text)), ServiceConfig, strict=False)
     except (msgspec.DecodeError, RecursionError) as exc:
         raise InvalidInput("service config", str(exc)[:300]) from exc
     paths = [name.path for name, _ in config.by_method()]
@@ -119,7 +139,20 @@ def parse_service_config(text: str) -> ServiceConfig:
     return config
 
 
-def nanoseconds(duration: str) -> int:
-    """Convert a ``Duration`` such as ``0.25s``."""
+def _with_standard_keys(value: object) -> object:
+    """Begin each key in lower case. gRPC Go also accepts the names of its own fields, such as ``MaxAttempts``."""
+    if isinstance(value, dict):
+        return {key[:1].lower() + key[1:]: _with_standard_keys(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_with_standard_keys(each) for each in value]
+    return value
+
+
+def nanoseconds(duration: Duration) -> int:
+    """Convert a duration. Raises ``ValueError``."""
+    if isinstance(duration, DurationFields):
+        return duration.seconds * 10**9 + duration.nanos
+    if not _DURATION.fullmatch(duration):
+        raise ValueError(f"a timeout or backoff must be in seconds, such as '0.5s', not {duration[:30]!r}")
     seconds, _, fraction = duration.removesuffix("s").partition(".")
     return int(seconds + fraction.ljust(9, "0"))

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
-from artemis.api.load.limits import ResourceLimits
+from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.load.queue import Client
 from artemis.api.protocols.common.watchers import SERVICES_SHOWN, Listener
 from artemis.api.protocols.xds import resources
@@ -177,6 +177,7 @@ class Stream:
         self._is_envoy = False
         self._routes = [resources.DEFAULT_ROUTE]
         self._charged_routes = 0
+        self._has_implied_endpoints = False
         self._nonce = 0
         self._names: dict[str, set[str]] = {}
         """The subscribed names, by type."""
@@ -228,6 +229,10 @@ class Stream:
             self._read_service_config(request)
             self.identify(request)  # the request may have come too late for the admission
         type_url = request.type_url
+        if type_url == ENDPOINTS and self._has_implied_endpoints:
+            # The client was only slow, and has ignored the endpoints that it got before this request.
+            self._has_implied_endpoints = False
+            self._set_names(ENDPOINTS, set())
         names = self._names_in(request)
         before = self._names.get(type_url)
         if names == before:
@@ -243,6 +248,23 @@ class Stream:
         if ALL_SERVICES not in names or self._topics.service_ids() is not None:
             self._changed.setdefault(type_url, set())
             self.wakeup.set()
+
+    @property
+    def lacks_endpoints(self) -> bool:
+        """Whether this is a gRPC Go client that has requested a listener, but no endpoints."""
+        return ENDPOINTS not in self._names and LISTENER in self._names and self._agent.startswith("gRPC Go")
+
+    def imply_endpoints(self) -> None:
+        """Subscribe a client that ``lacks_endpoints`` to those of its listeners.
+
+        When Go returns from a fallback server to its first one, it requests only what it had requested there before:
+        the listener. It would then never get another change, but it does accept endpoints that it has not requested.
+        """
+        self._has_implied_endpoints = True
+        try:
+            self._set_names(ENDPOINTS, set(self._names[LISTENER]))
+        except LimitReached as exc:
+            self.fail("RESOURCE_EXHAUSTED", exc.message)
 
     def _read_service_config(self, request: DiscoveryRequest) -> None:
         if (text := metadata_entry(request, SERVICE_CONFIG_KEY)) is None:

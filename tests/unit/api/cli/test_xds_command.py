@@ -144,7 +144,7 @@ def test_what_has_no_effect_is_named(bootstrap, tmp_path):
         ({"name": [{"method": "M"}]}, "requires its service"),
         ({"name": [{}], "retryPolicy": RETRIES | {"initialBackoff": "0s"}}, "above 0"),
         ({"name": [{"service": str(number)} for number in range(201)]}, "may name 200"),
-        ({"name": [{}], "retryPolicy": RETRIES}, "two entries for all methods"),
+        ({"name": [{}, {"service": ""}]}, "two entries for all methods"),
     ],
 )
 def test_an_invalid_service_config_is_refused(bootstrap, tmp_path, method_config, reason):
@@ -152,3 +152,22 @@ def test_an_invalid_service_config_is_refused(bootstrap, tmp_path, method_config
     done = bootstrap("--service-config config --retries 1")
     assert done.code == 2
     assert reason in done.stderr
+
+
+def test_options_override_the_default_entry_of_a_config_in_the_spelling_of_go_or_node(bootstrap, tmp_path):
+    retries = {key[0].upper() + key[1:]: value for key, value in RETRIES.items()}
+    entry = {"name": [{}], "retryPolicy": retries, "timeout": {"seconds": 1, "nanos": 5}}
+    (tmp_path / "config").write_text(json.dumps({"methodConfig": [entry]}))
+
+    def entries(options):
+        metadata = bootstrap(f"--service-config config {options}").file["node"]["metadata"]
+        return json.loads(metadata[SERVICE_CONFIG_KEY])["methodConfig"]
+
+    assert entries("--call-timeout 5s") == [{"name": [{}], "retryPolicy": RETRIES, "timeout": "5.000s"}]
+    assert entries("--retries 0") == [{"name": [{}], "timeout": entry["timeout"]}]
+
+
+def test_a_private_ca_that_the_caller_lacks_is_pointed_out(bootstrap):
+    assert "without --ca-file" in bootstrap("--cacert ca", TLS).stderr
+    assert "without --ca-file" not in bootstrap("--cacert ca --ca-file ca", TLS).stderr
+    assert "without --ca-file" not in bootstrap("", TLS).stderr
