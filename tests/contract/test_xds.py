@@ -150,22 +150,21 @@ async def test_the_primary_has_a_name_unless_a_service_has_taken_it(site):
     assert await stream.weights() == [{"10.0.0.3:80": 1}]
 
 
-async def test_a_port_in_the_name_is_ignored_unless_a_service_has_that_id(site):
-    stream, primary = site.stream(), site.stream()
-    assert await stream.follow("orders:2") == await primary.follow("primary.orders:50051") == []
-    await site.register(instance(1, metadata={"tags": "primary"}))
-    assert await stream.weights() == await primary.weights() == [{"10.0.0.1:80": 1}]
-    await site.register(instance(2, "orders:2"))
-    assert await stream.weights() == [{"10.0.0.2:80": 1}]
-    await site.unregister(instance(2, "orders:2"))
-    assert await stream.weights() == []
+async def test_a_name_with_a_port_is_a_service_of_its_own_and_is_reported_if_it_is_empty(site):
+    await site.register(instance(1), instance(2, "orders:2"))
+    assert await site.stream().follow("orders:50051") == []
+    assert await site.stream().follow("orders:2") == [{"10.0.0.2:80": 1}]
+    assert await site.stream().follow("stock") == []
+    await eventually(lambda: site.process.report.responses == 3)
+    (finding,) = site.process.findings()
+    assert "'orders:50051', which has no instances; xds:/// targets take no port" in finding.message
 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_an_endpoint_stays_in_its_locality_and_has_the_weight_that_envoy_gets(site, seed):
     rng = random.Random(seed)
     stream, envoy = site.stream(), site.stream("envoy")
-    await site.register(instance(100))
+    await site.register(instance(100), instance(101, group_id="beta"))  # the canary gives both groups a share
     localities = {}
     for number in range(1, 16):
         fields = {"group_id": rng.choice(["", "next", "beta"]), "zone_id": rng.choice("ab")}
@@ -173,13 +172,12 @@ async def test_an_endpoint_stays_in_its_locality_and_has_the_weight_that_envoy_g
             canary = {"group_id": "next", "percent": rng.randint(1, 99)}
             await site.post("rules/set", service_id="orders", rule="canary", canary=canary, by="ann", reason="test")
         await site.register(instance(number, weight=rng.randint(1, 3), **fields))
-        name = f"orders:{number}"  # a new name gets the current state
         assignments = []
         for each in (stream, envoy):
-            found = await each.ask(ENDPOINTS, [name])
-            while name not in found:
+            found = await each.ask(ENDPOINTS, ["orders"])
+            while f"10.0.0.{number}:80" not in weights_of(found["orders"])[0]:
                 found = resources_of(await each.receive())
-            assignments.append(found[name])
+            assignments.append(found["orders"])
         assert weights_of(assignments[0]) == weights_of(assignments[1], as_envoy=True)
         for group in assignments[0].endpoints:
             for endpoint in group.lb_endpoints:
@@ -222,11 +220,11 @@ async def test_a_service_config_applies_only_to_its_own_stream(site):
 
 
 async def test_streams_are_listed_under_the_services_that_their_names_stand_for(site):
-    for name in ("Orders", "primary.orders:1", "stock"):
+    for name in ("Orders", "primary.orders", "stock"):
         await site.stream().follow(name)
     assert (await site.process.list_watchers(""))[0] == 3
     count, rows = await site.process.list_watchers("orders")
-    assert (count, [row.services for row in rows]) == (2, [["orders"], ["primary.orders:1"]])
+    assert (count, [row.services for row in rows]) == (2, [["orders"], ["primary.orders"]])
     assert {(row.address, row.client_id, row.behind) for row in rows} == {("127.0.0.1", "tester", 0)}
 
 

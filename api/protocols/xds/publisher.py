@@ -93,8 +93,6 @@ class Publisher:
         self._send = send
         self._versions: dict[str, Hashable] = {}
         """The watched names, each with the version that was last sent, or None."""
-        self._selectors: dict[str, list[Selector]] = {}
-        """The interpretations of each watched name."""
         self._names_by_service: dict[str, set[str]] = {}
         """The watched names that may stand for each service."""
         self._due: dict[str, None] = {}
@@ -106,14 +104,12 @@ class Publisher:
     def watch(self, name: str) -> None:
         """Send the content of a canonical name soon, and then its changes."""
         self._versions[name] = None
-        self._selectors[name] = selectors_of(name)
-        for selector in self._selectors[name]:
+        for selector in selectors_of(name):
             self._names_by_service.setdefault(selector.service_id, set()).add(name)
         self._mark_due(name)
 
     def unwatch(self, name: str) -> None:
         del self._versions[name]
-        del self._selectors[name]
         for service_id in {selector.service_id for selector in selectors_of(name)}:
             self._names_by_service[service_id].remove(name)
             if not self._names_by_service[service_id]:
@@ -157,9 +153,7 @@ class Publisher:
             await asyncio.sleep(SWEEP_SECONDS * max(1, len(self._versions) / SWEEP_NAMES))
             async for names in slices(list(self._versions), HEAVY_BATCH_SIZE):
                 for name in names:
-                    if name not in self._versions:
-                        continue
-                    if name == ALL_SERVICES or self._version_of(name) != self._versions[name]:
+                    if name == ALL_SERVICES or self._version_of(name) != self._versions.get(name):
                         self._mark_due(name)
 
     async def _publish(self) -> NoReturn:
@@ -193,12 +187,10 @@ class Publisher:
         return Update(name, revision, await self._priorities(name))
 
     def _resolve(self, name: str) -> Selector:
-        """Return the most literal interpretation of a watched name whose service exists, or else the last one."""
-        selectors = self._selectors[name]
+        """Return the most literal interpretation of a name whose service exists, or else the last one."""
+        selectors = selectors_of(name)
         for selector in selectors[:-1]:
             if self._layer.catalog.whole_service(selector.service_id) is not None:
-                # If ``orders:2`` loses its instances, its callers must not be sent to ``orders``.
-                self._selectors[name] = [each for each in selectors if each.rewrites <= selector.rewrites]
                 return selector
         return selectors[-1]
 
@@ -210,7 +202,7 @@ class Publisher:
         return *service_ids, *revisions, self._filters and self._filters.generation
 
     async def _priorities(self, name: str) -> list[bytes]:
-        _, service_id, only_primary = self._resolve(name)
+        service_id, only_primary = self._resolve(name)
         if not only_primary:
             tiers = (await self._views.lines_by_priority(VIEW, [service_id]))[service_id]
         else:

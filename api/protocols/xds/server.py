@@ -98,7 +98,7 @@ class XdsServer:
                     case TlsSettings():
                         self._tls = message
                     case Update():
-                        discovery.topics.apply(message)
+                        discovery.on_update(message)
                     case ListStreams():
                         discovery.list_streams(message)
                     case _:

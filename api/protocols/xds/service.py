@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import ssl
 import time
 from itertools import count
@@ -29,6 +30,7 @@ from artemis.api.protocols.xds.messages import (
     Report,
     StreamList,
     ToNode,
+    Update,
     XdsServerSettings,
 )
 from artemis.api.protocols.xds.streams import SERVED_TYPES, Stream, StreamError, Topics, metadata_entry
@@ -108,6 +110,14 @@ class AggregatedDiscovery:
             stream.fail(decision.status, decision.message)
         else:
             stream.wakeup.set()
+
+    def on_update(self, update: Update) -> None:
+        """Pass the new content of a name on to its streams."""
+        self.topics.apply(update)
+        # People write a target as they would for DNS, and gRPC's own error does not point to the port.
+        if not any(update.content) and re.search(r":[0-9]+\Z", update.name):
+            text = f"an xDS client follows {shown(update.name)}, which has no instances; xds:/// targets take no port"
+            self._problems["port"] = time.monotonic(), text
 
     def list_streams(self, query: ListStreams) -> None:
         """Send the node a list of the streams that follow a service, or any."""

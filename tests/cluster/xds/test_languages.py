@@ -66,7 +66,7 @@ def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypat
         direct = scenario.failed_calls(language, address, bursts)
         assert direct == {"Pay 14": 3, "Hang 4": 1}, language
         assert scenario.failed_calls(language, "xds:///orders", bursts, bootstrap) == direct, language
-        assert scenario.failed_calls(language, "xds:///orders:50051", ["{}", "Pay=20"], with_retries) == {}, language
+        assert scenario.failed_calls(language, "xds:///orders", ["{}", "Pay=20"], with_retries) == {}, language
 
 
 def test_unchanged_instances_keep_their_connections_and_groups_their_shares(scenario, monkeypatch):
