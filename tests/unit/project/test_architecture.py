@@ -165,6 +165,7 @@ LAYERS = {
         "balancer policy registrations views",
         "__init__",
         "aiohttp exits requests transports",
+        "serving",
         "adapters",
         "aio sync",
         "operations",
