@@ -22,8 +22,8 @@ RETRYABLE_CODES = {1: "CANCELLED", 4: "DEADLINE_EXCEEDED", 8: "RESOURCE_EXHAUSTE
 """The only status codes that a route can retry (gRFC A44)."""
 ATTEMPTS_MAX = 5
 """A direct channel treats a higher ``maxAttempts`` as this (gRFC A6)."""
-BACKOFF_NANOSECONDS_MIN = 1_000_000
-"""Node rejects a route with a shorter backoff."""
+BACKOFF_NANOSECONDS_MIN = 2_000_000
+"""Node rejects a route with a backoff below 1 ms, and with 1 ms, some retries of grpcio hang."""
 BACKOFF_MULTIPLIER = 2
 """Routes have no field for it."""
 

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 CONCURRENT_CALLS = 1_500
 RETRY_POLICY = {
     "maxAttempts": 9,
-    "initialBackoff": "0.001s",
+    "initialBackoff": "0.01s",
     "maxBackoff": "0.1s",
     "backoffMultiplier": 2,
     "retryableStatusCodes": ["UNAVAILABLE"],
@@ -57,7 +57,7 @@ def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypat
     address = scenario.start_backend("a", methods=methods, threads=CONCURRENT_CALLS)
     scenario.artemis(f"register orders a --url grpc://{address}")
     path = scenario.directory / "service-config.json"
-    path.write_text(json.dumps(SERVICE_CONFIG).replace("0.001s", "0.0005s"))  # Node needs this rounded up
+    path.write_text(json.dumps(SERVICE_CONFIG).replace("0.01s", "0.0005s"))  # must be rounded up
     bootstrap = scenario.artemis(f"xds-bootstrap --service-config {path}")
     with_retries = scenario.artemis("xds-bootstrap --retries 2 --call-timeout 50s")
 
