@@ -89,7 +89,7 @@ class XdsServer:
                     case NodeState():
                         discovery.state = message
                         discovery.topics.revision = message.revision
-                        # Without streams, closing the port would only turn new clients away.
+                        # Without streams or another member, closing the ports would only turn new clients away.
                         if message.is_current or message.alternative == "none" or not discovery.streams:
                             self._outdated_ticks = 0
                         else:

@@ -210,7 +210,7 @@ class AggregatedDiscovery:
         """Apply the requests of an admitted stream. ``begun`` is a read that has already been started."""
         try:
             encoded = await (begun or context.read())
-            del begun
+            del begun  # it would hold the first request for as long as the stream lasts
             while encoded is not grpc.aio.EOF:
                 self._on_request(stream, _decode(encoded))
                 await self._node.drain()  # new names wait for the node, instead of piling up

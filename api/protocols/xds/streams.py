@@ -177,6 +177,7 @@ class Stream:
         self._is_envoy = False
         self._routes = [resources.DEFAULT_ROUTE]
         self._charged_routes = 0
+        """How many routes count against the limit of subscriptions."""
         self._has_implied_endpoints = False
         self._nonce = 0
         self._names: dict[str, set[str]] = {}
