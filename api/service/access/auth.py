@@ -35,6 +35,7 @@ from artemis.api.service.access.audit import Audit
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.api.service.text import shown
+from artemis.auth.actor import Actor
 from artemis.auth.tokens import PERMISSIONS, Permission, PrefixPermission, Token, TokenPermission, Tokens, UseTokens
 from artemis.errors import Unavailable
 from artemis.model import canonical
@@ -97,6 +98,11 @@ class Principal(Struct, frozen=True, gc=False):
     def name(self) -> str:
         """A description for messages and logs."""
         return "a client without a token" if self.token is None else f"token {self.token.id}"
+
+    @property
+    def actor(self) -> Actor | None:
+        """The author of the caller's changes. None without a token."""
+        return None if self.token is None else Actor(self.token.id)
 
 
 class Authorizer:
