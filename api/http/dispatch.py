@@ -204,10 +204,11 @@ def _audit(
     guard: Guard, operation: Operation, request: ApiRequest, outcome: str, revision: int | None, headers: Headers
 ) -> None:
     """Write the audit line of a request. ``revision`` and ``headers`` are those of the response."""
-    principal = request.principal
+    actor = None if request.principal is None else request.principal.actor
     request_id = request.raw_headers.get(REQUEST_ID)
     fields = {
-        "token": None if principal is None or principal.token is None else principal.token.id,
+        "token": None if actor is None else actor.token,
+        "subject": None if actor is None else actor.subject,
         "address": request.address,
         "request_id": None if request_id is None else request_id.decode("latin-1"),
         "revision": revision,
@@ -215,5 +216,7 @@ def _audit(
         **({} if request.call is None else request.call.describe()),
         **request.audit_fields(),
     }
+    if fields.get("dry_run"):  # it changes nothing, even if it succeeds or its outcome is unknown
+        fields["applied"] = dict(NOT_APPLIED)[OUTCOME].decode()
     resource = request.scope["path"][:RESOURCE_CHARACTERS_MAX] if request.path_params else None
     guard.audit(operation, outcome, fields, resource)

@@ -55,7 +55,7 @@ def test_the_audit_log_has_each_change_and_refusal_and_no_secret(tmp_path: Path)
             "token": "admin", "operation": "delete-token", "outcome": "http-400", "applied": "not-applied",
         },
         first | by | order | {
-            "token": "admin", "operation": "pull-out", "outcome": "success", "revision": 2, "applied": "applied",
+            "token": "admin", "operation": "pull-out", "outcome": "success", "revision": 2, "applied": "not-applied",
         },
         first | {"operation": "access", "outcome": "refused", "address": STRANGER, "message": nobody},
     ]  # fmt: skip
