@@ -15,6 +15,8 @@ from typing import ClassVar, Literal
 import msgspec
 
 from artemis import formats
+from artemis.attribution import actor_size
+from artemis.auth.actor import Actor
 from artemis.errors import DataDamaged
 from artemis.model import (
     Cause,
@@ -71,6 +73,7 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
     health: InstanceHealth | None = None
     """The verdicts after the change, or before a removal. None if no check is involved."""
     source: Source = "own"
+    actor: Actor | None = None
 
     @property
     def imported_from(self) -> str | None:
@@ -140,7 +143,7 @@ def encoded_wire_instance(change: Change) -> bytes:
 def _size_of(change: Change) -> int:
     if not isinstance(change, InstanceChange):
         return len(encoded_wire_instance(change)) + CHANGE_OVERHEAD_BYTES
-    size = len(change.encoded) + CHANGE_OVERHEAD_BYTES
+    size = len(change.encoded) + CHANGE_OVERHEAD_BYTES + actor_size(change.actor)
     if change.native is not None:
         size += change.native.size
     if change.health is not None:
@@ -164,7 +167,7 @@ class ChangeRing(Ring[Change]):
     def append(self, change: Change) -> None:
         """Add a change with a later revision than all others. Does not call ``add``: every registration comes here."""
         if isinstance(change, InstanceChange) and change.native is None and change.health is None:
-            size = len(change.encoded) + CHANGE_OVERHEAD_BYTES
+            size = len(change.encoded) + CHANGE_OVERHEAD_BYTES + actor_size(change.actor)
         else:
             size = _size_of(change)
         self._events.append(change)
@@ -189,6 +192,8 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     native: NativeRegistration | None = None
     health: InstanceHealth | None = None
     """Since format 6, like ``native``. Both are left out if both are None."""
+    actor: Actor | None = None
+    """Since format 9. Left out if it is None."""
 
 
 class ChangeHistory(Part):
@@ -247,7 +252,21 @@ class ChangeHistory(Part):
         because = cause if state.log_format >= formats.CHANGE_DETAILS else None
         clock_ms, address, at_ms = state.clock_ms, state.address, state.at_ms
         self.ring.append(
-            InstanceChange(revision, kind, key, encoded, clock_ms, because, address, hidden, at_ms, native, health)
+            InstanceChange(
+                revision,
+                kind,
+                key,
+                encoded,
+                clock_ms,
+                because,
+                address,
+                hidden,
+                at_ms,
+                native,
+                health,
+                "own",
+                state.actor,
+            )
         )
         return revision
 
@@ -262,7 +281,7 @@ class ChangeHistory(Part):
     ) -> int:
         """Publish the ``InstanceChange`` of an imported or failover record, and return its revision."""
         state.revision += 1
-        details = cause, state.address, hidden, state.at_ms, record.native, health, record.source
+        details = cause, state.address, hidden, state.at_ms, record.native, health, record.source, state.actor
         change = InstanceChange(state.revision, kind, record.key, record.encoded, state.clock_ms, *details)
         self.rings[record.source].append(change)
         return state.revision
@@ -318,9 +337,10 @@ def _rows(changes: deque[Change], log_format: int) -> Iterator[object]:
         row = change.revision, change.type, msgspec.Raw(encoded_wire_instance(change)), change.clock_ms
         if log_format < formats.CHANGE_DETAILS:
             yield row
-        elif isinstance(change, InstanceChange) and (change.native is not None or change.health is not None):
+        elif isinstance(change, InstanceChange) and (change.native, change.health, change.actor) != (None, None, None):
             health = None if change.health is None else change.health.stored()
-            yield *row, change.because, change.address, change.hidden, change.at_ms, change.native, health
+            actor = () if change.actor is None else (change.actor,)
+            yield *row, change.because, change.address, change.hidden, change.at_ms, change.native, health, *actor
         else:
             yield *row, change.because, change.address, change.hidden, change.at_ms
 
@@ -330,5 +350,5 @@ def _change_of(row: _Row, source: Source) -> Change:
     key = decode_instance(encoded).key
     if row.type == "reload":
         return RoutesChange(row.revision, key.service_id, row.clock_ms, row.address, row.at_ms, source)
-    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health, source
+    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health, source, row.actor
     return InstanceChange(row.revision, row.type, key, encoded, row.clock_ms, *details)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Union
 import msgspec
 
 from artemis import formats
+from artemis.auth.actor import Actor
 from artemis.catalog.commands import SetQuota
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.deduplication import RequestId
@@ -54,6 +55,8 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     command: AnyCommand
     address: str | None = None
     """IP address of the client, for the history. Since format 4."""
+    actor: Actor | None = None
+    """Who made the request. Since format 9."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -82,8 +85,11 @@ _body_decoder = msgspec.msgpack.Decoder(_Body)
 
 
 def encode_proposal(proposal: Proposal) -> bytes:
-    """Encode a proposal as msgpack. A missing address is left out, because format 2 has no such field."""
-    return _encoder.encode(proposal if proposal.address is not None else msgspec.structs.astuple(proposal)[:-1])
+    """Encode a proposal as msgpack. A missing actor or address is left out: older formats have no such fields."""
+    if proposal.actor is not None:
+        return _encoder.encode(proposal)
+    fields = msgspec.structs.astuple(proposal)
+    return _encoder.encode(fields[:-2] if proposal.address is None else fields[:-1])
 
 
 def encode_entry(

@@ -114,5 +114,9 @@ STORED_LOSSES: Final = 9
 """Unregistering the last instance of a lost service dismisses the loss (``losses``)."""
 ORIGINS: Final = 9
 """A record keeps the address from which it was registered."""
+ACTORS: Final = 9
+"""A proposal may carry its authenticated actor, which the histories store (``attribution``)."""
+REVISION_IN_TOMBSTONE: Final = 9
+"""A tombstone has the revision of its removal."""
 PINGS: Final = 9
 """Members send ``Ping``, ``Pong`` and ``Chosen``. Older versions close a connection that carries one of them."""

@@ -6,11 +6,13 @@ share of the digest. ``artemis.parts`` lists all parts.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import ClassVar, NamedTuple, Never, Protocol, TypeVar
 
 import msgspec
 
+from artemis.auth.actor import Actor
 from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Outcome, RefusalReason, StepOutcome
 from artemis.region_ids import ReservedIds
@@ -271,6 +273,8 @@ class State:
         """Grace of the last applied entry. Every entry brings its own, so snapshots do not store it."""
         self.address: str | None = None
         """IP address of the client whose command is being executed."""
+        self.actor: Actor | None = None
+        """Who has asked for the changes that are being made. None for those that the cluster decides on."""
         self.work = 0
         """Roughly how many instances the last entry searched or expired. The size of the entry does not show that."""
         self.reserved = ReservedIds()
@@ -298,6 +302,15 @@ class State:
     def enters_format(self, log_format: int) -> bool:
         """Whether the entry that is being applied is the first to follow the rules of ``log_format``."""
         return self.format_before_entry < log_format <= self.log_format
+
+    @contextmanager
+    def acting_as(self, actor: Actor | None) -> Iterator[None]:
+        """Attribute the changes in this block to ``actor``, such as those that an earlier command has deferred."""
+        former, self.actor = self.actor, actor
+        try:
+            yield
+        finally:
+            self.actor = former
 
     def part(self, kind: type[P]) -> P:
         """The part of this class."""

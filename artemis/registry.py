@@ -81,7 +81,7 @@ class Registry(RegistryState):
         if self.restored:
             self._rebase()
         outcomes = [self._apply_proposal(proposal) for proposal in entry.proposals]
-        self.address = None
+        self.address = self.actor = None
         for part in self._advancing_parts:
             part.advance(self)
         return outcomes
@@ -104,6 +104,7 @@ class Registry(RegistryState):
             # Not cached, because the client may retry the same request with a new deadline.
             return Refused(self.revision, "expired")
         self.address = proposal.address
+        self.actor = proposal.actor if self.log_format >= formats.ACTORS else None
         command = proposal.command
         outcome: Outcome
         if type(command) is Transaction:

@@ -36,6 +36,7 @@ from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
+from artemis.auth.actor import Actor
 from artemis.client.testing import _Node
 from artemis.deduplication import RequestId
 from artemis.outcomes import Outcome
@@ -77,6 +78,7 @@ class LaterNode(_Node):
         timeout_ms: int,
         extension_ms_max: int = 0,
         address: str | None = None,
+        actor: Actor | None = None,
     ) -> asyncio.Future[Outcome]:
         return self._later(self._order(command, request, timeout_ms, address))
 

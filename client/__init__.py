@@ -52,12 +52,24 @@ from artemis.client.results import (
     WatchState,
 )
 from artemis.client.sync import ArtemisClient
-from artemis.client.traffic import CoveredService, Effect, EffectWarning, Event, Group, History, Machine, Reason, Zone
+from artemis.client.traffic import (
+    Actor,
+    CoveredService,
+    Effect,
+    EffectWarning,
+    Event,
+    Group,
+    History,
+    Machine,
+    Reason,
+    Zone,
+)
 from artemis.client.transports import AsyncServiceTransport, ServiceTransport
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
 from artemis.model import Instance, Member
 
 __all__ = [
+    "Actor",
     "ArtemisClient",
     "ArtemisError",
     "AsyncArtemisClient",

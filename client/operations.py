@@ -222,15 +222,23 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         instance_id: str | None = None,
         *,
         since: datetime | None = None,
+        until: datetime | None = None,
+        actor: str | None = None,
+        before: str | None = None,
         limit: int = 100,
     ) -> History:
         """Return the newest ``limit`` events of one instance, one service, or all services.
+
+        ``actor`` is the name of a token or the subject of a JWT, and ``before`` the ``older`` of the previous page.
+        Nodes before 0.6.0 refuse these two and ``until``.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
         parts = self._for_call()
         since_ms = None if since is None else int(since.timestamp() * 1000)
         query = {"service": service_id, "instance": instance_id, "since": since_ms, "limit": limit}
+        until_ms = None if until is None else int(until.timestamp() * 1000)
+        query |= {"until": until_ms, "actor": actor, "before": before}
         return await parts.connection.call(parts.factory.get(traffic.HISTORY_PATH, query, traffic.parse_history))
 
     async def why(

@@ -18,6 +18,7 @@ import httpx
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
+from artemis.auth.actor import Actor
 from artemis.client import ArtemisClient, AsyncArtemisClient
 from artemis.client.base import AnyClient
 from artemis.client.checks import ReportedVerdict
@@ -235,10 +236,11 @@ class _Node:
         request: RequestId | None = None,
         timeout_ms: int = 1,
         address: str | None = None,
+        actor: Actor | None = None,
     ) -> Outcome:
         self._seq += 1
         expires_at_ms = self._clock_ms + timeout_ms
-        (outcome,) = self._append([Proposal(NODE_ID, 1, self._seq, request, expires_at_ms, command, address)])
+        (outcome,) = self._append([Proposal(NODE_ID, 1, self._seq, request, expires_at_ms, command, address, actor)])
         assert outcome is not None
         return outcome
 
@@ -260,8 +262,9 @@ class _Node:
         timeout_ms: int,
         extension_ms_max: int = 0,
         address: str | None = None,
+        actor: Actor | None = None,
     ) -> Outcome:
-        outcome = self._order(command, request, timeout_ms, address)
+        outcome = self._order(command, request, timeout_ms, address, actor)
         if self.registry.health.table.verdict_counts["starting"]:
             self._probe([check for check in self._probed() if check.verdict == "starting"], *_RESULTS["passing"])
         return outcome

@@ -84,6 +84,15 @@ class Effect(msgspec.Struct, frozen=True, rename="camel"):
     """True if a service loses its last available instance."""
 
 
+class Actor(msgspec.Struct, frozen=True):
+    """Who made a change, as the node has verified it."""
+
+    token: str
+    """Name of the token. Several are separated by commas."""
+    subject: str | None = None
+    """For a JWT, the value of its issuer's name claim."""
+
+
 class Event(msgspec.Struct, frozen=True, rename="camel"):
     """A change to an instance, or an operator's pull-out or bring-back with its target."""
 
@@ -106,6 +115,8 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     """IP address of the client that made the request."""
     detail: str | None = None
     """The verdicts of the instance's checks, if they caused the event."""
+    actor: Actor | None = None
+    """None if the request had no token, or the cluster made the change. ``by`` is only what the caller claimed."""
 
 
 class History(msgspec.Struct, frozen=True, rename="camel"):
@@ -116,6 +127,8 @@ class History(msgspec.Struct, frozen=True, rename="camel"):
     """All changes since this time are known. Unix milliseconds."""
     truncated: bool = False
     """True if older events were omitted."""
+    older: str | None = None
+    """Pass it as ``before`` to get the next page. None on the last page."""
 
     def __iter__(self) -> Iterator[Event]:
         return iter(self.events)

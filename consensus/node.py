@@ -13,6 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from artemis.auth.actor import Actor
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
 from artemis.consensus.engine import Engine
@@ -71,6 +72,7 @@ class RegistryNode:
         timeout_ms: int,
         extension_ms_max: int = 0,
         address: str | None = None,
+        actor: Actor | None = None,
     ) -> asyncio.Future[Outcome]:
         """Replicate ``command``. The future resolves to its outcome on this node, or fails with ``Unavailable``."""
         future: asyncio.Future[Outcome] = self._loop.create_future()
@@ -85,7 +87,7 @@ class RegistryNode:
                 future.set_result(result)
 
         self._engine.proposals.propose(
-            command, request, timeout_ms, resolve, address, extension_ms_max=extension_ms_max
+            command, request, timeout_ms, resolve, address, extension_ms_max=extension_ms_max, actor=actor
         )
         if command.is_renewal and self._engine.timer.is_starved:  # it is a batch already, and has waited for that
             self._engine.timer.step_now()

@@ -24,6 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from artemis import formats
+from artemis.auth.actor import Actor
 from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.backpressure import LargeWriteQueue, WaitingWrite
@@ -116,6 +117,7 @@ class PendingProposals:
         resolve: Resolve,
         address: str | None = None,
         defer: Callable[[int], bool] | None = None,
+        actor: Actor | None = None,
     ) -> None:
         """Add a proposal. It expires in the log after ``timeout_ms`` of lease time. ``address`` is the client's.
 
@@ -135,7 +137,10 @@ class PendingProposals:
         # The deadline travels with the proposal, so that a delayed copy is not applied after its caller gave up.
         expires_at_ms = registry.clock_ms + timeout_ms + CLOCK_BEHIND_MS
         known_address = address if registry.log_format >= formats.CLIENT_ADDRESS else None
-        proposal = Proposal(self.origin, self.incarnation, seq, request, expires_at_ms, command, known_address)
+        known_actor = actor if registry.log_format >= formats.ACTORS else None
+        proposal = Proposal(
+            self.origin, self.incarnation, seq, request, expires_at_ms, command, known_address, known_actor
+        )
         data = encode_proposal(proposal)
         if len(data) > self._limits.command_bytes_max:
             raise InvalidInput(
@@ -360,6 +365,7 @@ class Proposals:
         address: str | None = None,
         *,
         extension_ms_max: int = 0,
+        actor: Actor | None = None,
     ) -> None:
         """Replicate ``command``. ``resolve`` receives the outcome of applying it on this node, or an error.
 
@@ -370,7 +376,7 @@ class Proposals:
         deadline = self.timer.deadline(timeout_ms, extension_ms_max)
 
         def propose_later() -> None:
-            self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address)
+            self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address, actor=actor)
 
         def defer(size: int) -> bool:
             # Renewals are cheap to apply, and leases would expire while they wait.
@@ -379,7 +385,7 @@ class Proposals:
             self.large_writes.add(WaitingWrite(size, deadline, propose_later, resolve))
             return True
 
-        self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address, defer)
+        self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address, defer, actor)
         self.timer.wake()
 
     def _lifetime_ms(self, deadline: Deadline) -> int:

@@ -10,6 +10,7 @@ import click
 from artemis.api.cli.api_client import REQUEST_ID, read
 from artemis.api.cli.changes import submit
 from artemis.api.cli.completion import service_names
+from artemis.api.cli.history import table_with_actors
 from artemis.api.cli.options import CliGroup, combine
 from artemis.api.cli.output import hint, printable, show, table, time_of
 
@@ -69,7 +70,7 @@ def list_policies() -> None:
     if not found["services"]:
         hint("There is no failover policy.")
     header = ("SERVICE", "POLICY", "TO", "MIN-UP", "IN-USE", "SINCE", "BY", "REASON")
-    show(found, table(header, *map(_row, found["services"])) if found["services"] else ())
+    show(found, table_with_actors(header, map(_row, found["services"]), found["services"]) if found["services"] else ())
 
 
 def _change(done: str, policy: Mapping[str, object], params: Mapping[str, Any]) -> None:

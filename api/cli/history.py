@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
@@ -13,7 +13,7 @@ import click
 
 from artemis.api.cli.api_client import read
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import CliCommand, options, seconds, single_option
+from artemis.api.cli.options import CliCommand, not_blank, options, seconds, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, InvalidInput
@@ -33,6 +33,44 @@ def _past_time(text: str) -> int:
     raise click.BadParameter(f"must be a duration such as 2h, or a time such as 2026-03-02T09:14Z, not {text!r}")
 
 
+def _end_time(text: str) -> int:
+    """As ``_past_time``. A whole second includes its milliseconds, because tables print times without them."""
+    at_ms = _past_time(text)
+    is_exact = at_ms % 1000 or (len(text) == 13 and text.isdigit())
+    return at_ms if is_exact else at_ms + 999
+
+
+UNTIL = click.option(
+    "--until", metavar="TIME", type=_end_time, help="Only events up to this time (2026-03-02T09:14), or this old (2h)."
+)
+ACTOR = click.option(
+    "--actor", metavar="NAME", type=not_blank, help="Only changes by this token, or by this subject of a JWT."
+)
+BEFORE = click.option("--before", metavar="CURSOR", help="Show the next page. The previous one prints its cursor.")
+
+
+def hint_older(found: Mapping[str, Any]) -> None:
+    """Say how to get the next page of a history, if it has one."""
+    if "older" in found:
+        hint(f"For older events, repeat the command with --before {printable(found['older'])}")
+
+
+def table_with_actors(
+    header: Sequence[str], rows: Iterable[Sequence[object]], changes: Iterable[Mapping[str, Any]]
+) -> Iterator[str]:
+    """Format a row for each of ``changes``. If any has an actor, add a column: at the end, so that no other moves."""
+    actors = [_actor_text(change.get("actor")) for change in changes]
+    if not any(actors):
+        return table(header, *rows)
+    return table((*header, "ACTOR"), *[(*row, actor) for row, actor in zip(rows, actors, strict=True)])
+
+
+def _actor_text(actor: Mapping[str, str] | None) -> str | None:
+    if actor is None:
+        return None
+    return f"{actor['subject']} ({actor['token']})" if actor.get("subject") else actor["token"]
+
+
 @click.command(cls=CliCommand, short_help="Show what happened, and who did it.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
@@ -43,19 +81,24 @@ def _past_time(text: str) -> int:
     type=_past_time,
     help="Only events of this period (2h), or from this time on (2026-03-02T09:14; UTC unless it has an offset).",
 )
+@UNTIL
+@ACTOR
+@BEFORE
 @click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Maximum number of events.")
 @click.option(
     "--collapse/--no-collapse",
     default=None,
     help="One row for each action of an operator, including rule changes. [default: yes, unless --json is given]",
 )
-def history(service: str, instance: str, since: int | None, limit: int, collapse: bool | None) -> None:
+def history(
+    service: str, instance: str, since: int | None, limit: int, collapse: bool | None, **filters: str | int | None
+) -> None:
     """Show the events of a SERVICE, of one INSTANCE of it, or of all services, newest first.
 
     Example: artemis history orders --since 2h
     """
     collapsed = "true" if (not options().json if collapse is None else collapse) else None
-    query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit}
+    query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit, **filters}
     try:
         found = read("history", **query, collapse=collapsed)
     except InvalidInput:
@@ -66,8 +109,10 @@ def history(service: str, instance: str, since: int | None, limit: int, collapse
     if service and not any("service_id" in event for event in found["events"]):
         hint_other_spelling(service)
     if found["truncated"]:
-        hint(f"These are the newest {limit} events. There are older ones.")
-    elif since is not None and since < found["complete_since"]:
+        if not filters["before"]:
+            hint(f"These are the newest {limit} events. There are older ones.")
+        hint_older(found)
+    elif (since is not None or any(filters.values())) and (since or 0) < found["complete_since"]:
         hint(f"Before {time_of(found['complete_since'])}, only removals and the actions of operators are retained.")
 
 
@@ -102,7 +147,7 @@ def _prefix(reason: Mapping[str, Any]) -> str:
     return f"{reason['service_id']}/{reason['instance_id']}: " if "instance_id" in reason else ""
 
 
-def event_table(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+def event_table(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Format history events as a table."""
     rows = [
         (
@@ -115,7 +160,7 @@ def event_table(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
         )
         for event in events
     ]
-    return table(("TIME", "EVENT", "SERVICE", "INSTANCE", "BY", "REASON"), *rows)
+    return table_with_actors(("TIME", "EVENT", "SERVICE", "INSTANCE", "BY", "REASON"), rows, events)
 
 
 def _explanation(event: Mapping[str, Any]) -> str | None:

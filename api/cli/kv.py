@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
+from artemis.api.cli.history import ACTOR, BEFORE, UNTIL, hint_older, table_with_actors
 from artemis.api.cli.options import CliGroup, options
 from artemis.api.cli.output import (
     EXIT_USAGE,
@@ -134,17 +135,21 @@ def list_keys(prefix: str) -> None:
 
 @kv.command()
 @click.argument("prefix", default="")
-def history(prefix: str) -> None:
+@UNTIL
+@ACTOR
+@BEFORE
+def history(prefix: str, **filters: str | int | None) -> None:
     """List the recent writes of the keys that begin with PREFIX. Earlier values are not kept.
 
     Example: artemis kv history config/
     """
-    result = read("keys/history", prefix=prefix)
+    result = read("keys/history", prefix=prefix, **filters)
     rows = [
         (time_of(each["at"]), each["revision"], each["type"], each["key"], each["size"], each["address"])
         for each in result["events"]
     ]
-    show(result, table(("TIME", "REVISION", "EVENT", "KEY", "BYTES", "FROM"), *rows))
+    show(result, table_with_actors(("TIME", "REVISION", "EVENT", "KEY", "BYTES", "FROM"), rows, result["events"]))
+    hint_older(result)
 
 
 @kv.command()

@@ -14,6 +14,7 @@ import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
 from artemis.api.cli.completion import service_names
+from artemis.api.cli.history import ACTOR, BEFORE, UNTIL, hint_older, table_with_actors
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
 from artemis.api.cli.wrapper import programs
@@ -124,19 +125,32 @@ def _wait_for_lock(
 @click.command(cls=CliCommand, short_help="List locks with their holders, or revoke one.")
 @click.argument("prefix", default="")
 @click.option("--history", is_flag=True, help="List the recent grants and releases instead.")
+@UNTIL
+@ACTOR
+@BEFORE
 @click.option("--revoke", is_flag=True, help="Tell the holders of the lock with exactly this name to stop.")
 @click.option(
     "--holder", metavar="TOKEN", type=click.IntRange(1), help="With --revoke: only the holder with this token."
 )
 @click.option("--force", is_flag=True, help="With --revoke: do not wait for the holder, which may still be working.")
 @REQUEST_ID
-def locks(prefix: str, history: bool, revoke: bool, holder: int | None, force: bool, request_id: str | None) -> None:
+def locks(
+    prefix: str,
+    history: bool,
+    revoke: bool,
+    holder: int | None,
+    force: bool,
+    request_id: str | None,
+    **filters: str | int | None,
+) -> None:
     """List the holders and waiters of the locks whose names begin with PREFIX.
 
     After --revoke, the next waiter starts when the holder releases the lock or its TTL has passed.
 
     Example: artemis locks reports/
     """
+    if not history and any(filters.values()):
+        raise CommandError("--until, --actor and --before require --history", EXIT_USAGE)
     if revoke:
         if not prefix or history:
             raise CommandError("--revoke takes the name of one lock, and no --history", EXIT_USAGE)
@@ -144,12 +158,13 @@ def locks(prefix: str, history: bool, revoke: bool, holder: int | None, force: b
     elif force or holder or request_id:
         raise CommandError("--force, --holder and --request-id require --revoke", EXIT_USAGE)
     elif history:
-        result = read("locks/history", prefix=prefix)
+        result = read("locks/history", prefix=prefix, **filters)
         rows = [
             (time_of(each["at"]), each["lock"], each["type"], each["session_name"], each["token"], each["reason"])
             for each in result["events"]
         ]
-        show(result, table(("TIME", "LOCK", "EVENT", "OWNER", "TOKEN", "REASON"), *rows))
+        show(result, table_with_actors(("TIME", "LOCK", "EVENT", "OWNER", "TOKEN", "REASON"), rows, result["events"]))
+        hint_older(result)
     else:
         result = _read_all("locks", "name", prefix=prefix)
         rows = [row for each in result["locks"] for row in _claim_rows(each)]

@@ -12,7 +12,7 @@ import click
 from artemis.api.cli.api_client import allow_long_requests, need_leader, read
 from artemis.api.cli.changes import change_options, change_traffic
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.history import hint_other_spelling, subject_of
+from artemis.api.cli.history import hint_other_spelling, subject_of, table_with_actors
 from artemis.api.cli.options import CliCommand, combine, options, seconds, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import percent
@@ -221,7 +221,9 @@ def traffic(service: str) -> None:
         for rule in found["rules"]
         for group in rule["groups"]
     ]
-    lines = [*table(("SERVICE", "INSTANCE", "SINCE", "BY", "REASON"), *out)] if out or not rules else []
+    orders = [entry for each in found["out"] for entry in each["orders"]]
+    header = ("SERVICE", "INSTANCE", "SINCE", "BY", "REASON")
+    lines = [*table_with_actors(header, out, orders)] if out or not rules else []
     if rules:
         lines += [
             *([""] if out else []),

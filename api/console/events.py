@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import UTC, datetime
+from http import HTTPStatus
 from itertools import groupby
 from typing import NamedTuple
 
-from artemis.api.console.api_client import Row
+from artemis.api.console.api_client import ConsoleError, Row
 
 HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
@@ -14,6 +16,15 @@ WIDTH, HEIGHT = 240, 24
 """Size of a service's sparkline, in pixels."""
 _COUNT_CHANGES = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1, "check-removed": -1}
 _COUNT_CHANGES |= {"failover": 1, "failback": -1, "unlinked": -1}
+
+
+def end_of_second(text: str) -> int:
+    """The last millisecond of the second that a time field names. Raises ``ConsoleError``."""
+    try:
+        at = datetime.fromisoformat(text)
+    except ValueError:
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, "until: must be a time such as 2026-03-02T09:14") from None
+    return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp())) * 1000 + 999
 
 
 def collapse_events(events: Iterable[Row]) -> list[Row]:
@@ -28,6 +39,8 @@ def collapse_events(events: Iterable[Row]) -> list[Row]:
             rows.append(first)
         else:
             rows.append({**{name: first[name] for name in ("at", "event", "service_id")}, "count": count})
+            if "actor" in first and all(row.get("actor") == first["actor"] for row in others):
+                rows[-1] = {**rows[-1], "actor": first["actor"]}
     return rows
 
 

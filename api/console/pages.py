@@ -10,7 +10,7 @@ from starlette.datastructures import QueryParams
 
 from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
 from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, command_line, target_of
-from artemis.api.console.events import HOUR_MS, collapse_events, sparkline
+from artemis.api.console.events import HOUR_MS, collapse_events, end_of_second, sparkline
 from artemis.api.console.instance import instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
@@ -138,10 +138,16 @@ async def why(api: ApiClient, query: QueryParams) -> PageContent:
 
 async def history(api: ApiClient, query: QueryParams) -> PageContent:
     """Recent events and who caused them."""
-    params = {name: text for name in ("service", "instance") if (text := query.get(name, "").strip())}
+    filters = {
+        name: text for name in ("service", "instance", "actor", "until") if (text := query.get(name, "").strip())
+    }
+    params = {**filters, "before": query.get("before") or None}
+    options = [f"--{name}={params[name]}" for name in ("actor", "until", "before") if params.get(name)]
+    command = command_line("history", filters.get("service", ""), filters.get("instance", ""), options=options)
+    if "until" in filters:
+        params["until"] = str(end_of_second(filters["until"]))
     found = await api.read("history", **params, limit=200, collapse="true")
-    command = command_line("history", *params.values())
-    return PageContent({"found": found}, command, build_url("history", **params, collapse="true"))
+    return PageContent({"found": found, "filters": filters}, command, build_url("history", **params, collapse="true"))
 
 
 async def checks(api: ApiClient, query: QueryParams) -> PageContent:
@@ -169,10 +175,12 @@ async def locks(api: ApiClient, query: QueryParams) -> PageContent:
     selection = {"name": name} if name else {"prefix": prefix}
     position = {} if name else {"after": query.get("after") or None, "limit": PAGE_ROWS}
     found = await api.read("locks", **selection, **position)
-    events = (await api.read("locks/history", **selection, limit=EVENT_ROWS))["events"]
+    past = await api.read("locks/history", **selection, limit=EVENT_ROWS, before=query.get("before"))
     path = build_url("locks", **selection, **position)
     return PageContent(
-        {"name": name, "found": found, "events": events}, command_line("locks", name or prefix or ""), path
+        {"name": name, "found": found, "events": past["events"], "older": past.get("older")},
+        command_line("locks", name or prefix or ""),
+        path,
     )
 
 
@@ -188,8 +196,8 @@ async def keys(api: ApiClient, query: QueryParams) -> PageContent:
     """The keys and folders below a ``prefix``, without values, or the value of one ``key``."""
     if key := query.get("key"):
         entry = (await api.read("keys/get", key=key))["entry"]
-        events = (await api.read("keys/history", key=key, limit=EVENT_ROWS))["events"]
-        fields = {"key": key, "entry": entry, "events": events}
+        past = await api.read("keys/history", key=key, limit=EVENT_ROWS, before=query.get("before"))
+        fields = {"key": key, "entry": entry, "events": past["events"], "older": past.get("older")}
         return PageContent(fields, command_line("kv get", key), build_url("keys/get", key=key))
     prefix = query.get("prefix", "")
     fields = {"prefix": prefix, "folder": folder_of(prefix)}

@@ -9,7 +9,10 @@ from msgspec import Struct
 
 from artemis.api.service.access.auth import Principal
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.actor import Actor
 from artemis.errors import Unavailable
+from artemis.part import Command
+from artemis.transactions import Transaction
 
 
 class Deadline(Struct, frozen=True, gc=False):
@@ -90,3 +93,12 @@ class CallContext(Struct):
     describe: Callable[[], Mapping[str, object]] = dict
     """Returns the details of the call for the audit log. Batch writes set it before they propose, so it is also
     available when they raise."""
+
+    def actor_of(self, command: Command) -> Actor | None:
+        """The actor to propose with ``command``. Renewals and the reports of checks have none."""
+        steps = command.steps if isinstance(command, Transaction) else (command,)
+        if self.principal is not None:
+            for step in steps:
+                if not step.is_renewal:
+                    return self.principal.actor
+        return None

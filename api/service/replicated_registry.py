@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from artemis.auth.actor import Actor
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, NodeStatus, ServingStatus
 from artemis.deduplication import RequestId
@@ -42,10 +43,11 @@ class ReplicatedRegistry(Protocol):
         timeout_ms: int,
         extension_ms_max: int = 0,
         address: str | None = None,
+        actor: Actor | None = None,
     ) -> Awaitable[Outcome]:
         """Commit a command, and return the outcome of applying it on this node.
 
-        ``address``: IP address of the client, for the history.
+        ``address`` and ``actor``: IP address and identity of the client, for the history.
 
         Raises ``Unavailable``. The error is definite only if the proposal has not left this node.
         """

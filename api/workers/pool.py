@@ -32,6 +32,7 @@ from artemis.api.workers.shared_memory import (
     SEQUENCE,
     SharedMemory,
 )
+from artemis.auth.actor import Actor
 from artemis.auth.tokens import Token
 from artemis.commands import AnyCommand
 from artemis.consensus.members import ConfigChange
@@ -64,12 +65,18 @@ class NodeCalls:
         command: AnyCommand,
         request: RequestId | None,
         address: str | None,
+        actor: Actor | None,
         deadline: float,
         extension_ms_max: int,
     ) -> Awaitable[Outcome]:
         timeout_ms = self._timeout_ms(deadline, extension_ms_max)
         return self._node.propose(
-            command, request=request, timeout_ms=timeout_ms, extension_ms_max=extension_ms_max, address=address
+            command,
+            request=request,
+            timeout_ms=timeout_ms,
+            extension_ms_max=extension_ms_max,
+            address=address,
+            actor=actor,
         )
 
     def barrier(self, deadline: float, extension_ms_max: int) -> Awaitable[None]:

@@ -20,6 +20,7 @@ from artemis.api.service.context import Deadline
 from artemis.api.workers.channel import Channel, decoder
 from artemis.api.workers.messages import Position, Tick
 from artemis.api.workers.shared_memory import ALIVE_MS, REACHED_TICK, SEQUENCE, SharedMemory
+from artemis.auth.actor import Actor
 from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.members import ConfigChange
@@ -136,11 +137,12 @@ class Replica:
         timeout_ms: int,
         extension_ms_max: int = 0,
         address: str | None = None,
+        actor: Actor | None = None,
     ) -> Awaitable[Outcome]:
         if self._silent_s() > BEHIND_SECONDS:  # the client can then safely try another node
             raise Unavailable(SILENT, definite=True)
         left = Deadline(timeout_ms, None, extension_ms_max)
-        return self._call("propose", (command, request, address), _OUTCOME, left, writes=True)
+        return self._call("propose", (command, request, address, actor), _OUTCOME, left, writes=True)
 
     async def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         left = Deadline(timeout_ms, None, extension_ms_max)

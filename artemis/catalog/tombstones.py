@@ -7,10 +7,13 @@ many. The bounds are part of the log format.
 from __future__ import annotations
 
 from collections import OrderedDict
+from itertools import chain
 
 import msgspec
 
 from artemis import formats
+from artemis.attribution import stored_fields
+from artemis.auth.actor import Actor
 from artemis.leases.table import renewed_ms
 from artemis.machines import machine_of
 from artemis.model import Cause, InstanceKey, Record
@@ -36,6 +39,18 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """Lease time since the instance's last renewal or registration. 0 if it had no lease."""
     address: str | None
     """IP address of the client that unregistered the instance."""
+    revision: int = 0
+    """Revision of the removal, by which it keeps its place in the history. 0 before format 9."""
+    actor: Actor | None = None
+
+    def stored(self) -> tuple[object, ...]:
+        """The fields to encode. A tombstone from before format 9 keeps its bytes."""
+        return stored_fields(self) if self.revision else msgspec.structs.astuple(self)[:-2]
+
+    @property
+    def size(self) -> int:
+        """Size as it counts towards ``BYTES_MAX``."""
+        return len(_encoder.encode(self.stored()))
 
 
 class Loss(msgspec.Struct, frozen=True, gc=False):
@@ -65,7 +80,7 @@ class Tombstones(Part):
     def on_register(self, key: InstanceKey) -> None:
         self.losses.pop(key.service_id, None)
         if self.by_key and (tombstone := self.by_key.pop(key, None)) is not None:
-            self.size_bytes -= len(_encoder.encode(tombstone))
+            self.size_bytes -= tombstone.size
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         if state.log_format >= self.since_format:
@@ -74,7 +89,9 @@ class Tombstones(Part):
             ip = instance.ip
             if not ip and state.log_format >= formats.MACHINE_IN_TOMBSTONE:
                 ip = machine_of(instance) or ip
-            self._add(Tombstone(record.key, ip, cause, state.at_ms, silent_ms, state.address), instance.service_id)
+            revision = state.revision + 1 if state.log_format >= formats.REVISION_IN_TOMBSTONE else 0
+            tombstone = Tombstone(record.key, ip, cause, state.at_ms, silent_ms, state.address, revision, state.actor)
+            self._add(tombstone, instance.service_id)
 
     def _add(self, tombstone: Tombstone, spelling: str | None = None) -> None:
         service_id = tombstone.key.service_id
@@ -82,17 +99,18 @@ class Tombstones(Part):
         if tombstone.because in ("expired", "check-removed"):
             self.losses[service_id] = Loss(tombstone, spelling or service_id)
         self.by_key[tombstone.key] = tombstone
-        self.size_bytes += len(_encoder.encode(tombstone))
+        self.size_bytes += tombstone.size
         while len(self.by_key) > ROWS_MAX or self.size_bytes > BYTES_MAX:
             _, oldest = self.by_key.popitem(last=False)
             loss = self.losses.get(oldest.key.service_id)
             if loss is not None and loss.tombstone is oldest:
                 del self.losses[oldest.key.service_id]
-            self.size_bytes -= len(_encoder.encode(oldest))
+            self.size_bytes -= oldest.size
             self.complete_since_ms = max(self.complete_since_ms, oldest.at_ms)
 
     def freeze(self, state: State) -> Section:
-        return Section([(self.complete_since_ms, len(self.by_key)), *self.by_key.values()])
+        rows = map(Tombstone.stored, list(self.by_key.values()))
+        return Section(chain([(self.complete_since_ms, len(self.by_key))], rows))
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self.complete_since_ms, count = reader.row(tuple[int, int])

@@ -329,7 +329,8 @@ class Locks(Part):
             # An overdue session is about to expire, unless its renewal is still to come in this entry.
             if self._sessions.by_id[claim.session_id].deadline_ms <= state.expiry_clock_ms:
                 return False
-            self._grant(claim, state)
+            with state.acting_as(None):  # the command that is being applied may be that of another client
+                self._grant(claim, state)
         return True
 
     # Changing claims

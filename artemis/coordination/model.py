@@ -11,6 +11,8 @@ from zlib import crc32
 import msgspec
 from msgspec import Meta
 
+from artemis.attribution import actor_size
+from artemis.auth.actor import Actor
 from artemis.model import InstanceKey
 
 WAITERS_MAX = 1_000
@@ -164,11 +166,12 @@ class CoordinationEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, 
     """Empty for ``opened`` and ``closed``."""
     token: int = 0
     reason: RevocationReason | None = None
+    actor: Actor | None = None
 
     @property
     def size(self) -> int:
         """Size as it counts towards the bound of the ring."""
-        return 128 + len(self.session_name) + len(self.lock)
+        return 128 + len(self.session_name) + len(self.lock) + actor_size(self.actor)
 
 
 def primary_lock(service_id: str) -> str:

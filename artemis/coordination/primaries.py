@@ -11,20 +11,21 @@ former primary loses the tag at an earlier revision than the next one gains it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from zlib import crc32
 
 import msgspec
 
 from artemis import formats
+from artemis.auth.actor import Actor
 from artemis.catalog.part import Catalog
 from artemis.catalog.roles import PRIMARY_TAG, Election, Metadata
 from artemis.changes import ChangeHistory
 from artemis.coordination import holds
 from artemis.coordination.commands import MovePrimary, SetElection
 from artemis.coordination.locks import Locks
-from artemis.coordination.model import PRIMARY_PREFIX, elected_service, primary_lock
+from artemis.coordination.model import PRIMARY_PREFIX, CoordinationEvent, elected_service, primary_lock
 from artemis.coordination.sessions import Sessions
 from artemis.health.part import Health
 from artemis.model import Cause, Instance, InstanceKey, Record
@@ -171,14 +172,17 @@ class Primaries(Part):
             return
         changed += state.part(ChangeHistory).changed_in_entry(self.elections, state)
         events = self._sessions.events.since(state.revision_before_entry)
+        actors: dict[str, Actor | None] = {}
         if isinstance(events, Compacted):
             locks = self._locks.names.with_prefix(PRIMARY_PREFIX)
             changed += self.elections
         else:
             locks = [event.lock for event in events]
+            actors = _actors_by_lock(events)
         if changed or locks:
             for service_id in sorted({*changed, *filter(None, map(elected_service, locks))}):
-                self._review(service_id, state)
+                with state.acting_as(actors.get(primary_lock(service_id))):
+                    self._review(service_id, state)
 
     def _with_changed_holds(self) -> list[str]:
         """Services with a chosen primary whose held instances have changed. Only for format 8."""
@@ -282,6 +286,16 @@ class _ElectionLedger(Ledger):
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         return "quota" if len(state.part(Primaries).elections) + len(self.added) > ELECTIONS_MAX else None
+
+
+def _actors_by_lock(events: Iterable[CoordinationEvent]) -> dict[str, Actor | None]:
+    """Who has changed the tenures of each lock that elects a primary. None unless it was a single actor."""
+    actors: dict[str, Actor | None] = {}
+    for event in events:
+        if event.token and event.lock.startswith(PRIMARY_PREFIX):
+            is_same = actors.get(event.lock, event.actor) == event.actor
+            actors[event.lock] = event.actor if is_same else None
+    return actors
 
 
 def _checksum(service_id: str, election: Election) -> int:

@@ -13,6 +13,7 @@ from itertools import chain, islice
 
 from msgspec.structs import astuple, replace
 
+from artemis.attribution import stored_fields
 from artemis.coordination.commands import CloseSession, OpenSession, SetCoordinationQuota
 from artemis.coordination.model import Claim, CoordinationEvent, CoordinationQuota, EventType, Session
 from artemis.coordination.ties import Ties, is_broken
@@ -67,8 +68,10 @@ class Sessions(Part):
         """Publish an event of a session, and return its revision."""
         session = replace(self.by_id[session_id], revision=state.next_revision())
         self._replace(session)
-        details = () if claim is None else (claim.lock, claim.token, claim.revoked)
-        event = CoordinationEvent(state.revision, state.at_ms, kind, session_id, session.name, state.address, *details)
+        details = ("", 0, None) if claim is None else (claim.lock, claim.token, claim.revoked)
+        event = CoordinationEvent(
+            state.revision, state.at_ms, kind, session_id, session.name, state.address, *details, state.actor
+        )
         self.events.add(event, event.size)
         self.event_counts[kind] += 1
         return state.revision
@@ -200,7 +203,8 @@ class Sessions(Part):
         sessions = list(self.by_id.values())
         head = self.quota, self.longest_ttl_ms, len(sessions), self.events.oldest, len(self.events)
         rows = _rows(sessions, [session.deadline_ms for session in sessions])
-        return Section(chain([head, (self.revision, list(self._ties.to_review.items()))], rows, self.events.copy()))
+        events = map(stored_fields, self.events.copy())
+        return Section(chain([head, (self.revision, list(self._ties.to_review.items()))], rows, events))
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self.quota, self.longest_ttl_ms, count, oldest, event_count = reader.row(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from artemis.auth.actor import Actor
 from artemis.part import Command, Precondition
 
 SESSION_KEYS_MAX = 1_000
@@ -54,6 +55,7 @@ class KeysChanged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     """In order: an entry that was stored, or the name of a key that was deleted."""
     size: int
     """Size as it counts towards the bound of the ring."""
+    actor: Actor | None = None
 
 
 def event_size(writes: list[KeyEntry | str]) -> int:

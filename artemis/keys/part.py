@@ -11,6 +11,7 @@ from zlib import crc32
 import msgspec
 
 from artemis import formats
+from artemis.attribution import actor_size, stored_fields
 from artemis.coordination.locks import Locks
 from artemis.coordination.sessions import Sessions
 from artemis.keys.delays import LockDelays
@@ -240,7 +241,8 @@ class Keys(Part):
 
     def _publish(self, writes: list[KeyEntry | str], state: State) -> None:
         if writes:
-            change = KeysChanged(state.next_revision(), state.at_ms, state.address, tuple(writes), event_size(writes))
+            size = event_size(writes) + actor_size(state.actor)
+            change = KeysChanged(state.next_revision(), state.at_ms, state.address, tuple(writes), size, state.actor)
             self.changes.add(change, change.size)
             self.write_count += len(writes)
 
@@ -253,7 +255,8 @@ class Keys(Part):
         tombstones, delays = list(self.tombstones.by_name.values()), list(self.delays.until_ms.items())
         counts = len(self.by_name), len(self.changes), len(tombstones), len(delays)
         head = *counts, self.changes.oldest, self.restored_revision
-        return Section(chain([head], list(self.by_name.values()), self.changes.copy(), tombstones, delays))
+        changes = map(stored_fields, self.changes.copy())
+        return Section(chain([head], list(self.by_name.values()), changes, tombstones, delays))
 
     def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(tuple[int, int, int, int, int, int])

@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from artemis.auth.actor import Actor
 from artemis.machines import machine_of
 from artemis.model import Instance, InstanceKey, canonical
 from artemis.weights import DEFAULT_GROUP as DEFAULT_GROUP
@@ -53,6 +54,13 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
         )
 
 
+class AuthenticatedClient(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The IP address and the identity of a client. Since format 9."""
+
+    address: str
+    actor: Actor
+
+
 class Author(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """Who asked for a change, when, and why. Everything but the last two fields is stored as the client sent it."""
 
@@ -62,13 +70,29 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """Label of the change in the log, such as "create". Operations are logged under their own names instead."""
     reason: str | None = None
     extensions: str = "{}"
-    address: str = ""
-    """IP address of the client."""
+    client: str | AuthenticatedClient = ""
+    """IP address of the client, to which applying the command adds the actor of its proposal.
+
+    They share a field, so that an author without an actor has the bytes of earlier formats in all that contains it.
+    """
     at_ms: int = 0
     """Wall clock of the node that accepted the request, in milliseconds since 1970.
 
     Not the lease clock: it stops while a cluster is down or has no leases, and this log is kept for years.
     """
+
+    @property
+    def address(self) -> str:
+        return self.client if isinstance(self.client, str) else self.client.address
+
+    @property
+    def actor(self) -> Actor | None:
+        return None if isinstance(self.client, str) else self.client.actor
+
+    def with_actor(self, actor: Actor | None) -> Author:
+        """The author as it is stored for a proposal of ``actor``."""
+        client = self.address if actor is None else AuthenticatedClient(self.address, actor)
+        return msgspec.structs.replace(self, client=client)
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

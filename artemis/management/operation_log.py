@@ -47,6 +47,11 @@ class OperationLog:
         """Size of all rows, as it counts towards the bound."""
         return self._bytes
 
+    @property
+    def dropped_count(self) -> int:
+        """Number of rows that were dropped. Added to the index of a row, it gives a number that never changes."""
+        return sum(self._next_ids.values()) - len(self._next_ids) - len(self._rows)
+
     def write(self, subject: Subject, operation: str, by: Author, *, complete: bool | None = None) -> None:
         """Add a row with the next id of its kind."""
         row = LogRow(0, subject, operation, by, complete)

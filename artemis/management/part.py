@@ -196,7 +196,8 @@ class Management(Part):
             return Configured(state.revision)
         if self._writes_reserved(command):
             return Refused(state.revision, "reserved")
-        growth = sum(growth_max(edit, command.by) for edit in command.edits)
+        by = command.by.with_actor(state.actor)
+        growth = sum(growth_max(edit, by) for edit in command.edits)
         counted_growth = growth if state.log_format >= formats.MANAGEMENT_LIMIT_OF_RESULT else 0
         if growth and self.size_bytes + counted_growth > SIZE_BYTES_MAX:
             return Refused(state.revision, "quota")
@@ -209,12 +210,13 @@ class Management(Part):
         return self.routing.checksum_of(condition.service_id) == condition.checksum
 
     def plan(self, step: Manage, plan: Plan, state: State) -> RefusalReason | None:
-        plan.ledger(_GrowthLedger).growth += sum(growth_max(edit, step.by) for edit in step.edits)
+        by = step.by.with_actor(state.actor)
+        plan.ledger(_GrowthLedger).growth += sum(growth_max(edit, by) for edit in step.edits)
         return "reserved" if self._writes_reserved(step) else None
 
     def perform(self, step: Manage, state: State) -> Managed:
         self._follow_format(state)
-        effects, by = Effects(), step.by
+        effects, by = Effects(), step.by.with_actor(state.actor)
         for edit in step.edits:
             match edit:
                 case Begin():
@@ -268,7 +270,8 @@ class Management(Part):
             effects.services = dict.fromkeys(sorted(self.routing.logical.services))
             self._publish(effects, state)
             # The sweep checks whole services and machines, whatever their regions.
-            state.part(Sweep).start(list(self.operations), state, later=True)
+            with state.acting_as(None):
+                state.part(Sweep).start(list(self.operations), state, later=True)
 
     def _widen_targets(self, state: State) -> None:
         self._wide_targets = True

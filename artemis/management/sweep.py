@@ -9,9 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+from msgspec import Struct
 from msgspec.structs import astuple
 
 from artemis import formats
+from artemis.attribution import stored_fields
+from artemis.auth.actor import Actor
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.management.model import Target
 from artemis.model import Cause, Instance, InstanceKey, Record, canonical
@@ -34,6 +37,15 @@ def weight(record: Record | None) -> int:
     return 1 if record is None else 1 + len(record.encoded) // 512
 
 
+class _Row(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The sweep in a snapshot."""
+
+    units: dict[SweepUnit, None]
+    lease_ids: list[int]
+    queued: int
+    actor: Actor | None = None
+
+
 class Sweep(Part):
     """The part that queues services and machines whose records are still to be checked. True while there are any."""
 
@@ -47,6 +59,8 @@ class Sweep(Part):
         """The rest of the unit in progress, the next record last."""
         self.queued = 0
         """Number of units that were ever queued."""
+        self._actor: Actor | None = None
+        """The actor of the commands whose units are queued, if they all have the same."""
 
     def __len__(self) -> int:
         return len(self._units) + bool(self._lease_ids)
@@ -58,27 +72,40 @@ class Sweep(Part):
 
     def start(self, targets: Collection[Target], state: State, *, later: bool = False) -> None:
         """Hide or show the instances of canonical targets: now if the entry has room for that, else ``later``."""
+        if not targets:
+            return
+        # A record is compared with all pull-outs. So while the work of another actor is queued, either one may be the
+        # cause of its change, and only the operation log names them.
+        actor = state.actor if not self or self._actor == state.actor else None
         catalog = state.part(Catalog)
         if any(target.is_whole_zone for target in targets) and state.log_format >= formats.WIDE_TARGETS:
             # No index leads to the instances of a zone. Checking every local service covers all local targets.
             waiting = len(self._units)
             self._units.update(dict.fromkeys(catalog.index.ids()))
             self.queued += len(self._units) - waiting
+            self._actor = actor
             targets = [target for target in targets if state.reserved.region_of(target.service_id)]
         if state.log_format < self.since_format or (not later and _fits(targets, catalog, state)):
-            for record, instance in _matching(targets, catalog, workers=state.log_format >= formats.TARGET_ALIASES):
-                catalog.refresh(record, instance, _CAUSES, state)
+            with state.acting_as(actor):
+                for record, instance in _matching(targets, catalog, workers=state.log_format >= formats.TARGET_ALIASES):
+                    catalog.refresh(record, instance, _CAUSES, state)
             return
         for target in targets:
             if target.kind == "server" or catalog.copies.service(target.service_id) is not None:
                 unit = machine_bucket(target.name) if target.kind == "server" else target.service_id
                 self.queued += unit not in self._units
                 self._units[unit] = None
+                self._actor = actor
 
     def has_work(self, clock_ms: int) -> bool:
         return bool(self._units or self._lease_ids)
 
     def advance(self, state: State) -> None:
+        if self._units or self._lease_ids:
+            with state.acting_as(self._actor):
+                self._check_next_records(state)
+
+    def _check_next_records(self, state: State) -> None:
         room = SEARCHED_MAX // 2
         while room > 0 and (self._units or self._lease_ids):
             catalog = state.part(Catalog)
@@ -96,10 +123,11 @@ class Sweep(Part):
         return {"sweep_queued": self.queued, "sweep_units": len(self), "sweep_leases": len(self._lease_ids)}
 
     def freeze(self, state: State) -> Section:
-        return Section([(self._units.copy(), self._lease_ids.copy(), self.queued)])
+        row = _Row(self._units.copy(), self._lease_ids.copy(), self.queued, self._actor)
+        return Section([stored_fields(row)])
 
     def restore(self, reader: SectionReader, state: State) -> None:
-        self._units, self._lease_ids, self.queued = reader.row(tuple[dict[SweepUnit, None], list[int], int])
+        self._units, self._lease_ids, self.queued, self._actor = astuple(reader.row(_Row))
 
 
 def candidates(target: Target, catalog: Catalog, *, derived: bool = True, workers: bool = True) -> Sequence[Record]:

@@ -12,13 +12,14 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from artemis.auth.actor import Actor
 from artemis.catalog.alarms import Scope, covers, node_name_of
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.health.commands import CheckedRegistration, RegisterChecked, SetChecks
 from artemis.health.part import Health
 from artemis.leases.queues import LeaseLists
 from artemis.management.edits import End, Manage
-from artemis.management.model import Author, Target
+from artemis.management.model import AuthenticatedClient, Author, Target
 from artemis.management.part import Management
 from artemis.model import HIDING_VERDICTS, Instance, InstanceKey, Record
 from artemis.nodes.model import Description, NodeEntry, reference_to, url_of
@@ -40,8 +41,17 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown
     """Revision of the node's last change."""
     removals: tuple[tuple[Scope, int], ...] = ()
     """Instances in one of these scopes are removed if their lease id is below its number."""
-    address: str | None = None
-    """IP address of the client that asked for the last removal."""
+    client: str | AuthenticatedClient | None = None
+    """IP address of the client that asked for the last removal. As in ``Author.client``, it comes with an actor if
+    one has made all the changes that the job is for."""
+
+    @property
+    def address(self) -> str | None:
+        return (self.client.address or None) if isinstance(self.client, AuthenticatedClient) else self.client
+
+    @property
+    def actor(self) -> Actor | None:
+        return self.client.actor if isinstance(self.client, AuthenticatedClient) else None
 
 
 class SweepState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -88,10 +98,13 @@ class NodeSweep:
         waiting = self.state.waiting
         self.state.queued += name not in waiting
         job = replace(waiting.get(name) or Job(name, 0), revision=state.revision)
+        actor = state.actor if name not in waiting or job.actor == state.actor else None
+        address = job.address
         if removed is not None:
             removals = {**dict(job.removals), removed: self._catalog.leases.next_id}
-            job = replace(job, removals=tuple(removals.items()), address=state.address)
-        waiting[name] = job
+            job = replace(job, removals=tuple(removals.items()))
+            address = state.address
+        waiting[name] = replace(job, client=address if actor is None else AuthenticatedClient(address or "", actor))
 
     def advance(self, room: int, entry_of: Callable[[str], NodeEntry | None], state: State) -> int:
         """Visit records until ``room`` is used up. Returns what is left of it."""
@@ -105,7 +118,10 @@ class NodeSweep:
             room -= 1 if record is None else 1 + record.size // 512
             if record is not None and node_name_of(instance := record.instance) == own.current.name:
                 before = state.revision
-                self._visit(record, instance, own.current, entry_of(own.current.name), state)
+                # The record gets the node as it is now, which includes the changes of a job that is still waiting.
+                later = own.waiting.get(own.current.name, own.current)
+                with state.acting_as(later.actor if later.actor == own.current.actor else None):
+                    self._visit(record, instance, own.current, entry_of(own.current.name), state)
                 room -= CHANGE_WEIGHT * (state.revision - before)
             if not own.lease_ids:
                 own.current = None
@@ -147,7 +163,7 @@ def _remove(record: Record, address: str | None, state: State) -> None:
     state.part(Catalog).remove(record, "unregistered", state)
     row = management.operations.get(target)
     if row is not None and any(each.name == SERVICE_MAINTENANCE for each in row.operations):
-        by = Author(address=address or "", at_ms=state.at_ms)
+        by = Author(client=address or "", at_ms=state.at_ms)
         management.perform(Manage((End(target, SERVICE_MAINTENANCE),), by), state)
     state.address = None
 

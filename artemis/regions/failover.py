@@ -141,16 +141,17 @@ class Failover(Part):
     def execute(self, command: SetFailover, state: State) -> Configured | Refused:
         service_id = canonical(command.service_id)
         former = self.policies.get(service_id)
+        by = command.by.with_actor(state.actor)
         if command.regions:
             if reason := self._refusal(command, service_id):
                 return Refused(state.revision, reason)
-            self._set_policy(service_id, Policy(service_id, command.regions, command.min_up, command.by))
+            self._set_policy(service_id, Policy(service_id, command.regions, command.min_up, by))
         elif former is not None:
             self._set_policy(service_id, None)
         else:
             return Configured(state.revision)
         subject = FailoverChange(service_id, command.regions, command.min_up)
-        state.part(Management).log.write(subject, "set" if command.regions else "unset", command.by)
+        state.part(Management).log.write(subject, "set" if command.regions else "unset", by)
         if service_id == ALL_SERVICES:
             self._queue_all(command.regions)
         else:

@@ -83,7 +83,7 @@ def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyP
         console.register(f"service-{number}", "b")
     monkeypatch.setattr(traffic_routes, "ROWS_MAX", 2)
     assert "Showing the newest 2 of 3." in console.get("traffic").text
-    assert "Showing the newest 200 events. For older ones" in console.get("history").text
+    assert "Older events" in console.get("history").text
     assert "Showing" not in console.get("history", service="orders").text
 
 

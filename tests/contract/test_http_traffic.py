@@ -269,7 +269,7 @@ def test_a_list_that_is_cut_says_so(
         for module, bound in ((traffic_routes, "ROWS_MAX"), (watchers, "ROWS_MAX"), (reports, "FINDINGS_MAX")):
             monkeypatch.setattr(module, bound, most)
         assert tools.main(command.format(most=most).split()) == 0
-        assert capsys.readouterr().err == hint
+        assert capsys.readouterr().err.partition("For older events")[0] == hint
 
 
 def reasons(api: Api, query: str) -> list[str]:

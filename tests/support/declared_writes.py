@@ -34,7 +34,7 @@ ALL_WRITES = [*WRITES, CHANGE_MEMBERS, *ON_ONE_NODE]
 class Node:
     """A node in the state after ``SETUP``. It keeps its audit lines in memory."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, access=SETTINGS.access):
         numbers = count(1)
         monkeypatch.setattr(sessions, "uuid4", lambda: UUID(int=next(numbers)))
         monkeypatch.setattr(consul_coordination, "RETRY_S", 3_600)  # so that nothing waits for a leader
@@ -42,7 +42,7 @@ class Node:
         self.member, self._lines = self.cluster["n1"], []
         audit = SimpleNamespace(check=lambda: None, write=lambda _name, _outcome, fields: self._lines.append(fields))
         own = Token("admin", digest_of(b"of the tests"), "admin")
-        authorizer = Authorizer(self.member, SETTINGS.access, lambda: NOW_MS, own=own, audit=audit)
+        authorizer = Authorizer(self.member, access, lambda: NOW_MS, own=own, audit=audit)
         deployment = of_http_settings("n1", SETTINGS)
         deployment.reload = AsyncMock(return_value=ReloadResult(["allowed_hosts"], []))
         deployment.links = AsyncMock()  # accepts every invitation

@@ -13,6 +13,7 @@ from typing import Literal
 
 from artemis import snapshot
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.actor import Actor
 from artemis.commands import LOG_FORMAT, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange, apply_change, format_address, initial_configuration
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerStatus, ServingStatus
@@ -141,6 +142,7 @@ class LoopbackNode:
         timeout_ms: int,
         extension_ms_max: int = 0,
         address: str | None = None,
+        actor: Actor | None = None,
     ) -> Outcome:
         await self._delay(timeout_ms, extension_ms_max)
         if self.cluster.leader_id is None:
@@ -150,7 +152,7 @@ class LoopbackNode:
             raise Unavailable(f"no majority within {timeout_ms} ms", definite=False)
         self._seq += 1
         expires_at_ms = self.cluster.clock_ms + timeout_ms + min(self.allowance_ms, extension_ms_max)
-        proposal = Proposal(self.node_id, 1, self._seq, request, expires_at_ms, command, address)
+        proposal = Proposal(self.node_id, 1, self._seq, request, expires_at_ms, command, address, actor)
         index = self.cluster.order(proposal)
         outcomes = self.catch_up()
         while self.cluster.sweeps and (self._registry.sweep or self._registry.nodes.has_work(0)):

@@ -82,6 +82,7 @@ class Replica:
         self.grace_ms = 0
         self.epoch_ms = 0
         """Wall clock at the beginning of the lease clock. 0: entries are not dated."""
+        self.actor = None
         self.address: str | None = None
         """The client address of what ``propose`` proposes."""
         self._seq = 0
@@ -100,7 +101,7 @@ class Replica:
         if seq is None:
             self._seq += 1
             seq = self._seq
-        proposal = Proposal(origin, incarnation, seq, request, expires_at_ms, command, self.address)
+        proposal = Proposal(origin, incarnation, seq, request, expires_at_ms, command, self.address, self.actor)
         return self.entry(proposal)[0]
 
     def entry(self, *proposals: Proposal) -> list[Outcome | None]:

@@ -17,6 +17,7 @@ from artemis.api.protocols.admin.schemas import Millis, Truncated
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.history import ActorInfo
 from artemis.api.service.regions.failover import Effect
 from artemis.model import canonical
 from artemis.regions.commands import ALL_SERVICES
@@ -74,6 +75,7 @@ class ServiceFailover(Struct, kw_only=True):
     by: str | None = None
     reason: str | None = None
     at: Millis | None = None
+    actor: ActorInfo | UnsetType = UNSET
     in_use: Annotated[list[UsedRegion], Meta(description="The regions whose instances the service lists now.")]
 
 
@@ -131,6 +133,7 @@ class FailoverRoutes:
             by=policy.by.operator_id or None,
             reason=policy.by.reason,
             at=policy.by.at_ms,
+            actor=ActorInfo.of(policy.by.actor),
             in_use=in_use,
         )
 

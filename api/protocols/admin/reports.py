@@ -21,8 +21,9 @@ from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.common.bodies import Fields, report, to_fields
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.history import EventFilter, format_position, parse_position
 from artemis.api.service.reports.diagnosis import FINDINGS_MAX
-from artemis.api.service.reports.history import Event, HistoryQuery, OperatorEvent
+from artemis.api.service.reports.history import POSITION_LENGTH, Event, HistoryQuery, OperatorEvent
 from artemis.api.service.reports.inventory import (
     INSTANCE_COLUMNS,
     ROWS_MAX,
@@ -37,6 +38,7 @@ from artemis.api.service.reports.machines import MACHINE_COLUMNS
 from artemis.api.service.reports.sorting import Sort
 from artemis.api.service.text import is_blank, shown
 from artemis.api.service.validation import INT64_MAX
+from artemis.errors import InvalidInput
 from artemis.machines import canonical_address, machine_of
 from artemis.model import Instance, canonical
 
@@ -83,18 +85,26 @@ async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List what happened to instances, newest first."""
-    given = read_parameters(request.query, ("service", "instance", "since", "limit", "collapse", *READ_PARAMETERS))
+    names = ("service", "instance", "since", "until", "actor", "before", "limit", "collapse")
+    given = read_parameters(request.query, (*names, *READ_PARAMETERS))
     if "instance" in given and not given.get("service"):
         raise bad_request("service: is required with instance")
     since_ms = read_number(given, "since", 0, range(INT64_MAX + 1), " milliseconds since 1970")
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(ROWS_MAX + 1))
     service_id, instance_id = canonical(given.get("service")), canonical(given.get("instance"))
-    wanted = HistoryQuery(service_id, instance_id, since_ms, limit, _flag(given, "collapse"))
+    until_ms = read_number(given, "until", INT64_MAX, range(INT64_MAX + 1), " milliseconds since 1970")
+    try:
+        before = parse_position(given.get("before", ""), POSITION_LENGTH)
+    except InvalidInput as exc:
+        raise bad_request(exc.message) from exc
+    selected = EventFilter(until_ms, given.get("actor", ""), before)
+    wanted = HistoryQuery(service_id, instance_id, since_ms, limit, _flag(given, "collapse"), selected)
 
     async def query() -> Fields:
         found = await deps.layer.reports.history(wanted)
         events = list(map(_event_fields, found.events))
-        return {"completeSince": found.complete_since_ms, "events": events, "truncated": found.truncated}
+        older = to_fields({"older": format_position(found.older)})
+        return {"completeSince": found.complete_since_ms, "events": events, "truncated": found.truncated, **older}
 
     return await report(deps, request, query)
 

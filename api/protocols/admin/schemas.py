@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.protocols.common.watchers import Listener
+from artemis.api.service.history import ActorInfo
 from artemis.api.service.reports.health import HealthFinding
 from artemis.auth.tokens import TokenPermission
 from artemis.health.definitions import Outcome
@@ -36,6 +37,7 @@ class Order(Struct, kw_only=True):
     reason: str | None = None
     at: Millis
     until: Millis | None = None
+    actor: ActorInfo | UnsetType = UNSET
 
 
 class TargetFields(Struct):

@@ -23,6 +23,7 @@ from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_f
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
+from artemis.api.service.history import ActorInfo
 from artemis.api.service.traffic.service import PULL_OUT, UNTIL_MS_MAX, Intent
 from artemis.errors import InvalidInput
 from artemis.management.model import Operations, Target
@@ -212,6 +213,7 @@ class TrafficRoutes:
                 by=each.by.operator_id or None,
                 reason=each.by.reason,
                 at=each.by.at_ms,
+                actor=ActorInfo.of(each.by.actor),
                 until=None if each.until_ms is None else each.until_ms + offset_ms,
             )
             for each in stored.operations

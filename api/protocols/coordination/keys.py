@@ -9,6 +9,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec, parse_since, parse_topic
 from artemis.api.service.coordination.keys import KeyCondition, KeyResult
+from artemis.api.service.history import EventFilter, format_position, parse_position
 from artemis.coordination.commands import HoldsLock
 from artemis.keys.model import DeleteKey, DeletePrefix, KeyHasRevision, KeyOperation, PutKey
 
@@ -68,8 +69,12 @@ class KeyRoutes:
 
     async def history(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyHistoryQuery)
-        events = await self._keys.history(request.principal, parse_topic(query.prefix, "key", query.key), query.limit)
-        return self._codec.respond(schemas.KeyHistoryResponse(read.revision, events), read.level)
+        topic = parse_topic(query.prefix, "key", query.key)
+        wanted = EventFilter(query.until, query.actor, parse_position(query.before, length=2))
+        events, older = await self._keys.history(request.principal, topic, query.limit, wanted)
+        return self._codec.respond(
+            schemas.KeyHistoryResponse(read.revision, events, format_position(older)), read.level
+        )
 
 
 def _condition(sent: schemas.TransactionCondition, path: str) -> KeyCondition:

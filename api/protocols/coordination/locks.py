@@ -7,6 +7,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec, parse_since, parse_topic
+from artemis.api.service.history import EventFilter, format_position, parse_position
 from artemis.coordination.commands import Acquire, Detach, Release, Revoke
 
 
@@ -94,8 +95,11 @@ class LockRoutes:
     async def history(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.LockHistoryQuery)
         topic = parse_topic(query.prefix, "name", query.name)
-        events = await self._locks.history(request.principal, topic, query.limit)
-        return self._codec.respond(schemas.LockHistoryResponse(read.revision, events), read.level)
+        wanted = EventFilter(query.until, query.actor, parse_position(query.before, length=1))
+        events, older = await self._locks.history(request.principal, topic, query.limit, wanted)
+        return self._codec.respond(
+            schemas.LockHistoryResponse(read.revision, events, format_position(older)), read.level
+        )
 
 
 class PrimaryRoutes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.views import (
@@ -35,6 +35,10 @@ Attempt = Annotated[
 WaitMs = Annotated[Count, Meta(description="How long to wait, in milliseconds; at most `watch_wait_ms_max`.")]
 PageLimit = Annotated[int, Meta(ge=1, le=limits.PAGE_ROWS_MAX, description="Maximum number of results.")]
 After = Annotated[str, Meta(description="Continue after this name, from the previous page.")]
+Until = Annotated[Count, Meta(description="Only events up to this time, in milliseconds since 1970-01-01 UTC.")]
+ActorName = Annotated[str, Meta(description="Only changes by this token, or by this subject of a JWT.")]
+Before = Annotated[str, Meta(description="The `older` value of the previous page.")]
+Older = Annotated[str, Meta(description="The `before` of the next page. Absent on the last page.")]
 Prefix = Annotated[str, Meta(description="Only names that start with this text.")]
 Exact = Annotated[str, Meta(description="Only this name. Cannot be combined with `prefix`.")]
 SinceText = Annotated[str, Meta(description="The last revision that was seen, or `now`.")]
@@ -141,6 +145,9 @@ class LockHistoryQuery(Request, frozen=True):
     prefix: Prefix | None = None
     name: Exact | None = None
     limit: PageLimit = 100
+    until: Until | None = None
+    actor: ActorName = ""
+    before: Before = ""
 
 
 class ClaimResponse(Struct):
@@ -172,6 +179,7 @@ class LocksResponse(Struct):
 class LockHistoryResponse(Struct):
     revision: Revision
     events: list[LockEvent]
+    older: Older | UnsetType = UNSET
 
 
 # Primaries
@@ -270,6 +278,9 @@ class KeyHistoryQuery(Request, frozen=True):
     prefix: Prefix | None = None
     key: Exact | None = None
     limit: PageLimit = 100
+    until: Until | None = None
+    actor: ActorName = ""
+    before: Before = ""
 
 
 class FailedCondition(Struct):
@@ -305,6 +316,7 @@ class KeyChangesResponse(Struct):
 class KeyHistoryResponse(Struct):
     revision: Revision
     events: list[KeyEvent]
+    older: Older | UnsetType = UNSET
 
 
 class CoordinationFault(Struct, omit_defaults=True):

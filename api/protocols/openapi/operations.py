@@ -265,6 +265,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "The newest events first. All changes since `complete_since` are known.",
                 complete_since=admin.Millis,
                 events=list[schemas.Event],
+                older=schemas.described(str, "The `before` of the next page. Absent on the last page."),
                 truncated=admin.Truncated,
             ),
             {
@@ -281,7 +282,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 ],
                 "truncated": False,
             },
-            ("service", "instance", "history:since", "limit", "collapse", *_READ),
+            ("service", "instance", "history:since", "until", "actor", "before", "limit", "collapse", *_READ),
         ),
         DocumentedOperation(
             "explain",

@@ -15,6 +15,7 @@ from artemis.api.service.coordination.views import KeyChange, KeyEvent, KeyInfo
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.discovery.watches import Since, WatchService
 from artemis.api.service.errors import PermissionDenied, WatchCompacted
+from artemis.api.service.history import EventFilter, Position
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.writes.commit import commit
@@ -166,23 +167,25 @@ class KeyService:
                 pending = keys.names.with_prefix(prefix, after, limit + 1)[::-1]
         return page
 
-    async def history(self, principal: Principal | None, topic: Topic, limit: int) -> list[KeyEvent]:
-        """The last retained writes of some keys, the oldest first."""
+    async def history(
+        self, principal: Principal | None, topic: Topic, limit: int, wanted: EventFilter
+    ) -> tuple[list[KeyEvent], Position | None]:
+        """The last retained writes of some keys, the oldest first, and where the page of older ones starts."""
         self._check_read(principal, topic)
         found: list[KeyEvent] = []
+        oldest = None
         slicer = Slicer()
         for change in reversed(self._node.registry.keys.changes.copy()):
-            for write in reversed(change.writes):
-                if isinstance(write, str):
-                    if topic.covers(write):
-                        found.append(KeyEvent(change.revision, change.at_ms, "delete", write, None, change.address))
-                elif topic.covers(write.key):
-                    size = len(write.value)
-                    found.append(KeyEvent(change.revision, change.at_ms, "put", write.key, size, change.address))
-                if len(found) == limit:
-                    return found[::-1]
+            for index in reversed(range(len(change.writes))):
+                write = change.writes[index]
+                key = write if isinstance(write, str) else write.key
+                if topic.covers(key) and wanted.matches((change.revision, index), change.at_ms, change.actor):
+                    if len(found) == limit:
+                        return found[::-1], oldest
+                    found.append(KeyEvent.of(change, write))
+                    oldest = change.revision, index
                 await slicer.spend()
-        return found[::-1]
+        return found[::-1], None
 
     async def watch(self, call: CallContext, topic: Topic, since: Since, wait: Wait) -> tuple[list[KeyChange], int]:
         """The changes of some keys after revision ``since``, and the revision up to which they are complete.

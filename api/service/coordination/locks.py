@@ -10,9 +10,10 @@ from artemis.api.service.access.auth import Authorizer, Principal
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.sessions import SessionService
-from artemis.api.service.coordination.views import ClaimInfo, LockEvent, LockInfo
+from artemis.api.service.coordination.views import ClaimInfo, EventActor, LockEvent, LockInfo
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.errors import PermissionDenied, SessionNotFound
+from artemis.api.service.history import EventFilter, Position
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.api.service.text import shown
@@ -160,16 +161,22 @@ class LockService:
                 claim_count += len(found[-1].holders) + len(found[-1].waiters)
         return found, False
 
-    async def history(self, principal: Principal | None, topic: Topic, limit: int) -> list[LockEvent]:
-        """The last retained events of the tenures of some locks, the oldest first."""
+    async def history(
+        self, principal: Principal | None, topic: Topic, limit: int, wanted: EventFilter
+    ) -> tuple[list[LockEvent], Position | None]:
+        """The last retained events of the tenures of some locks, the oldest first, and where older ones start."""
         permitted = tuple(self._permitted(principal, topic.name))
         found: list[LockEvent] = []
         async for events in slices(self._node.registry.sessions.events.copy()[::-1]):
             for event in filter(attrgetter("token"), events):  # the other events concern sessions and waiters
-                if len(found) < limit and topic.covers(event.lock) and event.lock.startswith(permitted):
+                is_selected = topic.covers(event.lock) and event.lock.startswith(permitted)
+                if is_selected and wanted.matches((event.revision,), event.at_ms, event.actor):
+                    if len(found) == limit:
+                        return found[::-1], (found[-1].revision,)
+                    actor = EventActor.of(event.actor)
                     tenure = event.session_id, event.session_name, event.token, event.reason, event.address
-                    found.append(LockEvent(event.revision, event.at_ms, event.lock, event.type, *tenure))
-        return found[::-1]
+                    found.append(LockEvent(event.revision, event.at_ms, event.lock, event.type, *tenure, actor))
+        return found[::-1], None
 
     def _permitted(self, principal: Principal | None, prefix: str) -> list[str]:
         """Sorted, disjoint prefixes that cover the names with ``prefix`` that ``principal`` may see."""

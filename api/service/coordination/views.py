@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.api.service.history import ActorInfo
 from artemis.coordination.model import Claim, ClaimState, EventType, RevocationReason
-from artemis.keys.model import KeyEntry
+from artemis.keys.model import KeyEntry, KeysChanged
 
 _INT64 = {"format": "int64"}
 Revision = Annotated[int, Meta(extra_json_schema=_INT64)]
@@ -73,6 +74,11 @@ class LockInfo(Struct):
     waiter_count: int
 
 
+# A class of its own for the OpenAPI document: these routes send null where the others omit a field.
+class EventActor(ActorInfo, frozen=True):
+    """Who changed a lock or a key, as the node has verified it."""
+
+
 class LockEvent(Struct, gc=False):
     """The beginning, revocation or end of a tenure."""
 
@@ -85,6 +91,7 @@ class LockEvent(Struct, gc=False):
     token: FencingToken
     reason: RevocationReason | None
     address: str | None
+    actor: EventActor | UnsetType = UNSET
 
 
 class PrimaryInfo(Struct):
@@ -135,3 +142,11 @@ class KeyEvent(Struct, gc=False):
     key: str
     size: int | None
     address: str | None
+    actor: EventActor | UnsetType = UNSET
+
+    @classmethod
+    def of(cls, change: KeysChanged, write: KeyEntry | str) -> KeyEvent:
+        actor = EventActor.of(change.actor)
+        if isinstance(write, str):
+            return cls(change.revision, change.at_ms, "delete", write, None, change.address, actor)
+        return cls(change.revision, change.at_ms, "put", write.key, len(write.value), change.address, actor)

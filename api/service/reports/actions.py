@@ -18,7 +18,7 @@ from artemis.weights import CANARY, WeightedGroup, is_hundred_percent, weights_b
 RuleEventName = Literal["rule-changed", "rule-staged", "rule-released", "rule-rolled-back", "rule-deleted"]
 
 ROWS_MAX = 20_000
-"""The newest rows of the operation log that are searched."""
+"""The newest rows of the operation log that are searched first."""
 EFFECT_WINDOW_MS = 30_000
 """How far apart an action and its changes may be: they are timed by different nodes, and a sweep takes a while."""
 CANDIDATES_MAX = 20
@@ -41,6 +41,8 @@ class Action:
 
     rows: list[LogRow]
     rule: RouteRule | None
+    index: int
+    """Of its first row in the log."""
     weights: dict[tuple[str, int], int] = field(default_factory=dict)
     """The weights that it wrote, by group name and id."""
     released: set[int] = field(default_factory=set)
@@ -81,11 +83,11 @@ class Actions:
         self.found: list[Action] = []
         self._by_target: dict[tuple[Target, bool], list[Action]] = {}
 
-    def add(self, row: LogRow, rule: RouteRule | None) -> Action:
+    def add(self, index: int, row: LogRow, rule: RouteRule | None) -> Action:
         """Add the next row of the log, which is about ``rule`` or else about a target."""
         action = self.found[-1] if self.found else None
         if action is None or not _continues(action, row, rule):
-            self.found.append(action := Action([], rule))
+            self.found.append(action := Action([], rule, index))
         action.rows.append(row)
         if (target := _target_of(row)) is not None:
             same = self._by_target.setdefault((target.canonical, bool(row.complete)), [])
@@ -99,6 +101,8 @@ class Actions:
         targets = self._management.targets(change.instance, change.key)
         ending = change.because == "brought-back"
         candidates = [action for target in targets for action in self._by_target.get((target, ending), ())]
+        if change.actor is not None:
+            candidates = [action for action in candidates if action.rows[0].by.actor == change.actor]
         nearest = min(candidates, key=lambda action: abs(action.rows[0].by.at_ms - at_ms), default=None)
         if nearest is None or abs(nearest.rows[0].by.at_ms - at_ms) > EFFECT_WINDOW_MS:
             return False
@@ -106,26 +110,38 @@ class Actions:
         return True
 
 
-async def collect_actions(registry: Registry, log: Sequence[LogRow], since_ms: int) -> Actions:
-    """The actions on targets and route rules in ``log``, from shortly before ``since_ms`` on."""
+async def collect_actions(
+    registry: Registry, log: Sequence[LogRow], start: int, service_id: str, since_ms: int, until_ms: int
+) -> Actions:
+    """The actions on targets and route rules in ``log[start:]`` that are in or near a period.
+
+    With a canonical ``service_id``, those on other services are left out.
+    """
     routing, actions = registry.management.routing, Actions(registry)
     rules = {rule.id: rule async for chunk in slices(list(routing.rules.values())) for rule in chunk}
     names = {each.id: each.key.name async for chunk in slices(list(routing.groups.values())) for each in chunk}
-    async for rows in slices(log[-ROWS_MAX:], MEDIUM_BATCH_SIZE):
-        for row in rows:
-            subject = row.subject
-            if row.by.at_ms < since_ms - EFFECT_WINDOW_MS:
+    # An action competes for a change with the actions on the other side of that change.
+    period = range(since_ms - 2 * EFFECT_WINDOW_MS, until_ms + 2 * EFFECT_WINDOW_MS + 1)
+    async for rows in slices(log[start:], MEDIUM_BATCH_SIZE):
+        for index, row in enumerate(rows, start):
+            if row.by.at_ms not in period:
                 continue
+            subject = row.subject
+            rule = None
             if isinstance(subject, RouteRule):
-                actions.add(row, subject)
+                rule = subject
             elif isinstance(subject, LinkChange):
-                action = actions.add(row, rules[subject.rule_id])
+                rule = rules[subject.rule_id]
+            about = rule or _target_of(row)
+            if about is None or (service_id and canonical(about.service_id) not in ("", service_id)):
+                continue
+            action = actions.add(index, row, rule)
+            if isinstance(subject, LinkChange):
                 if subject.weight is not None:
                     action.weights[names[subject.group_id], subject.group_id] = subject.weight
                 else:
                     action.released.add(subject.group_id)
-            elif _target_of(row) is not None:
-                actions.add(row, None)
+        start += len(rows)
     return actions
 
 

@@ -13,6 +13,7 @@ from artemis.api.service.discovery.omissions import explain_omission
 from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable, State
 from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.endpoints import address_of
+from artemis.api.service.history import actor_suffix
 from artemis.api.service.registration.input_warnings import warnings_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.spelling import closest_name
@@ -294,7 +295,8 @@ class Diagnosis:
             "zone": f"Its zone {target.zone_id!r}" + (", for all services," if target.is_whole_zone else ""),
             "group": f"Its group {target.name!r}",
         }[target.kind]
-        text = f"{what} was pulled out by {by.operator_id or 'somebody'} at {_format_time(by.at_ms)}"
+        who = (by.operator_id or "somebody") + actor_suffix(by.actor)
+        text = f"{what} was pulled out by {who} at {_format_time(by.at_ms)}"
         if operation.name != PULL_OUT:
             text += f" for {operation.name!r}"
         if operation.until_ms is not None:
@@ -314,6 +316,7 @@ class Diagnosis:
                     continue
                 if key in newer:
                     by = f" from {newer[key].address}" if newer[key].address else ""
+                    by += actor_suffix(newer[key].actor)
                     moves[key] = (
                         f"{_address(change.instance)}: another one registered{by} at {_format_time(newer[key].at_ms)}."
                     )
@@ -370,7 +373,7 @@ class Diagnosis:
             elif row.because == "check-removed":
                 text = f"It was removed at {ended}, because a check had been failing for its remove_after_ms."
             else:
-                text = f"It was unregistered at {ended} by {row.address or 'its owner'}."
+                text = f"It was unregistered at {ended} by {row.address or 'its owner'}{actor_suffix(row.actor)}."
             findings[key] = Finding(cast(FindingCode, row.because), text, key)
         return list(findings.values())
 

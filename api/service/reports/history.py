@@ -5,21 +5,35 @@ It merges three sources with different retention:
 - the change log, which is short (``artemis.changes``),
 - the last removal of each instance that is not registered now (``artemis.catalog.tombstones``),
 - the operation log, which is long (``artemis.management.operation_log``).
+
+Events are ordered by their time, then by their source and their number in it. The times come from the clocks of
+different nodes, so no source is sorted by them, and every page has to consider all rows.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from heapq import heappush, heappushpop
 from operator import attrgetter
 from typing import Literal, NamedTuple, TypeVar
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, msgpack
 
 from artemis.api.service.checks.text import verdict_text
 from artemis.api.service.clock import WallClock
-from artemis.api.service.reports.actions import ROWS_MAX, Action, Actions, RuleEventName, collect_actions
+from artemis.api.service.history import ActorInfo, EventFilter, Position
+from artemis.api.service.reports.actions import (
+    EFFECT_WINDOW_MS,
+    ROWS_MAX,
+    Action,
+    RuleEventName,
+    collect_actions,
+)
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, weight
 from artemis.api.service.traffic.service import PULL_OUT
+from artemis.api.service.validation import INT64_MAX
+from artemis.auth.actor import Actor
 from artemis.catalog.tombstones import Tombstone
 from artemis.changes import IMPORTED, LOCAL, Change, InstanceChange
 from artemis.machines import canonical_address, machine_of
@@ -36,6 +50,10 @@ PolicyEventName = Literal["policy-set", "policy-deleted"]
 EventName = Literal["registered", "changed", "removed", "pull-out", "bring-back", RuleEventName, PolicyEventName, Cause]
 R = TypeVar("R")
 
+POSITION_LENGTH = 3
+# The second number of a position. Within one millisecond, an action is older than its effects.
+_LOG_ROW, _OLD_TOMBSTONE, _REVISION = range(3)
+
 
 class HistoryQuery(NamedTuple):
     """Selects events. The ids are canonical, and an empty one matches everything."""
@@ -46,6 +64,11 @@ class HistoryQuery(NamedTuple):
     limit: int
     collapse: bool = False
     """One event for each action of an operator, instead of one for each row and instance that it changed."""
+    filter: EventFilter = EventFilter()
+
+    def selects(self, key: InstanceKey) -> bool:
+        """Whether the query selects the instance with this key."""
+        return self.service_id in ("", key.service_id) and self.instance_id in ("", key.instance_id)
 
     def matches(self, service_id: str, instance_id: str) -> bool:
         """Whether the query selects an instance. Its ids may be in any case."""
@@ -69,6 +92,7 @@ class InstanceEvent(NamedTuple):
     in_traffic: bool
     detail: str | UnsetType = UNSET
     """The verdicts of the instance's checks, if they caused the event."""
+    actor: ActorInfo | UnsetType = UNSET
 
 
 class OperatorEvent(NamedTuple):
@@ -83,6 +107,7 @@ class OperatorEvent(NamedTuple):
     address: str | None
     instances: int | UnsetType = UNSET
     """How many instances left or entered lookups. Only in a collapsed history, while it has their changes."""
+    actor: ActorInfo | UnsetType = UNSET
 
 
 class RuleEvent(NamedTuple):
@@ -97,6 +122,7 @@ class RuleEvent(NamedTuple):
     reason: str | None
     address: str | None
     instances: int | UnsetType = UNSET
+    actor: ActorInfo | UnsetType = UNSET
 
 
 class PolicyEvent(NamedTuple):
@@ -109,6 +135,7 @@ class PolicyEvent(NamedTuple):
     by: str
     reason: str | None
     address: str | None
+    actor: ActorInfo | UnsetType = UNSET
 
 
 Event = InstanceEvent | OperatorEvent | RuleEvent | PolicyEvent
@@ -121,6 +148,8 @@ class History(NamedTuple):
     truncated: bool
     complete_since_ms: int
     """The time from which every change is known; 0 if none was dropped yet."""
+    older: Position | None
+    """Where the next page starts, if there is one."""
 
 
 class _Places(NamedTuple):
@@ -137,6 +166,54 @@ class _Places(NamedTuple):
         self.configured_ids.add(configured_id(instance))
 
 
+class _Page:
+    """The newest events that were offered to it: one more than the limit, to tell whether there are others."""
+
+    def __init__(self, query: HistoryQuery) -> None:
+        self._query = query
+        self.heap: list[tuple[Position, Event]] = []
+        self.earliest_ms = query.since_ms
+        """No earlier event can be on the page. It rises once the page is full."""
+        self.latest_ms = INT64_MAX if query.filter.until_ms is None else query.filter.until_ms
+        if query.filter.before is not None:
+            self.latest_ms = min(self.latest_ms, query.filter.before[0])
+
+    async def search(
+        self,
+        rows: Sequence[R],
+        time_of: Callable[[R], int],
+        identify: Callable[[int, R], tuple[int, int, Actor | None]],
+        event_of: Callable[[R], Event | None],
+    ) -> None:
+        """Offer the events of ``rows``. ``identify`` maps an index and its row to source, number and actor."""
+        slicer = Slicer(MEDIUM_BATCH_SIZE)
+        # The newest first, so that the page soon is full and the remaining chunks are skipped by their times.
+        for start in reversed(range(0, len(rows), MEDIUM_BATCH_SIZE)):
+            times = list(map(time_of, rows[start : start + MEDIUM_BATCH_SIZE]))
+            await slicer.spend(1 + len(times) // 16)
+            if max(times) < self.earliest_ms or min(times) > self.latest_ms:
+                continue
+            for index, at_ms in reversed(list(enumerate(times, start))):
+                source, number, actor = identify(index, rows[index])
+                position = at_ms, source, number
+                if self._wants(position, actor) and (event := event_of(rows[index])) is not None:
+                    self._add(position, event)
+                await slicer.spend(weight(rows[index]))
+
+    def _wants(self, position: Position, actor: Actor | None) -> bool:
+        if len(self.heap) > self._query.limit and position < self.heap[0][0]:
+            return False
+        return position[0] >= self.earliest_ms and self._query.filter.matches(position, position[0], actor)
+
+    def _add(self, position: Position, event: Event) -> None:
+        if len(self.heap) > self._query.limit:
+            heappushpop(self.heap, (position, event))
+        else:
+            heappush(self.heap, (position, event))
+        if len(self.heap) > self._query.limit:
+            self.earliest_ms = self.heap[0][1].at
+
+
 async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery) -> History:
     """Search the applied state. The caller has waited for the consistency that it needs."""
     sources = LOCAL if registry.reserved.region_of(query.service_id) is None else IMPORTED
@@ -144,34 +221,110 @@ async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery
     complete_since_ms = 0
     if registry.oldest_revision(sources):
         complete_since_ms = _time_of(changes[0], offset_ms) if changes else clock.now_ms()
-    events = await _events(query, registry, changes, offset_ms)
-    return History(events[: query.limit], len(events) > query.limit, complete_since_ms)
+    page = await _Search(registry, query, offset_ms).run(changes)
+    newest = sorted(page.heap, reverse=True)[: query.limit]
+    truncated = len(page.heap) > query.limit
+    older = newest[-1][0] if truncated and newest else None
+    return History([event for _, event in newest], truncated, complete_since_ms, older)
 
 
-async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Change], offset_ms: int) -> list[Event]:
-    """The newest ``limit`` events, and at least one more if there are others."""
-    # Copies, because the registry changes between slices.
-    ended, log = list(registry.tombstones.by_key.values()), registry.management.log.rows()
-    view = registry.whole_service(query.service_id) if query.service_id else None
-    records = () if view is None else view.all_records
-    seen: set[InstanceKey] = set()
-    places = _Places(set(), set(), set())
-    actions = await collect_actions(registry, log, query.since_ms) if query.collapse else Actions(registry)
-    async for chunk in slices(records, MEDIUM_BATCH_SIZE):
-        for record in chunk:
-            if query.instance_id in ("", record.instance_id):
-                places.add(record.instance)
+class _Search:
+    """One query. It works on copies of the sources, because the registry changes between slices."""
 
-    def of_change(change: Change) -> Event | None:
-        if change.type == "reload" or not query.matches(change.service_id, change.key.instance_id):
-            return None
+    def __init__(self, registry: Registry, query: HistoryQuery, offset_ms: int) -> None:
+        self._registry = registry
+        self._query = query
+        self._offset_ms = offset_ms
+        self._log = registry.management.log.rows()
+        self._dropped_rows = registry.management.log.dropped_count
+        self._changes: list[InstanceChange] = []
+        self._tombstones: list[Tombstone] = []
+        self._places = _Places(set(), set(), set())
+
+    async def run(self, changes: Sequence[Change]) -> _Page:
+        await self._select_instances(changes)
+        if not self._query.collapse:
+            page = _Page(self._query)
+            await self._search_instances(page, self._changes)
+            await self._search_log(page, lambda row: _operation(row, self._query, self._places))
+            return page
+
+        # Grouping rows into actions is slow, and the newest rows usually fill the page.
+        start = max(0, len(self._log) - ROWS_MAX)
+        page = await self._collapsed(start)
+        async for rows in slices(self._log[:start]):
+            if max(row.by.at_ms for row in rows) >= page.earliest_ms - EFFECT_WINDOW_MS:
+                return await self._collapsed(0)
+        return page
+
+    async def _select_instances(self, changes: Sequence[Change]) -> None:
+        """Find the changes, tombstones and places of the query's instances. These are the same for every page."""
+        query = self._query
+        tombstones = list(self._registry.tombstones.by_key.values())
+        view = self._registry.whole_service(query.service_id) if query.service_id else None
+        records = () if view is None else view.all_records
+
+        deleted: set[InstanceKey] = set()
+        async for chunk in slices(changes):
+            selected = [each for each in chunk if each.type != "reload" and query.selects(each.key)]
+            deleted.update(each.key for each in selected if each.type == "delete")
+            self._changes += selected
+        async for rows in slices(tombstones):
+            # While the change log has a removal, it is shown from there.
+            self._tombstones += [row for row in rows if query.selects(row.key) and row.key not in deleted]
+
+        if not query.service_id or not self._log:
+            return
+        async for registered in slices(records, MEDIUM_BATCH_SIZE):
+            for record in registered:
+                if query.instance_id in ("", record.instance_id):
+                    self._places.add(record.instance)
+        async for changed in slices(self._changes, MEDIUM_BATCH_SIZE):
+            for change in changed:
+                self._places.add(change.instance)
+        async for rows in slices(self._tombstones, MEDIUM_BATCH_SIZE):
+            self._places.machines.update(canonical_address(row.ip or "") for row in rows)
+
+    async def _collapsed(self, start: int) -> _Page:
+        """The page with one event for each action in the operation log, from the index ``start`` on."""
+        query = self._query
+        page = _Page(query)
+        actions = await collect_actions(
+            self._registry, self._log, start, query.service_id, page.earliest_ms, page.latest_ms
+        )
+        changes = self._changes
+        if actions.found:
+            changes = []
+            async for chunk in slices(self._changes, MEDIUM_BATCH_SIZE):
+                changes += [each for each in chunk if not actions.absorb(each, self._time_of(each))]
+        await self._search_instances(page, changes)
+        await page.search(
+            actions.found,
+            lambda action: action.rows[0].by.at_ms,
+            lambda _, action: self._identify_row(action.index, action.rows[0]),
+            lambda action: _action(action, query, self._places),
+        )
+        if not self._registry.reserved.region_of(query.service_id):  # no policy applies to an import
+            await self._search_log(page, lambda row: _policy(row, query))
+        return page
+
+    async def _search_instances(self, page: _Page, changes: Sequence[InstanceChange]) -> None:
+        await page.search(changes, self._time_of, lambda _, each: (_REVISION, each.revision, each.actor), self._change)
+        await page.search(self._tombstones, attrgetter("at_ms"), lambda _, row: _identify_tombstone(row), _removal)
+
+    async def _search_log(self, page: _Page, event_of: Callable[[LogRow], Event | None]) -> None:
+        await page.search(self._log, attrgetter("by.at_ms"), self._identify_row, event_of)
+
+    def _identify_row(self, index: int, row: LogRow) -> tuple[int, int, Actor | None]:
+        return _LOG_ROW, self._dropped_rows + index, row.by.actor
+
+    def _time_of(self, change: InstanceChange) -> int:
+        return _time_of(change, self._offset_ms)
+
+    def _change(self, change: InstanceChange) -> InstanceEvent:
         instance = change.instance
-        seen.add(change.key)
-        places.add(instance)
-        if actions.absorb(change, _time_of(change, offset_ms)):
-            return None
         return InstanceEvent(
-            _time_of(change, offset_ms),
+            self._time_of(change),
             change.because or _WITHOUT_CAUSE[change.type],
             instance.region_id,
             instance.zone_id,
@@ -181,41 +334,22 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
             change.address,
             in_traffic=change.listed,
             detail=_detail_of(change),
+            actor=ActorInfo.of(change.actor),
         )
 
-    def of_end(row: Tombstone) -> Event | None:
-        if not query.matches(row.key.service_id, row.key.instance_id):
-            return None
-        places.machines.add(canonical_address(row.ip or ""))
-        key = row.key
-        if key in seen:  # the change log still has this removal
-            return None
-        ids = key.region_id, UNSET, key.service_id, key.instance_id
-        return InstanceEvent(row.at_ms, row.because, *ids, row.ip, row.address, in_traffic=False)
 
-    found = await _newest(changes, of_change, query)
-    found += await _newest(ended, of_end, query)
-    if query.collapse:
-        found += await _newest(actions.found, lambda action: _action(action, query, places), query)
-        if not registry.reserved.region_of(query.service_id):  # no policy applies to an import
-            found += await _newest(log[-ROWS_MAX:], lambda row: _policy(row, query), query)
-    else:
-        found += await _newest(log, lambda row: _operation(row, query, places), query)
-    found.sort(key=attrgetter("at"), reverse=True)
-    return found
+def _identify_tombstone(row: Tombstone) -> tuple[int, int, Actor | None]:
+    """A tombstone takes the position of its change, which may leave the change log between two pages."""
+    if row.revision:
+        return _REVISION, row.revision, row.actor
+    # Before log format 9, only their keys tell the tombstones of one millisecond apart.
+    return _OLD_TOMBSTONE, int.from_bytes(blake2b(msgpack.encode(row.key), digest_size=7).digest()), None
 
 
-async def _newest(rows: Sequence[R], event_of: Callable[[R], Event | None], query: HistoryQuery) -> list[Event]:
-    found: list[Event] = []
-    slicer = Slicer(MEDIUM_BATCH_SIZE)
-    for row in reversed(rows):
-        event = event_of(row)
-        if event is not None:
-            if event.at < query.since_ms or len(found) > query.limit:
-                break
-            found.append(event)
-        await slicer.spend(weight(row))
-    return found
+def _removal(row: Tombstone) -> InstanceEvent:
+    ids = row.key.region_id, UNSET, row.key.service_id, row.key.instance_id
+    actor = ActorInfo.of(row.actor)
+    return InstanceEvent(row.at_ms, row.because, *ids, row.ip, row.address, in_traffic=False, actor=actor)
 
 
 def _action(action: Action, query: HistoryQuery, places: _Places) -> Event | None:
@@ -230,7 +364,9 @@ def _action(action: Action, query: HistoryQuery, places: _Places) -> Event | Non
         return None
     by, rule, detail = action.rows[0].by, action.rule, action.weights_text() or UNSET
     author = by.operator_id, by.reason, by.address or None
-    return RuleEvent(by.at_ms, action.rule_event, rule.service_id, rule.name, detail, *author, instances)
+    return RuleEvent(
+        by.at_ms, action.rule_event, rule.service_id, rule.name, detail, *author, instances, ActorInfo.of(by.actor)
+    )
 
 
 def _operation(row: LogRow, query: HistoryQuery, places: _Places) -> OperatorEvent | None:
@@ -252,7 +388,9 @@ def _operation(row: LogRow, query: HistoryQuery, places: _Places) -> OperatorEve
     by = row.by
     event: EventName = "bring-back" if row.complete else "pull-out"
     operation = None if row.operation == PULL_OUT else row.operation
-    return OperatorEvent(by.at_ms, event, target, operation, by.operator_id, by.reason, by.address or None)
+    return OperatorEvent(
+        by.at_ms, event, target, operation, by.operator_id, by.reason, by.address or None, actor=ActorInfo.of(by.actor)
+    )
 
 
 def _policy(row: LogRow, query: HistoryQuery) -> PolicyEvent | None:
@@ -269,7 +407,9 @@ def _policy(row: LogRow, query: HistoryQuery) -> PolicyEvent | None:
         detail += f" to {', '.join(change.regions)}; {condition}"
     event: EventName = "policy-set" if change.regions else "policy-deleted"
     service_id = UNSET if is_general else change.service_id
-    return PolicyEvent(by.at_ms, event, service_id, detail, by.operator_id, by.reason, by.address or None)
+    return PolicyEvent(
+        by.at_ms, event, service_id, detail, by.operator_id, by.reason, by.address or None, actor=ActorInfo.of(by.actor)
+    )
 
 
 def _detail_of(change: InstanceChange) -> str | UnsetType:

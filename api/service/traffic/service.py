@@ -22,6 +22,7 @@ from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.errors import PermissionDenied, Rejected
+from artemis.api.service.history import actor_suffix
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import describe
@@ -84,7 +85,7 @@ class TrafficService:
 
     def author(self, call: CallContext, operator: str = "", reason: str | None = None, label: str = "create") -> Author:
         """Describe the origin of a change for the operation log."""
-        return Author(operator, "", label, reason, address=call.address or "", at_ms=self._clock.now_ms())
+        return Author(operator, "", label, reason, client=call.address or "", at_ms=self._clock.now_ms())
 
     def duration_until(self, until_ms: int) -> int:
         """The duration of a pull-out that ends at a wall clock time. Raises ``InvalidInput``."""
@@ -331,5 +332,6 @@ def _time_limit_warnings(standing: Iterable[Operations], duration_ms: int | None
         if earlier.name == PULL_OUT and (earlier.until_ms, duration_ms) != (None, None):
             had = "no time limit" if earlier.until_ms is None else "a time limit"
             now = "lasts until it is brought back" if duration_ms is None else "expires at the new time"
-            text = f"This replaces the pull-out by {shown(earlier.by.operator_id)}, which had {had}. It now {now}."
+            who = shown(earlier.by.operator_id) + actor_suffix(earlier.by.actor)
+            text = f"This replaces the pull-out by {who}, which had {had}. It now {now}."
             yield TrafficWarning("replaced", text)

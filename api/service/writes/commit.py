@@ -18,7 +18,7 @@ from artemis.api.service.writes.upgrade import step_by_step, wait_for_log_format
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
 from artemis.outcomes import Aborted, Outcome, Stored, Transacted
-from artemis.part import Command, Precondition
+from artemis.part import LOG_FORMAT_0_1, Command, Precondition
 from artemis.transactions import WORK_MAX, Transaction
 
 ATTEMPTS_MAX = 64
@@ -46,8 +46,10 @@ async def commit(
     if isinstance(command, Transaction) and command.optimistic:
         outcome = await _commit_optimistic(node, call, command, key)
     else:
-        # Until this node knows the cluster's format, it would refuse a command of a newer one for no reason.
-        if node.registry.log_format < command.required_format():
+        # Until this node knows the cluster's format, it would refuse a command of a newer one for no reason. Before
+        # its first entry it would also drop the actor, although its own token is valid already.
+        loses_actor = node.registry.log_format == LOG_FORMAT_0_1 and call.actor_of(command) is not None
+        if loses_actor or node.registry.log_format < command.required_format():
             await wait_for_log_format(node, call.deadline)
         outcome = await _propose(node, call, command, key)
     if isinstance(outcome, expected):
@@ -114,5 +116,10 @@ def _propose(
 ) -> Awaitable[Outcome]:
     left = call.deadline.remaining(node)
     return node.propose(
-        command, request=key, timeout_ms=left.timeout_ms, extension_ms_max=left.extension_ms_max, address=call.address
+        command,
+        request=key,
+        timeout_ms=left.timeout_ms,
+        extension_ms_max=left.extension_ms_max,
+        address=call.address,
+        actor=call.actor_of(command),
     )

@@ -90,6 +90,7 @@ async def step_by_step(
                 timeout_ms=left.timeout_ms,
                 extension_ms_max=left.extension_ms_max,
                 address=call.address,
+                actor=call.actor_of(step),
             )
             if isinstance(outcome, Refused | Transacted | Aborted):
                 raise error_for(outcome, step, node.registry)

@@ -17,6 +17,7 @@ import msgspec
 import pytest
 
 from artemis import backup, model, snapshot
+from artemis.auth.actor import Actor
 from artemis.auth.tokens import DeleteToken, PutToken, Token, UseTokens
 from artemis.catalog.commands import SetQuota
 from artemis.commands import COMMANDS, LOG_FORMAT, Proposal, decode_entry, encode_entry
@@ -74,7 +75,7 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
     """(format, its number, name of the example, bytes)."""
     encode = msgspec.msgpack.encode
     for kind in COMMANDS:
-        proposal = Proposal("n1", 2, 3, None, 4, example(kind))
+        proposal = Proposal("n1", 2, 3, None, 4, example(kind), None, example(Actor))
         yield "log", LOG_FORMAT, kind.__name__, encode_entry(9, [encode(proposal)])
     for kind in get_args(Outcome):
         yield "log", LOG_FORMAT, kind.__name__, encode(example(kind))
@@ -106,6 +107,7 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
 
 def filled(log_format: int = LOG_FORMAT) -> Registry:
     replica = Replica(log_format=log_format)
+    replica.actor = example(Actor)
     replica.propose(register(instance(metadata={"ü": None, "a": "b"})))
     edits = tuple(example(kind) for kind in get_args(Edit) if not kind.__name__.startswith(("Delete", "End")))
     replica.propose(Manage(edits, example(Author)))

@@ -1,0 +1,64 @@
+"""What the histories of instances, keys and locks share: the actor of an event, filters and pages."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple, Self
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from artemis.api.service.text import whole_number
+from artemis.auth.actor import Actor
+from artemis.errors import InvalidInput
+
+Position = tuple[int, ...]
+"""The place of an event in its history. It is unique, the same on all nodes, and greater for a later event."""
+
+
+class ActorInfo(Struct, frozen=True, gc=False):
+    """Who made a change, as the node has verified it."""
+
+    token: Annotated[str, Meta(description="The name of the token. Several are separated by commas.")]
+    subject: Annotated[str, Meta(description="For a JWT, the value of its issuer's name claim.")] | None = None
+
+    @classmethod
+    def of(cls, actor: Actor | None) -> Self | UnsetType:
+        return UNSET if actor is None else cls(actor.token, actor.subject)
+
+
+class EventFilter(NamedTuple):
+    """Selects events of any history. The default selects all."""
+
+    until_ms: int | None = None
+    actor: str = ""
+    """The name of a token, or a subject."""
+    before: Position | None = None
+    """The oldest event of the previous page."""
+
+    def matches(self, position: Position, at_ms: int, actor: Actor | None) -> bool:
+        if self.before is not None and position >= self.before:
+            return False
+        if self.until_ms is not None and at_ms > self.until_ms:
+            return False
+        return not self.actor or (actor is not None and actor.matches(self.actor))
+
+
+def format_position(position: Position | None) -> str | UnsetType:
+    """The field ``older`` of a response. It is not called ``next``, which released commands follow to the last page."""
+    return UNSET if position is None else "-".join(map(str, position))
+
+
+def parse_position(text: str, length: int) -> Position | None:
+    """Parse the parameter ``before`` of a history whose positions have ``length`` numbers. Raises ``InvalidInput``."""
+    if not text:
+        return None
+    numbers = [whole_number(part) for part in text.split("-", length)]
+    if len(numbers) != length or None in numbers:
+        raise InvalidInput("before", "must be the value of older in a previous response")
+    return tuple(number for number in numbers if number is not None)
+
+
+def actor_suffix(actor: Actor | None) -> str:
+    """What a sentence adds after the name or address of an author, such as `` (ann@corp.example, token shop)``."""
+    if actor is None:
+        return ""
+    return f" ({actor.subject}, token {actor.token})" if actor.subject else f" (token {actor.token})"
