@@ -33,6 +33,10 @@ tls_ca_file = "ca.pem"
 tls_members = "require"
 access = "enforce"
 
+# The audit log has a JSON line for each change and each refusal. "-" is standard output, which systemd sends to the
+# journal. For a file that the node rotates, give a path: under the systemd unit, /var/log/artemis/audit.log.
+audit_file = "-"
+
 # The networks that HTTP, TCP and gRPC health checks may probe. Without any, such checks are refused.
 {check_networks}
 

@@ -192,6 +192,11 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         assert "artemis_weaknesses 0.0" in httpx.get(f"http://{probes}/metrics").text
         assert httpx.get(f"http://{probes}/api/discovery/services").status_code == 404
         assert '"operation":"create-token"' in audit.read_text()
+        with ArtemisClient(urls[1:2], token=token, verify=ca) as client:  # n2 has the settings as they were generated
+            client.register(ORDERS)
+        while '"operation":"register"' not in nodes[1].log_tail(100):
+            assert time.monotonic() < deadline + 30
+            time.sleep(0.05)
         assert tools.main([*admin, "delete", "c i"]) == 2
         assert "error: id: " in capsys.readouterr().err
         assert all("TLS" not in node.log_tail(100) for node in nodes)
