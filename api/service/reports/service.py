@@ -16,6 +16,7 @@ from artemis.api.service.reports.history import History, HistoryQuery, read_hist
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.reports.lost_services import service_findings
 from artemis.api.service.reports.machines import MachineCounts, list_machines
+from artemis.api.service.reports.quotas import QuotaUsers, quota_warnings
 from artemis.api.service.reports.region_findings import region_findings
 from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
@@ -25,7 +26,6 @@ from artemis.leases.protection import ProtectedScope
 from artemis.leases.table import LeaseTerm
 from artemis.model import Instance
 
-QUOTA_WARNING = 0.8
 FAILOVER_SERVICES_MAX = 10
 
 
@@ -56,26 +56,18 @@ class ReportService:
         self._node = node
         self._router = router
         self._clock = clock
+        self.quota_users = QuotaUsers(node, clock)
 
     def summary(self) -> StateSummary:
         registry = self._node.registry
-        quota, imports = registry.quota, registry.imports.by_name.values()
-        sessions, locks = registry.sessions, registry.locks
-        used = {
-            "quota_instances": registry.instance_count / quota.instances,
-            "quota_bytes": registry.size_bytes / quota.bytes,
-            "quota_keys": len(registry.keys.by_name) / sessions.quota.keys,
-            "quota_key_bytes": registry.keys.size_bytes / sessions.quota.key_bytes,
-            "quota_sessions": max(len(sessions.by_id), locks.holder_count + locks.waiter_count)
-            / sessions.quota.sessions,
-        }
+        imports = registry.imports.by_name.values()
         stale_imports = [each.name for each in imports if each.state(registry.clock_ms) == "stale"]
         return StateSummary(
             revision=registry.revision,
             log_format=registry.log_format,
             service_count=registry.service_count,
             instance_count=registry.instance_count,
-            quota_warnings=[f"{part:.0%} of {name} are used" for name, part in used.items() if part >= QUOTA_WARNING],
+            quota_warnings=list(quota_warnings(registry).values()),
             protection=registry.protected_scope,
             protects_leases=registry.protecting,
             protection_enabled=registry.protection_settings.enabled,
