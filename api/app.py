@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.process_collector import ProcessCollector
@@ -13,6 +14,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.console import urls as console
 from artemis.api.console.site import Console
 from artemis.api.http.application import Application
+from artemis.api.http.auth import pending_jwt
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.dispatch import Dispatcher
 from artemis.api.http.origins import OriginPolicy
@@ -108,6 +110,7 @@ def create_app(
         origins=OriginPolicy(settings, lambda: (member.url for member in node.registry.members.values())),
         resources=deps.resources,
     )
+    app.pending_jwt = partial(pending_jwt, node, deps.layer.authorizer.authenticator)
     app.state.deps = deps
     app.state.repeater = repeater
     app.state.views = components.views

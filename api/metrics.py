@@ -347,6 +347,9 @@ def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> It
     empty = (loss.spelling for loss in featured(losses) if not registry.whole_service(loss.key.service_id))
     yield _findings(deployment.findings(deps))
     yield from _registry(registry, empty)
+    text = "When the first token in use expires, in Unix time. artemis status names it. Absent if none does."
+    expiry = GaugeMetricFamily("artemis_token_expiry_seconds", text)
+    yield _labelled(expiry, [((), ends_at_ms / 1000) for ends_at_ms, _ in deps.layer.tokens.expiries()[:1]])
     yield from _gauges(
         ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.resources.memory.used)
     )

@@ -302,6 +302,7 @@ def _parts(
             reloader.deployment.xds_watchers = xds.list_watchers
             metrics.register(CallbackCollector(xds_metrics, xds))
             tasks.append(asyncio.ensure_future(xds.run()))
+        tasks.append(asyncio.ensure_future(app.state.deps.layer.key_refresher.run()))
         tasks.append(_start_capacity_job(node, app.resources, reloader, metrics))
         if workers is not None:
             workers.start(node, token, skipped)

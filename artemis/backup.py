@@ -160,6 +160,8 @@ def digest(registry: Registry) -> str:
         kept += (registry.nodes.entries_digest,)
     if registry.keys.by_name:
         kept += (registry.keys.checksum,)
+    if registry.issuers.by_name:
+        kept += (registry.issuers.checksum,)
     return blake2b(_encoder.encode(kept), digest_size=8).hexdigest()
 
 

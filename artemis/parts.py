@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from artemis.auth.issuers import Issuers
 from artemis.auth.tokens import Auth
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
@@ -45,5 +46,6 @@ PARTS: tuple[type[Part], ...] = (
     Primaries,
     Ownership,
     Losses,
+    Issuers,
 )
 """Parts advance, and have their snapshot sections, in this order. Released parts must keep their order."""

@@ -12,6 +12,7 @@ from functools import partial
 from itertools import islice
 from types import MappingProxyType
 
+from artemis.auth.issuers import Issuers
 from artemis.auth.tokens import Auth, Tokens
 from artemis.catalog.commands import Quota
 from artemis.catalog.copies import is_held_copy
@@ -49,6 +50,8 @@ class RegistryState(State):
 
     def __init__(self, limits: StateLimits) -> None:
         super().__init__(limits, PARTS)
+        self.auth = self.part(Auth)
+        self.issuers = self.part(Issuers)
         self.management = self.part(Management)
         self.health = self.part(Health)
         self.nodes = self.part(Nodes)
@@ -344,7 +347,7 @@ class RegistryState(State):
 
     @property
     def tokens(self) -> Tokens:
-        return self.part(Auth).tokens
+        return self.auth.tokens
 
     @property
     def members(self) -> Mapping[str, Member]:

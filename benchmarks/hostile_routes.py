@@ -103,6 +103,7 @@ def filled(value: object, name: str) -> object:
 _KEY = {"region_id": "lab", "service_id": "$", "instance_id": "i#"}
 _TTL_CHECK = {"type": "ttl", "name": "c#", "ttl_ms": 3_600_000, "initial": "passing"}
 _INSTANCE = _KEY | {"zone_id": "z", "group_id": "g", "ip": "127.0.0.2", "port": 1, "metadata": {"tags": "a,b"}}
+_JWK = {"kty": "OKP", "crv": "Ed25519", "x": "lniiSVNXa0tqNjcU2L7j5FUSfAZwAD6zPZxYNuT9T_Q"}
 _BY = {"reason": "test", "by": "me"}
 _RULE = {"service_id": "$", "rule": "r", **_BY}
 
@@ -185,7 +186,12 @@ EXAMPLES: dict[str, Example] = {
     "POST /api/rules/rollback": Example(_RULE | {"group_id": "g"}),
     "POST /api/rules/delete": Example(_RULE),
     "POST /api/tokens/create": Example({"id": "t", "right": "register", "services": ["s#"]}),
+    "POST /api/tokens/update": Example({"id": "t", "services": ["s#"], "read_services": ["r#"]}),
+    "POST /api/tokens/rotate": Example({"id": "t", "overlap_ms": 0}),
     "POST /api/tokens/delete": Example({"id": "t"}),
+    # With fixed keys and no host in its URL, the node connects to nothing.
+    "POST /api/issuers/add": Example({"name": "i", "url": "urn:i", "audiences": ["a#"], "jwks": {"keys": [_JWK]}}),
+    "POST /api/issuers/remove": Example({"name": "i"}),
     "POST /api/members/change": Example({"id": "n1", "change": "lead"}),
     "POST /api/regions/export": Example({"name": "eu", "services": ["s#"]}),
     "POST /api/regions/import": Example({"region": "eu", "token": "t"}, is_refused=True),

@@ -65,6 +65,9 @@ groups:
       - alert: ArtemisCertificateEnds
         expr: artemis_tls_not_after_seconds - time() < 14 * 86400
         annotations: {summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"}
+      - alert: ArtemisTokenExpiring
+        expr: min by (job) (artemis_token_expiry_seconds) - time() < 7 * 86400
+        annotations: {summary: "a token in use expires within a week, or has just expired; see artemis status"}
       - alert: ArtemisBackupOld
         expr: artemis_backup_age_seconds > 2 * artemis_backup_interval_seconds
         annotations: {summary: "{{ $labels.instance }} wrote its last backup {{ $value | humanizeDuration }} ago"}
@@ -120,6 +123,6 @@ groups:
         annotations: {summary: "{{ $labels.member }} has the finding {{ $labels.code }}; see artemis status"}
       # The other warnings have rules of their own above, except for "insecure", which follows from the settings.
       - alert: ArtemisMemberWarning
-        expr: max by (job, code, member) (artemis_finding{code=~"cpu-headroom|membership|secret"})
+        expr: max by (job, code, member) (artemis_finding{code=~"cpu-headroom|issuer-keys|membership|secret"})
         for: 1m
         annotations: {summary: "{{ $labels.member }} has the warning {{ $labels.code }}; see artemis status"}

@@ -123,14 +123,26 @@ def delete(name: str, prefix: bool, expected_revision: int | None, request_id: s
 @kv.command("list")
 @click.argument("prefix", default="")
 def list_keys(prefix: str) -> None:
-    """List the keys that begin with PREFIX, without their values.
+    """List the keys that begin with PREFIX and that your token may read, without their values.
 
     Example: artemis kv list config/
     """
-    result = read("keys", prefix=prefix, values="false")
+    result = _readable_keys(prefix)
     result.pop("more", None)
     rows = [(each["key"], each["size"], each["revision"], each["session"]) for each in result["entries"]]
     show(result, table(("KEY", "BYTES", "REVISION", "SESSION"), *rows))
+    if "limited_to" in result:
+        hint(printable("Only the prefixes of your token are listed: " + ", ".join(result["limited_to"])))
+
+
+def _readable_keys(prefix: str) -> dict[str, Any]:
+    try:
+        result = read("keys", prefix=prefix, values="false", partial="true")
+    except InvalidInput:  # nodes before 0.6.0 refuse the parameter
+        return read("keys", prefix=prefix, values="false")
+    if "limited_to" in result:
+        result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # each page has them
+    return result
 
 
 @kv.command()

@@ -1,18 +1,32 @@
-"""``artemis token``: manages access tokens."""
+"""``artemis token`` and ``artemis whoami``: manage and show access tokens."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import click
 
 from artemis.api.cli.api_client import read, write
-from artemis.api.cli.options import CliGroup, service_prefix
-from artemis.api.cli.output import EXIT_USAGE, CommandError, show, show_secret, table, time_of, warn
+from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds_or_zero, service_prefix
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, show_secret, table, time_of, warn
 from artemis.auth.tokens import PERMISSIONS
+
+Row = Mapping[str, Any]
+LISTS = {
+    "service": "services",
+    "exact-service": "exact_services",
+    "read-service": "read_services",
+    "read-keys": "read_keys",
+    "write-keys": "write_keys",
+    "locks": "locks",
+}
+"""The options that limit a token, and their fields in the API."""
 
 
 @click.group("token", cls=CliGroup, short_help="Manage access tokens.")
 def token() -> None:
-    """Create, list and delete the tokens that grant permissions to clients.
+    """Create, change and delete the tokens that grant permissions to clients.
 
     This requires the admin permission. Each node writes an admin token to admin-token in its data_dir.
 
@@ -27,53 +41,160 @@ def _prefix(text: str) -> str:
     return text.removesuffix("*")
 
 
+def _exact_service(text: str) -> str:
+    if text.endswith("*"):
+        raise click.BadParameter("must be a whole id; for a prefix, use --service")
+    return text
+
+
+def _read_service(text: str) -> str:
+    if text == "*":
+        raise click.BadParameter("must be a prefix; a token without this option reads all services")
+    return service_prefix(text)
+
+
+def _claim(text: str) -> dict[str, str]:
+    name, _, value = text.partition("=")
+    if not name or not value:
+        raise click.BadParameter(f"must be NAME=VALUE, such as groups=shop, not {text!r}")
+    return {"name": name, "value": value}
+
+
+_TOKEN_FIELDS = combine(
+    click.option(
+        "--right",
+        type=click.Choice(("none", *PERMISSIONS)),
+        help="The permission for services. Each includes the previous ones.",
+    ),
+    click.option(
+        "--service",
+        "services",
+        type=service_prefix,
+        multiple=True,
+        metavar="PREFIX",
+        help="Limit it to registering or operating these services.",
+    ),
+    click.option(
+        "--exact-service",
+        "exact_services",
+        type=_exact_service,
+        multiple=True,
+        metavar="SERVICE",
+        help="Like --service, with a whole id: pay does not cover payroll.",
+    ),
+    click.option(
+        "--read-service",
+        "read_services",
+        type=_read_service,
+        multiple=True,
+        metavar="PREFIX",
+        help="Limit its reads to these services and its own. DNS and anonymous_read are not limited.",
+    ),
+    click.option(
+        "--read-keys", type=_prefix, multiple=True, metavar="PREFIX", help="Keys that it may read; * for all."
+    ),
+    click.option(
+        "--write-keys", type=_prefix, multiple=True, metavar="PREFIX", help="Keys that it may read and write."
+    ),
+    click.option("--locks", type=_prefix, multiple=True, metavar="PREFIX", help="Locks that it may hold."),
+    click.option("--days", type=int, help="Days from now until it expires."),
+    click.option("--issuer", metavar="NAME", help="Identify clients by a JWT of this issuer, not by a secret."),
+    click.option(
+        "--claim",
+        "claims",
+        type=_claim,
+        multiple=True,
+        metavar="NAME=VALUE",
+        help="A claim that the JWT must have. If repeated, all of them.",
+    ),
+)
+
+
 @token.command()
 @click.argument("name")
-@click.option(
-    "--right",
-    type=click.Choice(("none", *PERMISSIONS)),
-    help="The permission for services. Each includes the previous ones. Required without a prefix of keys or locks.",
-)
-@click.option(
-    "--service",
-    "services",
-    type=service_prefix,
-    multiple=True,
-    metavar="PREFIX",
-    help="Services that it may register or operate. [default: all]",
-)
-@click.option("--read-keys", type=_prefix, multiple=True, metavar="PREFIX", help="Keys that it may read; * for all.")
-@click.option("--write-keys", type=_prefix, multiple=True, metavar="PREFIX", help="Keys that it may read and write.")
-@click.option("--locks", type=_prefix, multiple=True, metavar="PREFIX", help="Locks that it may hold.")
-@click.option("--days", type=int, help="Days until it expires. [default: no expiry]")
+@_TOKEN_FIELDS
 @click.option("--certificate", is_flag=True, help="Identify clients by a certificate for NAME, not by a secret.")
-def create(
-    name: str,
-    right: str | None,
-    services: tuple[str, ...],
-    days: int | None,
-    certificate: bool,
-    **prefixes: tuple[str, ...],
-) -> None:
+def create(name: str, certificate: bool, **options: Any) -> None:
     """Create a token and print it. It cannot be shown again, and replaces any token with this NAME.
+
+    It needs --right, or a prefix of keys or locks. By default it covers all services, and does not expire.
 
     Example: artemis token create orders --right register --service orders
     """
-    if right is None and not any(prefixes.values()):
+    fields = _given(options)
+    if fields.keys().isdisjoint(("right", "read_keys", "write_keys", "locks")):
         raise CommandError("Missing option '--right'. Choose from: " + ", ".join(PERMISSIONS), EXIT_USAGE)
-    body: dict[str, object] = {"id": name, "right": right or "none", "services": services, "certificate": certificate}
-    body |= {field: values for field, values in prefixes.items() if values}  # nodes before 0.4.0 refuse the fields
-    created = write("tokens/create", body if days is None else {**body, "days": days}).content
+    created = write("tokens/create", {"id": name, "right": "none", "certificate": certificate, **fields}).content
     if certificate:
         show(created, [])
+    elif "issuer" in fields:
+        show(created, [])
+        hint(f"Created token {name}. It has no secret: clients send a JWT of {fields['issuer']} in its place.")
     else:
         show_secret(created, created["token"])
-    for option, values in {"service": services, **prefixes}.items():
-        for prefix in values:
-            if "," in prefix:
-                warn(f"{prefix!r} is one prefix. For several, repeat --{option.replace('_', '-')}.")
+    _warn_of_patterns(fields)
     if created.get("existed"):
         warn(f"This replaced the earlier token {name}, which no longer works.")
+
+
+@token.command()
+@click.argument("name")
+@_TOKEN_FIELDS
+@click.option(
+    "--unset",
+    type=click.Choice((*LISTS, "days")),
+    multiple=True,
+    metavar="OPTION",
+    help=f"Return an option to its default: {', '.join(LISTS)} or days.",
+)
+def update(name: str, unset: tuple[str, ...], **options: Any) -> None:
+    """Change the token NAME. Its secret stays, and so do the leases, locks and watches that it still permits.
+
+    Each option replaces all its earlier values, so repeat those that you want to keep. Other options stay as they are.
+
+    Example: artemis token update shop --service shop- --service cart-
+    """
+    fields = _given(options)
+    for option in dict.fromkeys(unset):
+        field = LISTS.get(option, option)
+        if field in fields:
+            raise CommandError(f"--unset {option} cannot be combined with --{option}", EXIT_USAGE)
+        fields[field] = None if option == "days" else ()
+    if not fields:
+        raise CommandError("name at least one option to change; see artemis token update --help", EXIT_USAGE)
+    result = write("tokens/update", {"id": name, **fields}).content
+    before, after = result["before"], result["after"]
+    show(result, _token_table([after]))
+    _warn_of_patterns(fields)
+    for option, field in LISTS.items():
+        dropped = [each for each in before.get(field, ()) if each not in after.get(field, ())]
+        if dropped and option not in unset:
+            warn(f"The token no longer has --{option} {', '.join(each or '*' for each in dropped)}.")
+
+
+@token.command()
+@click.argument("name")
+@click.option(
+    "--overlap",
+    type=seconds_or_zero,
+    default="24h",
+    metavar="TIME",
+    help="How long earlier secrets still work; 0 if one has leaked. [default: 24h]",
+)
+@click.option("--days", type=int, help="Days from now until the token expires. [default: unchanged]")
+def rotate(name: str, overlap: float, days: int | None) -> None:
+    """Print a new secret for the token NAME. Clients that change to it keep their leases and locks.
+
+    Example: artemis token rotate shop --overlap 24h
+    """
+    result = write("tokens/rotate", _given({"id": name, "overlap_ms": round(overlap * 1000), "days": days})).content
+    show_secret(result, result["token"])
+    if "overlap_ends_at" in result:
+        hint(f"The previous secret works until {time_of(result['overlap_ends_at'])}.")
+    else:
+        hint("The previous secret no longer works.")
+    if result.get("ends_at") and days is None:
+        warn(f"The token still expires at {time_of(result['ends_at'])}. See artemis token update --days.")
 
 
 @token.command("list")
@@ -83,22 +204,7 @@ def list_tokens() -> None:
     Example: artemis token list
     """
     result = read("tokens")
-    prefixed = [
-        field for field in ("read_keys", "write_keys", "locks") if any(each.get(field) for each in result["tokens"])
-    ]
-    rows = [
-        (
-            each["id"],
-            "certificate" if each["certificate"] else "secret",
-            each["right"],
-            [f"{prefix}*" for prefix in each["services"]] or "*",
-            _day(each.get("ends_at")),
-            _day(each.get("used_at")),
-            *([f"{prefix}*" for prefix in each.get(field, ())] for field in prefixed),
-        )
-        for each in result["tokens"]
-    ]
-    show(result, table(("NAME", "KIND", "RIGHT", "SERVICES", "ENDS", "USED", *map(str.upper, prefixed)), *rows))
+    show(result, _token_table(result["tokens"]))
 
 
 @token.command()
@@ -112,6 +218,88 @@ def delete(name: str) -> None:
     existed = reply.content.get("existed", True)  # nodes before 0.3.0 do not say
     text = f"deleted token {name}" if existed else f"there is no token {name}; see artemis token list"
     show({"id": name, "existed": existed, "revision": reply.revision}, [text])
+    if not existed:
+        warn(f"No access was revoked, because no token is named {name}. Names are case-sensitive.")
+
+
+@click.command(cls=CliCommand)
+def whoami() -> None:
+    """Show who you are to the cluster, and what your tokens permit.
+
+    Example: artemis whoami --token-file shop.token
+    """
+    result = read("whoami")
+    tokens = result["tokens"]
+    if "subject" in result:
+        caller = f"{printable(result['subject'])}, with a JWT of {result['issuer']}"
+    elif tokens:
+        caller = f"token {tokens[0]['id']}"
+    else:
+        caller = f"no token; the address {result['address']} has the permission {result['right']}"
+    if "ends_at" in result:
+        caller += f", until {time_of(result['ends_at'])}"
+    show(result, [caller, *(_token_table(tokens) if tokens else ())])
+    if "subject" in result and not tokens:
+        warn("The claims of this JWT match no token, so it has no permission.")
+    if result["access"] != "enforce":
+        hint(f"This node has access = {result['access']}, so it enforces only the admin permission.")
+
+
+def _given(options: Row) -> dict[str, Any]:
+    """The options that have a value. Older nodes refuse fields that they do not know, even empty ones."""
+    return {field: value for field, value in options.items() if value not in (None, ())}
+
+
+def _warn_of_patterns(fields: Row) -> None:
+    """Warn of values that look like a list or a pattern, but are taken literally."""
+    for option, field in LISTS.items():
+        for value in fields.get(field, ()):
+            if "," in value:
+                kind = "service" if field == "exact_services" else "prefix"
+                warn(f"{value!r} is one {kind}. For several, repeat --{option}.")
+    for claim in fields.get("claims", ()):
+        if "*" in claim["value"]:
+            warn(f"The claim {claim['name']} must be exactly {claim['value']!r}; * is not a wildcard.")
+
+
+def _token_table(tokens: Sequence[Row]) -> Iterator[str]:
+    """Scripts rely on the first six columns. The others appear if any token has a value for them."""
+    details = list(map(_details, tokens))
+    columns = [name for name in _details({}) if any(each[name] for each in details)]
+    rows = []
+    for each, detail in zip(tokens, details, strict=True):
+        kind = "certificate" if each["certificate"] else "secret"
+        services = [*_starred(each["services"]), *each.get("exact_services", ())]
+        rows.append(
+            (
+                each["id"],
+                "jwt" if "issuer" in each else kind,
+                each["right"],
+                services or ("" if "read_services" in each else "*"),
+                _day(each.get("ends_at")),
+                _day(each.get("used_at")),
+                *(detail[name] for name in columns),
+            )
+        )
+    return table(("NAME", "KIND", "RIGHT", "SERVICES", "ENDS", "USED", *columns), *rows)
+
+
+def _details(token: Row) -> dict[str, object]:
+    creator = token.get("created_by", {})
+    return {
+        "READ_KEYS": _starred(token.get("read_keys", ())),
+        "WRITE_KEYS": _starred(token.get("write_keys", ())),
+        "LOCKS": _starred(token.get("locks", ())),
+        "READ_SERVICES": _starred(token.get("read_services", ())),
+        "ISSUER": token.get("issuer"),
+        "CLAIMS": [f"{claim['name']}={claim['value']}" for claim in token.get("claims", ())],
+        "OVERLAP_ENDS": time_of(token.get("overlap_ends_at")),
+        "CREATED_BY": creator.get("subject") or creator.get("token"),
+    }
+
+
+def _starred(prefixes: Sequence[str]) -> list[str]:
+    return [f"{prefix}*" for prefix in prefixes]
 
 
 def _day(at_ms: int | None) -> str | None:

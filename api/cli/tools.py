@@ -17,6 +17,7 @@ from artemis.api.cli.debug import debug
 from artemis.api.cli.extras import MissingExtra
 from artemis.api.cli.failover import failover
 from artemis.api.cli.history import history, why
+from artemis.api.cli.issuer import issuer
 from artemis.api.cli.kv import kv
 from artemis.api.cli.locks import lock, locks, primary
 from artemis.api.cli.losses import dismiss, lost
@@ -32,7 +33,7 @@ from artemis.api.cli.services import describe, find, instances, listeners, machi
 from artemis.api.cli.snapshots import snapshot
 from artemis.api.cli.status import status
 from artemis.api.cli.tls import tls
-from artemis.api.cli.token import token
+from artemis.api.cli.token import token, whoami
 from artemis.api.cli.traffic import bring_back, pull_out, traffic
 from artemis.api.cli.watch import watch
 from artemis.api.cli.xds.command import xds_bootstrap
@@ -62,7 +63,8 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Manage traffic": (traffic, pull_out, bring_back, canary, rule, release),
     "Keep definitions in files": (apply, export),
     "Coordinate": (lock, locks, primary, kv),
-    "Manage the cluster": (member, leader, snapshot, recover, token, tls, debug),
+    "Manage the cluster": (member, leader, snapshot, recover, tls, debug),
+    "Manage access": (token, issuer, whoami),
     "Regions": (region, failover),
     "Migrate": (bridge,),
     "Configure": (config, convert_config, xds_bootstrap, completion),

@@ -15,6 +15,7 @@ from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Scope
 
 from artemis.api.http.auth import authorize
+from artemis.api.http.responses import Headers
 from artemis.api.server.extensions import CONNECTION
 from artemis.api.service.access.guard import Guard
 from artemis.api.service.operations import LIST_TOKENS
@@ -50,16 +51,15 @@ class ApiClient:
     """Calls the API on behalf of one console request. Every method raises ``ConsoleError`` on failure."""
 
     def __init__(
-        self, app: ASGIApp, guard: Guard, scope: Scope, secret: str | None, now_ms: int, min_revision: str = ""
+        self, app: ASGIApp, guard: Guard, scope: Scope, credentials: Headers, now_ms: int, min_revision: str = ""
     ) -> None:
-        """``secret`` is the viewer's token, if any. Reads wait until the node has applied ``min_revision``."""
+        """``credentials``: the viewer's token headers. Reads wait until the node has applied ``min_revision``."""
         self.now_ms = now_ms
         self._app = app
         self._guard = guard
         self._scope = scope
         self._headers = [(name, value) for name, value in scope["headers"] if name == b"host"]
-        if secret is not None:
-            self._headers.append((b"authorization", b"Bearer " + secret.encode()))
+        self._headers += credentials
         self._min_revision = min_revision
         self._consistency = [STALE]
 

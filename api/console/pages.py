@@ -202,12 +202,13 @@ async def keys(api: ApiClient, query: QueryParams) -> PageContent:
     prefix = query.get("prefix", "")
     fields = {"prefix": prefix, "folder": folder_of(prefix)}
     params = {"prefix": prefix or None, "after": query.get("after") or None, "separator": "/", "values": "false"}
+    params["partial"] = "true"
     try:
         fields["found"] = await api.read("keys", **params, limit=PAGE_ROWS)
     except ConsoleError as error:
         if error.status != HTTPStatus.FORBIDDEN:
             raise
-        # A token for some prefixes cannot list the root, and needs this page's form to get anywhere.
+        # The page keeps its form, so that the viewer can enter another prefix.
         return PageContent({**fields, "denial": error.message})
     return PageContent(fields, command_line("kv list", prefix), build_url("keys", **params, limit=PAGE_ROWS))
 

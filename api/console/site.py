@@ -30,6 +30,7 @@ from artemis.api.console.formatting import FILTERS, last_use, timestamp
 from artemis.api.console.forms import Form, FormPage, FormResponse
 from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
 from artemis.api.console.pages import PAGES
+from artemis.api.console.viewer import COOKIE, Viewer, bearer_header, identify_viewer
 from artemis.api.http.auth import authorize, grant_of
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
@@ -43,9 +44,9 @@ if TYPE_CHECKING:
 
 ROOT: Final = "/ui/"
 HOME: Final = "./"
-COOKIE: Final = "artemis-token"
 COOKIE_SECONDS: Final = 12 * 3600
-SECRET_CHARACTERS_MAX: Final = 200
+SECRET_CHARACTERS_MAX: Final = 4_000
+"""Browsers drop a cookie of more than 4,096 bytes."""
 FORM_BYTES_MAX: Final = 16 * 1024
 FORM_FIELDS_MAX: Final = 50
 RENDER_CACHE_SECONDS: Final = 0.5
@@ -182,7 +183,7 @@ class Console:
 
         # Share only among viewers with the same permissions: the same token, address and certificate.
         client = request.client.host if request.client is not None else None
-        viewer = request.cookies.get(COOKIE), client, tuple(request.scope.get(CERTIFICATE, ()))
+        viewer = tuple(self._viewer(request).credentials), client, tuple(request.scope.get(CERTIFICATE, ()))
         key = state, self._guard.authorizer.policy_version(), str(request.url), viewer
         if key not in self._renders:
             if len(self._renders) == RENDER_CACHE_ENTRIES:
@@ -213,6 +214,7 @@ class Console:
             root="../" * request.scope["path"].removeprefix(ROOT).count("/"),
             here=_return_page(request),
             has_token=COOKIE in request.cookies,
+            viewer=self._viewer(request),
             done=ACTIONS.get(query.get("done", "")),
             caveat=CAVEATS.get(query.get("done", "")),
             now_ms=self._now_ms(),
@@ -233,7 +235,9 @@ class Console:
             report = await self._api(request).read("status/report")
         except ConsoleError:
             report = {}
-        template = "log_in" if error.status == HTTPStatus.UNAUTHORIZED else "error"
+        # Somebody whose company login matches no token may still have a secret.
+        lacks_token = error.status == HTTPStatus.FORBIDDEN and self._viewer(request).is_unmatched
+        template = "log_in" if error.status == HTTPStatus.UNAUTHORIZED or lacks_token else "error"
         body = self._render(request, report, template, PageContent({"message": error.message}))
         return await self._respond(request, body, error.status)
 
@@ -297,21 +301,20 @@ class Console:
         return {**{name: text for name, _, text in lines}, "value": value.removesuffix("\r\n")}
 
     async def _log_in(self, request: Request, secret: str, page: str) -> Response:
-        """Validate the token and store it in a cookie that scripts cannot read and other sites cannot send."""
+        """Validate the token and store it in a cookie that scripts cannot read and other sites' forms cannot send."""
         request.state.next = page
-        if not (secret.isascii() and secret.isprintable() and 0 < len(secret) <= SECRET_CHARACTERS_MAX):
+        if len(secret) > SECRET_CHARACTERS_MAX:
+            raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this token is too long for a cookie; log in through a proxy")
+        if not (secret and secret.isascii() and secret.isprintable()):
             raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this is not a valid token")
-        try:
-            # This route checks the token in every access mode.
-            await ApiClient(request.app, self._guard, request.scope, secret, self._now_ms()).read("tokens")
-        except ConsoleError as error:
-            if error.status != HTTPStatus.FORBIDDEN:  # 403 means a valid token without the admin permission
-                raise
+        # This route checks the token in every access mode.
+        await ApiClient(request.app, self._guard, request.scope, [bearer_header(secret)], self._now_ms()).read("whoami")
         response = RedirectResponse(_local_page(page), HTTPStatus.SEE_OTHER, HEADERS)
         # The Origin header reveals a proxy that terminates TLS.
         secure = request.url.scheme == "https" or request.headers.get("origin", "").startswith("https://")
         # Without a path, browsers scope the cookie to the console's directory, including a proxy's prefix.
-        response.set_cookie(COOKIE, secret, COOKIE_SECONDS, path=None, secure=secure, httponly=True, samesite="strict")
+        # With "lax" they also send it when they follow a link from another site. No GET changes anything.
+        response.set_cookie(COOKIE, secret, COOKIE_SECONDS, path=None, secure=secure, httponly=True, samesite="lax")
         return response
 
     async def _stream(self, request: Request, send: Send) -> None:
@@ -328,19 +331,22 @@ class Console:
 
     def _grant_of(self, request: Request) -> Grant | None:
         """The viewer's permission to see pages, if it has one. Raises ``HTTPException`` if its token is refused."""
-        secret = request.cookies.get(COOKIE)
-        headers = [] if secret is None else [(b"authorization", b"Bearer " + secret.encode())]
+        headers = self._viewer(request).credentials
         scope = {**request.scope, "headers": headers}
         try:
             authorize(self._guard, scope, VIEW_PAGES)
         except HTTPException:
-            if secret is not None:
+            if headers:
                 raise
             return None
         return grant_of(self._guard, scope, VIEW_PAGES)
 
     def _api(self, request: Request, seen: str = "") -> ApiClient:
-        return ApiClient(request.app, self._guard, request.scope, request.cookies.get(COOKIE), self._now_ms(), seen)
+        credentials = self._viewer(request).credentials
+        return ApiClient(request.app, self._guard, request.scope, credentials, self._now_ms(), seen)
+
+    def _viewer(self, request: Request) -> Viewer:
+        return identify_viewer(self._guard.authorizer.authenticator, request)
 
     def _file(self, name: str) -> Response:
         if name not in self._files:

@@ -26,7 +26,7 @@ from artemis.api.console.forms import (
     required_field,
 )
 
-PREFIX_FIELDS = ("services", "read_keys", "write_keys", "locks")
+PREFIX_FIELDS = ("services", "read_services", "read_keys", "write_keys", "locks")
 
 
 async def tokens(api: ApiClient, query: QueryParams) -> PageContent:
@@ -73,8 +73,10 @@ def _token_request(form: Form) -> Row:
     for field in PREFIX_FIELDS:
         # The list shows a prefix with a final *, so people also type it that way. Alone it stands for all.
         prefixes = [line.strip().removesuffix("*") for line in form.get(field, "").splitlines() if line.strip()]
-        if prefixes and not (field == "services" and "" in prefixes):
+        if prefixes and not (field in ("services", "read_services") and "" in prefixes):
             request[field] = prefixes
+    if exact := [line.strip() for line in form.get("exact_services", "").splitlines() if line.strip()]:
+        request["exact_services"] = exact
     if form.get("days"):
         request["days"] = number_field(form, "days")
     return request

@@ -70,6 +70,8 @@ class Application(Starlette):
         self.on_drain: list[Callable[[], None]] = []
         self.before_request: Callable[[], Awaitable[None] | None] | None = None
         """May return something that the request has to wait for."""
+        self.pending_jwt: Callable[[Scope], Awaitable[object] | None] = lambda _scope: None
+        """May return what has to happen before the JWT of a request can be verified."""
 
         declared = list(walk(tree))
         self.api_routes = {path: route for path, route in declared if isinstance(route, ApiRoute) and "{" not in path}
@@ -100,6 +102,10 @@ class Application(Starlette):
             return
         if self.before_request is not None and (waiting := self.before_request()) is not None:
             await waiting
+        if (verifying := self.pending_jwt(scope)) is not None:
+            await verifying
+            if self.before_request is not None and (waiting := self.before_request()) is not None:
+                await waiting  # another process has committed the new keys
         route = self._fast_routes.get(scope["path"]) or self._fast_route_with_parameters(scope)
         if route is not None and scope.get("method") in route.methods:
             request = route.new_request(scope, receive, self.resources)

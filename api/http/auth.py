@@ -2,6 +2,7 @@
 
 A client sends its token as ``Authorization: Bearer``, as the password of ``Authorization: Basic`` with any user, or as
 ``X-Consul-Token``. Below ``/v1/``, Consul clients may also send it as ``?token=``. Queries are never logged.
+A JWT is sent like the secret of a token.
 """
 
 from __future__ import annotations
@@ -17,11 +18,14 @@ from urllib.parse import unquote_to_bytes
 
 from starlette.exceptions import HTTPException
 
+from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.auth import ClientCredentials, Principal
+from artemis.api.service.access.authenticator import Authenticator
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import Operation
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError
 
 PRINCIPAL: Final = "artemis.principal"
@@ -45,6 +49,13 @@ def authorize(guard: Guard, scope: MutableMapping[str, Any], operation: Operatio
     except DENIALS as denial:
         raise denial_error(denial) from None
     return principal
+
+
+def pending_jwt(
+    node: ReplicatedRegistry, authenticator: Authenticator, scope: Mapping[str, Any]
+) -> Awaitable[object] | None:
+    """``Authenticator.pending`` for a request. Without an issuer, the headers are not scanned."""
+    return authenticator.pending(credentials_of(scope)) if node.registry.issuers.by_name else None
 
 
 def grant_of(guard: Guard, scope: Mapping[str, Any], operation: Operation) -> Grant:
@@ -96,21 +107,24 @@ def denial_error(denial: ArtemisError, headers: Mapping[str, str] | None = None)
 
 def credentials_of(scope: Mapping[str, Any]) -> ClientCredentials:
     """The address, token and certificate of the client."""
-    secret = error = None
+    secret = other = error = None
     for name, value in scope["headers"]:
-        if name == b"x-consul-token":
-            secret = value
+        if name not in TOKEN_HEADERS:
+            continue
+        try:
+            found = _secret_in(value) if name == b"authorization" else value
+        except binascii.Error:
+            error = "Authorization: is not base64"
+            continue
+        if secret is not None:
+            other = found
             break
-        if name == b"authorization":
-            try:
-                secret = _secret_in(value)
-            except binascii.Error:
-                error = "Authorization: is not base64"
-            break
-    if scope.get("path", "").startswith("/v1/") and (found := _TOKEN_PARAMETER.search(scope["query_string"])):
-        secret, error = unquote_to_bytes(found[1]), None
+        secret = found
+    if scope.get("path", "").startswith("/v1/") and (match := _TOKEN_PARAMETER.search(scope["query_string"])):
+        secret = unquote_to_bytes(match[1])
+        other = None
     client = scope.get("client")
-    return ClientCredentials(client[0] if client else "", secret, scope.get(CERTIFICATE, ()), error)
+    return ClientCredentials(client[0] if client else "", secret, scope.get(CERTIFICATE, ()), error, other)
 
 
 def _secret_in(authorization: bytes) -> bytes:

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from artemis.api.service.bounded_cache import BoundedCache
 
 HEAD_END: Final = b"\r\n\r\n"
+TOKEN_HEADERS: Final = (b"authorization", b"x-consul-token")
 CACHED_HEAD_BYTES_MAX: Final = 1024
 """Longer heads are parsed each time."""
 CACHE_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -52,6 +53,12 @@ def size_of(sent: bytes, head: ParsedHead) -> int:
     return 2 * len(sent) + _HEADER_OVERHEAD_BYTES * len(head.scope["headers"]) + _SCOPE_OVERHEAD_BYTES
 
 
+def is_head_and_body(data: bytes, body_bytes: int) -> bool:
+    """Whether all that follows the first head in ``data`` is its body. The head alone then says where a request ends,
+    which excludes chunked encoding."""
+    return data.find(HEAD_END) + len(HEAD_END) + body_bytes == len(data)
+
+
 class ParsedHeaderCache:
     """Parsed heads by their bytes, shared by all connections of a server."""
 
@@ -64,13 +71,9 @@ class ParsedHeaderCache:
         return head if head is not None and len(data) == head.end else None
 
     def put(self, data: bytes, scope: Mapping[str, Any], body_bytes: int) -> None:
-        """Cache the head of ``data``, which the parser has accepted as exactly one request.
-
-        The head alone must determine where the body ends. That holds if everything after the head is body, which
-        excludes chunked encoding.
-        """
+        """Cache the head of ``data``, which the parser has accepted as exactly one request."""
         end = len(data) - body_bytes
-        if end <= CACHED_HEAD_BYTES_MAX and data.find(HEAD_END) + len(HEAD_END) == end:
+        if end <= CACHED_HEAD_BYTES_MAX and is_head_and_body(data, body_bytes):
             shared = {key: scope[key] for key in _HEAD_KEYS}
             shared["headers"] = CachedHeaders(scope["headers"])
             self._entries.put(data[:end], ParsedHead(shared, end, len(data)))

@@ -37,7 +37,7 @@ from artemis.api.server.cadence import REPEAT_IDLE_S_MIN, Cadence
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import refusal_response, shed_response
 from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE, ClientConnection
-from artemis.api.server.header_cache import HEAD_END
+from artemis.api.server.header_cache import HEAD_END, TOKEN_HEADERS, is_head_and_body
 from artemis.api.server.http_cycle import BoundedFlowControl, RequestCycle
 from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED, RequestAge
 from artemis.api.server.runner import RequestRunner
@@ -298,8 +298,11 @@ class HttpProtocol(HttpToolsProtocol):
             return
         if self._header_cache.find(data) is None:
             self._header_cache.put(data, cycle.scope, len(cycle.body))
-        # The cache takes ``data`` only if it is exactly one request, and only such data can be repeated.
-        if len(data) <= SMALL_BYTES and self._header_cache.find(data) is not None:
+        # Only a single small request can be repeated. Its token does not count: a JWT alone exceeds the limit.
+        size = len(data)
+        if size > SMALL_BYTES:
+            size -= sum([len(value) for name, value in cycle.scope["headers"] if name in TOKEN_HEADERS])
+        if size <= SMALL_BYTES and is_head_and_body(data, len(cycle.body)):
             self._cadence.begin(data, is_first=is_first)
 
     def _add_to_buffer(self, data: bytes, start: int, *, first: bool = False) -> None:

@@ -32,8 +32,7 @@ class BoundedCache(OrderedDict[K, V]):
 
     def put(self, key: K, value: V) -> None:
         """Add or replace an entry. An entry that is larger than the whole cache is not stored."""
-        self.pop(key, None)
-        self.size_bytes -= self._sizes.pop(key, 0)
+        self.discard(key)
         size = self._size_of(key, value)
         if size > self._bytes_max:
             return
@@ -42,3 +41,8 @@ class BoundedCache(OrderedDict[K, V]):
         while self.size_bytes > self._bytes_max:
             oldest, _ = self.popitem(last=False)
             self.size_bytes -= self._sizes.pop(oldest)
+
+    def discard(self, key: K) -> None:
+        """Remove an entry, if it exists."""
+        self.pop(key, None)
+        self.size_bytes -= self._sizes.pop(key, 0)

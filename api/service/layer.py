@@ -31,6 +31,9 @@ from artemis.api.service.discovery.routing import Router
 from artemis.api.service.discovery.service import DiscoveryService
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.eureka.service import EurekaService
+from artemis.api.service.identity.issuers import IssuerService
+from artemis.api.service.identity.refresh import KeyRefresher
+from artemis.api.service.identity.tokens import TokenService
 from artemis.api.service.mirror import MirrorService
 from artemis.api.service.placement import Placement
 from artemis.api.service.regions.export import ExportService
@@ -43,7 +46,6 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.inventory import InventoryService
 from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.reports.service import ReportService
-from artemis.api.service.tokens import TokenService
 from artemis.api.service.traffic.rules import RuleService
 from artemis.api.service.traffic.service import TrafficService
 from artemis.api.service.validation import WriteValidator
@@ -93,7 +95,10 @@ class ServiceLayer:
         self.mirror = MirrorService(node, self.registration, self.inventory, self.router, validator, self.authorizer)
         self.reports = ReportService(node, self.router, self.clock)
         self.losses = LossService(node, self.authorizer, self.clock)
-        self.tokens = TokenService(node, self.clock)
+        self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)
+        self.issuers = IssuerService(node)
+        self.key_refresher = KeyRefresher(node, processes)
+        self.authorizer.authenticator.refresh_keys = self.key_refresher.request
         self.regions = RegionService(node, settings)
         self.exports = ExportService(node, settings, self.feed, processes.usage("exports"))
         self.failover = FailoverService(node, self.authorizer)

@@ -258,6 +258,21 @@ CREATE_TOKEN = Operation(
 DELETE_TOKEN = Operation(
     name="delete-token", permission="admin", writes=True, audit_subject=("deleted",), openapi="deleteToken"
 )
+UPDATE_TOKEN = Operation(
+    name="update-token", permission="admin", writes=True, audit_subject=("updated",), openapi="updateToken"
+)
+ROTATE_TOKEN = Operation(
+    name="rotate-token", permission="admin", writes=True, audit_subject=("rotated",), openapi="rotateToken"
+)
+# Public, because it tells a caller without any permission why that is so.
+WHOAMI = Operation(name="whoami", permission=None, openapi="whoAmI")
+LIST_ISSUERS = Operation(name="issuers", permission="admin", openapi="listIssuers")
+ADD_ISSUER = Operation(
+    name="add-issuer", permission="admin", writes=True, audit_subject=("issuer",), openapi="addIssuer"
+)
+REMOVE_ISSUER = Operation(
+    name="remove-issuer", permission="admin", writes=True, audit_subject=("issuer",), openapi="removeIssuer"
+)
 CHANGE_MEMBERS = Operation(
     name="change-members", permission="admin", writes=True, audit_subject=("member",), openapi="changeMembers"
 )

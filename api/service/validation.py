@@ -197,17 +197,20 @@ class WriteValidator:
         Aliases count too, or a token for one service could attract the traffic of another.
         """
         denial = self._authorizer.service_denial(principal, service_id)
-        if denial is None and metadata and (text := metadata.get(EUREKA_FIELDS)) and _prefixes_of(principal):
+        text = metadata.get(EUREKA_FIELDS) if metadata else None
+        if denial is None and text and self._authorizer.write_limit(principal, "register") is not None:
             self.require_size(len(text))
             return self.address_denial(principal, _virtual_addresses(text))
         return denial
 
     def address_denial(self, principal: Principal | None, addresses: str) -> str | None:
         """Why ``principal`` may not use one of these Eureka virtual addresses, which are separated by commas."""
-        prefixes = _prefixes_of(principal)
+        limit = self._authorizer.write_limit(principal, "register")
+        if limit is None:
+            return None
         # There may be thousands of names, so only the first that the token does not cover is reported and logged.
-        for name in dict.fromkeys(canonical(addresses).split(",")) if prefixes else ():
-            if name and not name.startswith(prefixes):
+        for name in dict.fromkeys(canonical(addresses).split(",")):
+            if name and not limit.covers(name):
                 return self._authorizer.service_denial(principal, name)
         return None
 
@@ -288,15 +291,16 @@ class WriteValidator:
             checks = self.checks.validated(definitions, instance, clamp_ttl=policy.clamp_ttl)
         except InvalidInput as exc:
             return ItemFailure(spec, "invalid-check", exc.message)
-        if spec.permanent and not checks and (denial := self.unchecked_denial(principal, policy)):
+        if spec.permanent and not checks and (denial := self.unchecked_denial(principal, instance, policy)):
             return ItemFailure(spec, "forbidden", denial)
         return CheckedRegistration(instance, ttl_ms, checks, extras.native, extras.keep_listed)
 
-    def unchecked_denial(self, principal: Principal | None, policy: WritePolicy) -> str | None:
+    def unchecked_denial(self, principal: Principal | None, instance: Instance, policy: WritePolicy) -> str | None:
         """Why ``principal`` may not leave a permanent instance without a check, or None if it may."""
         if policy.unchecked_permanent == "register":
             return None
-        return self._authorizer.permission_denial(principal, "operate", "have a permanent instance without a check")
+        action = "have a permanent instance without a check"
+        return self._authorizer.permission_denial(principal, "operate", action, instance.service_id)
 
     def _misplaced(self, item: WriteItem, policy: WritePolicy) -> str | None:
         placement = self._placement
@@ -328,11 +332,6 @@ def is_legacy(metadata: Mapping[str, str | None] | None) -> bool:
 class _VirtualAddresses(Struct, frozen=True, rename="camel"):
     vip_address: str | None = None
     secure_vip_address: str | None = None
-
-
-def _prefixes_of(principal: Principal | None) -> tuple[str, ...]:
-    """The prefixes of the service ids to which the token of ``principal`` is limited. Empty if there is no limit."""
-    return () if principal is None or principal.token is None else principal.token.services
 
 
 def _virtual_addresses(entry: str) -> str:

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from artemis import formats
+from artemis.auth.actor import Actor
 from artemis.outcomes import Configured, RefusalReason, Refused, Stored
 from artemis.part import Command, Ledger, Part, Plan, Precondition, Section, SectionReader, State
 
@@ -34,12 +35,12 @@ DIGEST_BYTES = 32
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A secret that grants a permission. Times are in milliseconds since 1970."""
+    """A named set of permissions. Times are in milliseconds since 1970."""
 
     id: str
     """Public name of the token."""
     digest: bytes
-    """SHA-256 of the secret. Empty for a token that is presented as a client certificate with this name.
+    """SHA-256 of the secret. Empty for a token that a client certificate or a JWT proves.
     While an ``export`` token is being rotated, the SHA-256 of the new secret follows that of the old one."""
     right: TokenPermission
     services: tuple[str, ...] = ()
@@ -56,6 +57,15 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     def prefixes(self, permission: PrefixPermission) -> tuple[str, ...]:
         """The prefixes for which the token was granted a permission, or one that includes it."""
         return ()
+
+    @property
+    def is_for_certificate(self) -> bool:
+        """Whether the token belongs to the clients whose certificate has its name."""
+        return not self.digest
+
+    def extended(self) -> ExtendedToken:
+        """The token with all fields. ``ExtendedToken.simplified`` is the inverse."""
+        return ExtendedToken(*astuple(self))
 
 
 class PrefixToken(Token, frozen=True):
@@ -80,6 +90,37 @@ class PrefixToken(Token, frozen=True):
         """A plain ``Token`` if this one has no prefixes."""
         has_prefixes = self.read_keys or self.write_keys or self.locks
         return self if has_prefixes else Token(*astuple(self)[: len(Token.__struct_fields__)])
+
+
+class FormerSecret(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A secret that a rotation has replaced, and the end of its overlap."""
+
+    digest: bytes
+    ends_at_ms: int
+
+
+class ExtendedToken(PrefixToken, frozen=True):
+    """A token with the fields of format 9. The bytes of ``PrefixToken`` are fixed by the formats 7 and 8."""
+
+    exact_services: tuple[str, ...] = ()
+    """Whole canonical service ids that the token may change. With these, empty ``services`` do not stand for all."""
+    read_services: tuple[str, ...] = ()
+    """Prefixes of the services that it may read, besides those that it may change. Empty: all services."""
+    former_secrets: tuple[FormerSecret, ...] = ()
+    issuer: str | None = None
+    """The token belongs to the callers whose JWT comes from this issuer, and has all of ``claims``."""
+    claims: tuple[tuple[str, str], ...] = ()
+    created_by: Actor | None = None
+    created_at_ms: int = 0
+
+    @property
+    def is_for_certificate(self) -> bool:
+        return not self.digest and self.issuer is None
+
+    def simplified(self) -> Token:
+        """The token in the oldest class that has all its values."""
+        older = PrefixToken(*astuple(self)[: len(PrefixToken.__struct_fields__)])
+        return older.simplified() if older.extended() == self else self
 
 
 class PutToken(Command, frozen=True, tag=9):
@@ -107,6 +148,16 @@ class PutPrefixToken(PutToken, frozen=True, tag=99):
     token: PrefixToken
 
 
+class PutExtendedToken(PutToken, frozen=True, tag=170):
+    """Store a token with any fields, replacing any with the same id."""
+
+    since_format = 9
+    token: ExtendedToken
+
+    def required_format(self) -> int:
+        return self.since_format
+
+
 class DeleteToken(Command, frozen=True, tag=10):
     """Delete a token, if it exists."""
 
@@ -129,6 +180,12 @@ class TokenIs(Precondition, frozen=True, tag=60):
     digest: bytes | None
     services: tuple[str, ...] | None = None
     """If given, the token must also have these prefixes."""
+
+
+class TokenEquals(Precondition, frozen=True, tag=170):
+    """The condition that a token has exactly these values. Only for transactions with a step of format 9."""
+
+    token: ExtendedToken
 
 
 class _TokenLedger(Ledger):
@@ -168,9 +225,9 @@ class Auth(Part):
 
     name = "auth"
     since_format = 4
-    commands = (PutToken, PutPrefixToken, DeleteToken, UseTokens)
-    steps = (PutToken, PutPrefixToken, DeleteToken)
-    conditions = (TokenIs,)
+    commands = (PutToken, PutPrefixToken, PutExtendedToken, DeleteToken, UseTokens)
+    steps = (PutToken, PutPrefixToken, PutExtendedToken, DeleteToken)
+    conditions = (TokenIs, TokenEquals)
 
     def __init__(self, state: State) -> None:
         self.tokens = Tokens()
@@ -189,7 +246,10 @@ class Auth(Part):
                 self.tokens = Tokens((*tokens, *(replace(token, used_at_ms=command.at_ms) for token in used)))
         return Configured(state.revision)
 
-    def holds(self, condition: TokenIs, state: State) -> bool:
+    def holds(self, condition: TokenIs | TokenEquals, state: State) -> bool:
+        if isinstance(condition, TokenEquals):
+            stored = self.tokens.get(condition.token.id)
+            return stored is not None and stored.extended() == condition.token
         token = self.tokens.get(condition.token_id)
         if token is None:
             return condition.digest is None
@@ -203,7 +263,9 @@ class Auth(Part):
     def perform(self, step: PutToken | DeleteToken, state: State) -> Stored:
         former = self.tokens
         if isinstance(step, PutToken):
-            self.tokens = Tokens((*former, step.token))
+            # As a snapshot restores it, because the class of a token is part of the digest.
+            token = step.token.simplified() if isinstance(step, PutExtendedToken) else step.token
+            self.tokens = Tokens((*former, token))
             return Stored(state.revision, len(self.tokens) == len(former))
         self.tokens = Tokens(token for token in former if token.id != step.token_id)
         return Stored(state.revision, len(self.tokens) < len(former))
@@ -215,4 +277,4 @@ class Auth(Part):
         return Section([list(self.tokens)])
 
     def restore(self, reader: SectionReader, state: State) -> None:
-        self.tokens = Tokens(token.simplified() for token in reader.row(list[PrefixToken]))
+        self.tokens = Tokens(token.simplified() for token in reader.row(list[ExtendedToken]))

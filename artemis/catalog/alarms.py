@@ -8,11 +8,13 @@ from artemis.model import Instance, NodeVerdict, canonical
 Scope = tuple[str, ...]
 """Prefixes of canonical service ids, as in ``Token.services``. Empty: all services."""
 Alarm = tuple[Scope, NodeVerdict]
+END_OF_ID = "E"
+"""Ends a prefix that matches only a whole id. A canonical id has no upper-case letters."""
 
 
 def covers(scope: Scope, service_id: str) -> bool:
     """Whether a scope contains a service (canonical id)."""
-    return not scope or service_id.startswith(scope)
+    return not scope or (service_id + END_OF_ID).startswith(scope)
 
 
 def node_name_of(instance: Instance) -> str:

@@ -13,6 +13,7 @@ import click
 
 from benchmarks.etcd import Etcd
 from benchmarks.fleet import brownout, scenarios
+from benchmarks.fleet.jwts import use_jwts
 from benchmarks.fleet.load import TTL_S, Phase, build
 from benchmarks.fleet.scenarios import Durations, Life, Storm
 from benchmarks.report import machine
@@ -78,6 +79,7 @@ STORM_COLUMNS: Mapping[str, Callable[[Storm], float]] = {
 @click.option("--workers", type=click.IntRange(0, 16), default=0, help="Worker processes of each Artemis node.")
 @click.option("--members", type=click.IntRange(3, 7), default=3, show_default=True, help="Members of Artemis.")
 @click.option("--tls", is_flag=True, help="TLS and tokens for Artemis.")
+@click.option("--jwt", is_flag=True, help="With --tls: compare a JWT for each application with one shared secret.")
 @click.option(
     "--ttl",
     type=click.IntRange(3, 600),
@@ -116,6 +118,7 @@ def main(
     workers: int,
     members: int,
     tls: bool,
+    jwt: bool,
     cap: str | None,
     rates: tuple[int, ...],
     arrival: int | None,
@@ -130,9 +133,13 @@ def main(
         raise click.UsageError("--ttl does not apply to --storm")
     if cap and (rates or seconds["restart"]):
         raise click.UsageError("--cap cannot be combined with --storm or --restart")
+    if jwt and (not tls or rates or cap):
+        raise click.UsageError("--jwt needs --tls, and cannot be combined with --storm or --cap")
     limit = None if cap is None else _parse_cap(cap, kills_leader=seconds["failover"] > 0)
-    systems = systems or (("artemis", "etcd") if Etcd.version() and not against else ("artemis",))
+    systems = systems or (("artemis", "etcd") if Etcd.version() and not (against or jwt) else ("artemis",))
     names = {system: f"etcd {Etcd.version()}" if system == "etcd" else "Artemis" for system in systems}
+    if jwt:
+        names = {"jwt": "Artemis with JWTs", **names}
     if against is not None:
         names[against] = f"Artemis {against}"
     with scratch("fleet") as directory:
@@ -176,6 +183,8 @@ def main(
             for run in range(runs):
                 for system, name in names.items():
                     with _cluster(system, directory / f"{system}-{size}-{run}", workers, tls, members) as cluster:
+                        if system == "jwt":
+                            use_jwts(cluster, size)
                         life = scenarios.life(program, system, cluster, size, durations, client)
                     _report_errors(name, **life.phases)
                     lives[name].append(life)
@@ -191,7 +200,7 @@ def _parse_cap(text: str, *, kills_leader: bool) -> brownout.Limit:
 
 @contextmanager
 def _cluster(system: str, directory: Path, workers: int, tls: bool, members: int = 3) -> Iterator[Cluster]:
-    """``system``: etcd, artemis for this version, or the number of a release."""
+    """``system``: etcd, artemis or jwt for this version, or the number of a release."""
     if system == "etcd":
         cluster: Cluster = Etcd(directory, 0)
     else:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from benchmarks.fleet import jwts
 from benchmarks.report import Latency, latency
 from benchmarks.wrk import BenchmarkError
 from jepsen_lite.cluster import HOST, Cluster
@@ -96,6 +97,8 @@ def running(
     command += [f"-client={client}", f"-ttl={ttl_s}s", f"-life={TTLS_PER_CHANGE * ttl_s}s"]
     if cluster.tls is not None:
         command.append(f"-ca={cluster.directory / 'n1-ca.pem'}")
+    if system == "jwt":
+        command.append(f"-tokens={cluster.directory / jwts.FILE_NAME}")
     token = cluster.credentials.get("authorization", "").removeprefix("Bearer ")
     load = Load()
     try:

@@ -349,11 +349,11 @@ class Call(Generic[T_co]):
                 return self._on_failure(result.reason, is_not_applied(response), now, reached=True)
 
     def _replace_token(self, refusal: HttpResponse) -> bool:
-        """Change to the token that the file has now. Return False if there is no other to try."""
+        """Change to another token, usually the one that the file has now. Return False if there is none."""
         if self._token is None or self._replaced_token_status is not None:
             return False
-        current = self._token.file_headers()
-        if current == self.token_headers or refusal.headers.get("x-artemis-outcome") == "unknown":
+        current = self._token.alternative_to(self.token_headers, refusal.status)
+        if current is None or refusal.headers.get("x-artemis-outcome") == "unknown":
             return False
         self._operation = replace(self._operation, headers={**self._operation.headers, **current})
         self._replaced_token_status = refusal.status

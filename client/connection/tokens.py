@@ -2,6 +2,7 @@
 
 A changed file may hold the successor of this client's token, or the token of another program for which a script has
 reused the file. Only a refusal tells which. So work that is under way keeps its token until the cluster refuses it.
+A JWT says when that will be, and whether the file has its successor, so it is replaced shortly before.
 """
 
 from __future__ import annotations
@@ -9,17 +10,24 @@ from __future__ import annotations
 import logging
 import os
 import re
+import time
+from base64 import urlsafe_b64decode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
+
+import msgspec
 
 from artemis.errors import InvalidInput
 from artemis.text_files import decode_text, parse_token
 
 logger = logging.getLogger("artemis.client")
 
-FILE_BYTES_MAX = 4096
+FILE_BYTES_MAX = 20 * 1024
+"""The largest JWT that a node accepts, with room for white space."""
+JWT_MARGIN_S = 90.0
+"""How long before its expiry a JWT gives way to its successor: a long poll, and some clock skew."""
 REFUSAL_CODES = ("http-401", "http-403", "no-permission")
 
 _prefers_file = ContextVar("artemis_prefers_token_file", default=False)
@@ -45,6 +53,10 @@ class AccessToken:
         self._is_failing = False
         self._kept = self._token
         """The token of work that is under way."""
+        self._kept_expiry_s: float | None = None
+        """Set if the kept token is a JWT from the file."""
+        self._predecessor: str | None = None
+        """The JWT that the one in the file has renewed."""
         self.is_kept_for_all_calls = False
         """Set by commands, because all their calls continue the work that they were started for."""
         if token_file is None:
@@ -55,7 +67,7 @@ class AccessToken:
             raise InvalidInput("token_file", f"must be a path, not {type(token_file).__name__}")
         path = Path(token_file)
         self._token = read_token(path)
-        self._kept = self._token
+        self.keep(_headers_of(self._token))
         if path.is_file():  # a pipe can be read only once
             # Symbolic links are not resolved, because Kubernetes replaces them when a Secret changes.
             self._path = path.absolute()
@@ -63,8 +75,23 @@ class AccessToken:
     def headers(self, *, is_ongoing: bool = False) -> dict[str, str]:
         """Return the header for a call. ``is_ongoing``: the call continues earlier work, as a heartbeat does."""
         if (is_ongoing or self.is_kept_for_all_calls) and not _prefers_file.get():
+            expiry_s = self._kept_expiry_s
+            if expiry_s is not None and time.time() > expiry_s - JWT_MARGIN_S:
+                self.file_headers()
+                if _is_successor(found := self._token, self._kept):
+                    self.keep(_headers_of(found))
             return _headers_of(self._kept)
         return self.file_headers()
+
+    def alternative_to(self, refused: Mapping[str, str], status: int) -> dict[str, str] | None:
+        """Return the header to try after a refusal with this HTTP status, if there is another one."""
+        current = self.file_headers()
+        if current != refused:
+            return current
+        # A renewed JWT may have a signing key that the cluster has not fetched yet.
+        if status == 401 and time.time() < (jwt_expiry_s(self._predecessor) or 0):
+            return _headers_of(self._predecessor)
+        return None
 
     def has_changed(self) -> bool:
         """Whether the file has another token than the kept one."""
@@ -78,18 +105,57 @@ class AccessToken:
         """Keep the token in ``headers`` from now on."""
         if headers:
             self._kept = headers["authorization"].removeprefix("Bearer ")
+            self._kept_expiry_s = jwt_expiry_s(self._kept)
 
     def file_headers(self) -> dict[str, str]:
         """Return the header with the current token. While the file is unusable, the previous token stays in use."""
         if self._path is not None:
             try:
-                self._token = read_token(self._path)
+                former = self._token
+                found = self._token = read_token(self._path)
+                if found != former:
+                    self._predecessor = former if _is_successor(found, former) else None
                 self._is_failing = False
             except InvalidInput as exc:
                 if not self._is_failing:
                     logger.warning("the previous token stays in use: %s", exc)
                 self._is_failing = True
         return _headers_of(self._token)
+
+
+class _Claims(msgspec.Struct, frozen=True):
+    """The claims that say whom a JWT identifies, and until when."""
+
+    exp: float
+    iss: object = None
+    sub: object = None
+    aud: object = None
+
+
+def _claims_of(token: str | None) -> _Claims | None:
+    """The unverified claims of a JWT that expires. None for any other token."""
+    if token is None or token.count(".") != 2:
+        return None
+    try:
+        claims = msgspec.json.decode(urlsafe_b64decode(token.split(".")[1] + "=="), type=_Claims)
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return None
+    return claims if 0 < claims.exp < 10**11 else None
+
+
+def _is_successor(token: str | None, former: str | None) -> bool:
+    """Whether both are JWTs for the same subject, and ``token`` expires later."""
+    new = _claims_of(token)
+    old = _claims_of(former)
+    if new is None or old is None:
+        return False
+    return new.exp > old.exp and (new.iss, new.sub, new.aud) == (old.iss, old.sub, old.aud)
+
+
+def jwt_expiry_s(token: str | None) -> float | None:
+    """When a token expires, in seconds since 1970, if it is a JWT that says so."""
+    claims = _claims_of(token)
+    return None if claims is None else claims.exp
 
 
 def _headers_of(token: str | None) -> dict[str, str]:

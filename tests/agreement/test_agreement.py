@@ -17,7 +17,8 @@ from tests.agreement.tour import tour
 
 NOT_VIEWS = {
     "the cluster itself": (
-        r"/api/(cluster|status)/.*|/api/(regions|snapshot|tokens)|/(health|livez|readyz|metrics|openapi(\.html)?)",
+        r"/api/(cluster|status)/.*|/api/(issuers|regions|snapshot|tokens|whoami)"
+        r"|/(health|livez|readyz|metrics|openapi(\.html)?)",
         r"/v1/(status/.*|catalog/datacenters|agent/(self|members))",
     ),
     "locks and keys": (r"/api/(sessions|locks|keys)(/.*)?", r"/v1/(kv|session)/.*"),

@@ -68,7 +68,7 @@ def test_the_caches_without_a_setting_stay_within_the_bound_in_the_manual():
     api = Api(LoopbackCluster("n1")["n1"], settings)
     assert api.get("/v1/catalog/services").is_success
     sizes = [cache._bytes_max for key, cache in caches().items() if key not in before]
-    assert 100 * MB < sum(sizes) + responder.CACHE_BYTES_MAX <= 256 * MB
+    assert 100 * MB < sum(sizes) + responder.CACHE_BYTES_MAX <= (64 + 200) * MB
 
 
 def large_service(instances):

@@ -255,7 +255,7 @@ def test_a_token_is_kept_in_a_cookie_that_only_the_console_gets() -> None:
     made = console.post("log-in", {"token": console.token("read"), "next": "/ui/services?text=a"})
     assert (made.status_code, made.headers["location"]) == (303, "services?text=a")
     cookie = made.headers["set-cookie"]
-    assert {"HttpOnly", "SameSite=strict", "Max-Age=43200"} <= set(cookie.split("; "))
+    assert {"HttpOnly", "SameSite=lax", "Max-Age=43200"} <= set(cookie.split("; "))
     assert console.post("log-in", {"token": "read", "next": "//evil.test"}).headers["location"] == "./"
     console.cookies["artemis-token"] = "read"
     assert "Services" in console.get("services").text

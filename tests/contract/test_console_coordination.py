@@ -335,7 +335,8 @@ def test_the_pages_show_and_do_only_what_the_token_covers():
 
     prefixes = {"read_keys": ["shop/"], "write_keys": ["shop/rw/"], "locks": ["pay/"]}
     console.cookies["artemis-token"] = call(console, "tokens/create", id="shop", right="none", **prefixes)["token"]
-    assert "Enter a prefix that your token covers" in console.get("keys").text
+    assert "Enter a prefix that your token covers" in console.get("keys", prefix="pay/").text
+    assert console.get("keys").column("Key") == ["shop/"]
     assert console.get("keys", prefix="shop/").column("Key") == ["rw/", "a"]
     console.get("keys", 403, key="pay/c")
     console.get("edit-key", 403, key="pay/c")

@@ -35,7 +35,7 @@ SUBJECTS = {
     "rules/|api/release": "{rule}",
     "tokens/|members/|sessions/close": "{id}",
     "regions/import": "{region}",
-    "regions/|locks/": "{name}",
+    "regions/|locks/|issuers/": "{name}",
     "failover|primaries/": "{service_id}",
     "lost-services/": "{service_ids[0]}",
     "reload": "allowed_hosts",

@@ -9,16 +9,16 @@ import pytest
 from artemis.api.config.addresses import Address, IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
-from artemis.api.service.access import auth
+from artemis.api.service.access import auth, authenticator
 from artemis.auth.tokens import PERMISSIONS, PREFIX_PERMISSIONS, Permission
 from tests.support.access import LAN, REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import camel_instance, snake_instance
 
 OPEN = {
-    *("/health", "/livez", "/readyz", "/openapi.json", "/openapi.html"),
+    *("/health", "/livez", "/readyz", "/openapi.json", "/openapi.html", "/api/whoami", "/artemis/api/whoami"),
     *(f"{prefix}/api/status/node{suffix}" for prefix in ("", "/artemis") for suffix in ("", ".json")),
 }
-"""What everybody may ask: whether the node works, and what its API looks like."""
+"""What everybody may ask: whether the node works, what its API looks like, and who the caller is."""
 CONSOLE = {"/", "/ui", "/ui/{page}"}
 
 
@@ -191,7 +191,7 @@ def test_before_rights_are_enforced_all_is_allowed_and_what_would_be_refused_is_
     assert site.ask("/api/status/leases", method="GET", address="2001:db8::1", **bearer("wrong")).status_code == 200
     assert [record.getMessage() for record in caplog.records if "would refuse" in record.getMessage()] == [
         f"would refuse {STRANGER}: a client without a token may not register 'payments'",
-        f"would refuse 2001:db8::1: {auth.UNKNOWN_TOKEN}",
+        f"would refuse 2001:db8::1: {authenticator.UNKNOWN_TOKEN}",
         "would refuse 2001:db8::1: a client without a token may not do this: it requires the read permission"
         " (/api/status/leases)",
     ]

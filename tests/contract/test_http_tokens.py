@@ -16,7 +16,7 @@ from starlette.types import Message, Receive, Scope, Send
 from artemis.api.http.auth import authorize
 from artemis.api.server.request_age import ELAPSED
 from artemis.api.service import operations
-from artemis.api.service.access import auth, guard
+from artemis.api.service.access import authenticator, guard
 from artemis.api.service.access.auth import DAY_MS, OWN_FILE, own_token
 from artemis.auth.tokens import DeleteToken
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
@@ -42,7 +42,7 @@ def test_a_token_is_accepted_in_several_headers(name: str, value: str) -> None:
     answer = site.ask(SERVICES, {}, **{name: value.format(secret + "x")})
     assert answer.status_code == 401
     assert answer.headers["www-authenticate"].startswith("Bearer")
-    assert answer.json()["message"].startswith(auth.UNKNOWN_TOKEN)
+    assert answer.json()["message"].startswith(authenticator.UNKNOWN_TOKEN)
 
 
 def test_a_token_is_accepted_as_a_password_and_nowhere_in_the_url() -> None:
@@ -99,7 +99,7 @@ def test_a_token_ends_at_its_time_or_when_it_is_deleted() -> None:
     assert site.ask(SERVICES, {}, **deleted).status_code == 401
 
 
-@pytest.mark.parametrize(("days", "reason"), [(None, auth.UNKNOWN_TOKEN), (1, "token read has expired")])
+@pytest.mark.parametrize(("days", "reason"), [(None, authenticator.UNKNOWN_TOKEN), (1, "token read has expired")])
 def test_a_socket_ends_with_its_token(monkeypatch: pytest.MonkeyPatch, days: int | None, reason: str) -> None:
     monkeypatch.setattr(guard, "SWEEP_MS", 10)
     site = Site()
@@ -163,7 +163,7 @@ def test_tokens_are_made_with_that_of_the_node_shown_once_and_deleted(tmp_path: 
     (token,) = listed.json()["tokens"]
     assert token == {
         "id": "ci", "certificate": False, "right": "register", "services": ["shop-"], "endsAt": NOW_MS + 2 * DAY_MS,
-        "usedAt": None,
+        "usedAt": None, "createdAt": NOW_MS, "createdBy": {"token": "n1:admin-token", "subject": None},
     }  # fmt: skip
     assert site.ask("/api/tokens/delete", {"id": "ci"}, **admin).status_code == 200
     assert site.ask(REGISTER, body, **bearer(made["token"])).status_code == 401
@@ -178,7 +178,7 @@ def test_nobody_makes_tokens_for_the_day_from_which_rights_are_enforced() -> Non
 
 
 def test_the_last_use_of_tokens_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "USES_SECONDS", 0.0)
+    monkeypatch.setattr(authenticator, "USES_SECONDS", 0.0)
     site = Site()
     secrets = [site.token("read", token_id=token_id) for token_id in ("one", "two", "unused")]
 

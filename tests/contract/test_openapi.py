@@ -231,7 +231,13 @@ def test_the_examples_are_what_a_node_answers() -> None:
         "unregisterInstances",
         "createToken",
         "listTokens",
+        "updateToken",
+        "rotateToken",
         "deleteToken",
+        "whoAmI",
+        "addIssuer",
+        "listIssuers",
+        "removeIssuer",
         "changeMembers",
         "listListeners",
     ):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
-from artemis.api.service.access.auth import USES_SECONDS, digest_of
+from artemis.api.service.access.authenticator import USES_SECONDS, digest_of
 from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.model import key_of
 from tests.support.examples import examples

@@ -77,6 +77,11 @@ def rule(name, **fields):
     return {"serviceId": "orders", "name": name, "status": "active", "strategy": "weighted-round-robin", **fields}
 
 
+def issuer(name):
+    key = {"kty": "OKP", "crv": "Ed25519", "x": "lniiSVNXa0tqNjcU2L7j5FUSfAZwAD6zPZxYNuT9T_Q"}
+    return {"name": name, "url": "urn:test", "audiences": ["artemis"], "jwks": {"keys": [key]}}
+
+
 def invitation(region):
     return {"region": region, "urls": ["http://127.0.0.1:1"], "token": "s" * 20}
 
@@ -109,6 +114,7 @@ SETUP = [
     manage("group/insert-groups", groups=[group("spare")]),
     manage("group/insert-service-instances", serviceInstances=[java("logical")]),
     post("tokens/create", {"id": "ci", "right": "read"}),
+    post("issuers/add", issuer("corp"), since_format=9),
     post("regions/export", {"name": "eu", "all": True}),
     post("regions/import", invitation("eu")),
     post("regions/import", invitation("asia")),
@@ -179,7 +185,11 @@ MANAGEMENT = [
 ADMINISTRATION = [
     post("tokens/create", {"id": "new", "right": "read"}),
     post("tokens/create", {"id": "ci", "right": "operate"}, note="again"),
+    post("tokens/update", {"id": "ci", "locks": ["ci/"]}, since_format=9),
+    post("tokens/rotate", {"id": "ci"}, since_format=9),
     post("tokens/delete", {"id": "ci"}),
+    post("issuers/add", issuer("pods"), since_format=9),
+    post("issuers/remove", {"name": "corp"}, since_format=9),
     post("regions/export", {"name": "us", "all": True}),
     post("regions/export", {"name": "eu", "services": ["orders"], "update": True}, note="update"),
     post("regions/export", {"name": "eu", "rotate": True}, since_format=7, note="rotate"),

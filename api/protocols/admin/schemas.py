@@ -13,7 +13,6 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from artemis.api.protocols.common.watchers import Listener
 from artemis.api.service.history import ActorInfo
 from artemis.api.service.reports.health import HealthFinding
-from artemis.auth.tokens import TokenPermission
 from artemis.health.definitions import Outcome
 from artemis.model import Verdict
 
@@ -158,33 +157,3 @@ class Report(Struct, kw_only=True):
     stale_imports: Annotated[list[str] | UnsetType, Meta(description="Regions whose links are stale.")] = UNSET
     failover_count: Annotated[int | UnsetType, Meta(description="Services that use another region.")] = UNSET
     failover_services: Annotated[list[str] | UnsetType, Meta(description="The first ten of them.")] = UNSET
-
-
-class AccessToken(Struct, kw_only=True):
-    id: str
-    right: TokenPermission
-    services: Annotated[
-        list[str], Meta(description="Prefixes of the services that the token may register. Empty for all services.")
-    ]
-    ends_at: Millis | None = None
-    used_at: Millis | None = None
-    certificate: Annotated[
-        bool, Meta(description="The token has no secret: clients present a certificate with its name.")
-    ]
-    read_keys: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the keys that it may read.")] = UNSET
-    write_keys: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the keys that it may write.")] = UNSET
-    locks: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the locks that it may hold.")] = UNSET
-
-
-class Tokens(Struct):
-    tokens: list[AccessToken]
-
-
-class CreatedToken(Struct):
-    id: str
-    token: Annotated[str | None, Meta(description="The secret. No other response contains it.")] = None
-    existed: Annotated[bool, Meta(description="Whether it replaced a token with this id.")] = False
-
-
-class DeletedToken(Struct):
-    existed: Annotated[bool, Meta(description="Whether there was such a token before the request.")]

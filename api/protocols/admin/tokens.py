@@ -1,51 +1,158 @@
-"""``…/api/tokens``: create, list and delete tokens. A secret appears only in the response that creates it."""
+"""``…/api/tokens`` and ``…/api/whoami``. A secret appears only in the response that creates it."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from math import inf
+from typing import Annotated, Literal
 
-import msgspec
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import asdict
 
 from artemis.api.config.addresses import NAME
+from artemis.api.http.auth import credentials_of, denial_error
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.schemas import AccessToken, CreatedToken, DeletedToken, Tokens
+from artemis.api.protocols.admin.schemas import Millis
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.access.authenticator import DAY_MS
+from artemis.api.service.access.guard import DENIALS
+from artemis.api.service.access.principal import NO_PERMISSION
 from artemis.api.service.context import CallContext
-from artemis.auth.tokens import PrefixToken, Token
+from artemis.api.service.identity.tokens import TokenFields
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
+from artemis.auth.tokens import PERMISSIONS, Token, TokenPermission
 from artemis.errors import ArtemisError
 
+Name = Annotated[str, Meta(pattern=rf"^{NAME}\Z")]
+Text = Annotated[str, Meta(min_length=1, max_length=1024)]
+Right = Literal["read", "register", "operate", "admin", "none"]
+Days = Annotated[int, Meta(ge=1, le=3650, description="Days from now until the token expires.")]
 Prefixes = Annotated[
     tuple[str, ...], Meta(max_length=100, description="Prefixes of names. The empty one stands for all.")
 ]
+Services = Annotated[
+    tuple[Text, ...],
+    Meta(max_length=100, description="Limits `register` or `operate` to services with these prefixes."),
+]
+ExactServices = Annotated[
+    tuple[Text, ...], Meta(max_length=100, description="Like `services`, with whole ids. Both empty: all services.")
+]
+ReadServices = Annotated[
+    tuple[Text, ...],
+    Meta(max_length=100, description="Limits reads to these prefixes and the token's own services. Empty: no limit."),
+]
 
 
-class TokenName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    id: Annotated[str, Meta(pattern=rf"^{NAME}\Z")]
+class RequiredClaim(Struct, frozen=True, forbid_unknown_fields=True):
+    name: Annotated[Text, Meta(description="A claim, or a JSON pointer to a nested one.")]
+    value: Annotated[Text, Meta(description="The claim must be this, or a list that contains it.")]
 
 
-class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):
-    right: Literal["read", "register", "operate", "admin", "none"]
-    services: Annotated[
-        tuple[Annotated[str, Meta(min_length=1, max_length=1024)], ...],
-        Meta(
-            max_length=100,
-            description="Limits `register` or `operate` to services with these prefixes. Empty for all services.",
-        ),
-    ] = ()
-    days: (
-        Annotated[int, Meta(ge=1, le=3650, description="When the token expires. If absent, it never does.")] | UnsetType
+class TokenName(Struct, frozen=True, forbid_unknown_fields=True):
+    id: Name
+
+
+class _TokenLimits(TokenName, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    services: Services | UnsetType = UNSET
+    exact_services: ExactServices | UnsetType = UNSET
+    read_services: ReadServices | UnsetType = UNSET
+    read_keys: Prefixes | UnsetType = UNSET
+    write_keys: Prefixes | UnsetType = UNSET
+    locks: Prefixes | UnsetType = UNSET
+    issuer: (
+        Annotated[Name, Meta(description="The token has no secret: clients present a JWT of this issuer.")] | UnsetType
     ) = UNSET
+    claims: (
+        Annotated[tuple[RequiredClaim, ...], Meta(max_length=16, description="A JWT must have all.")] | UnsetType
+    ) = UNSET
+
+
+class NewToken(_TokenLimits, frozen=True, forbid_unknown_fields=True):
+    right: Right
+    days: Days | UnsetType = UNSET
     certificate: Annotated[
         bool, Meta(description="The token has no secret: clients present a certificate with its name.")
     ] = False
-    read_keys: Prefixes = ()
-    write_keys: Prefixes = ()
-    locks: Prefixes = ()
+
+
+class TokenUpdate(_TokenLimits, frozen=True, forbid_unknown_fields=True):
+    right: Right | UnsetType = UNSET
+    days: Days | UnsetType | None = UNSET
+
+
+class TokenRotation(TokenName, frozen=True, forbid_unknown_fields=True):
+    overlap_ms: Annotated[int, Meta(ge=0, le=365 * DAY_MS, description="How long earlier secrets still work.")] = DAY_MS
+    days: Days | UnsetType = UNSET
+
+
+class TokenCreator(Struct):
+    token: str
+    subject: str | None = None
+
+
+class AccessToken(Struct, kw_only=True):
+    id: str
+    right: TokenPermission
+    services: Annotated[
+        list[str],
+        Meta(description="Prefixes of the services that it may change. With no `exact_services`, empty is all."),
+    ]
+    ends_at: Millis | None = None
+    used_at: Millis | None = None
+    certificate: Annotated[
+        bool, Meta(description="The token has no secret: clients present a certificate with its name.")
+    ]
+    read_keys: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the keys that it may read.")] = UNSET
+    write_keys: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the keys that it may write.")] = UNSET
+    locks: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the locks that it may hold.")] = UNSET
+    exact_services: Annotated[list[str] | UnsetType, Meta(description="Whole ids that it may change.")] = UNSET
+    read_services: Annotated[list[str] | UnsetType, Meta(description="It reads only these prefixes and its own.")] = (
+        UNSET
+    )
+    issuer: Annotated[str | UnsetType, Meta(description="Clients present a JWT of this issuer.")] = UNSET
+    claims: list[RequiredClaim] | UnsetType = UNSET
+    overlap_ends_at: Annotated[int | UnsetType, Meta(description="Until when an earlier secret works.")] = UNSET
+    created_by: TokenCreator | UnsetType = UNSET
+    created_at: Millis | UnsetType = UNSET
+
+
+class Tokens(Struct):
+    tokens: list[AccessToken]
+
+
+class CreatedToken(Struct):
+    id: str
+    token: Annotated[str | None, Meta(description="The secret. No other response contains it.")] = None
+    existed: Annotated[bool, Meta(description="Whether it replaced a token with this id.")] = False
+
+
+class UpdatedToken(Struct):
+    before: AccessToken
+    after: AccessToken
+
+
+class RotatedToken(Struct):
+    id: str
+    token: Annotated[str, Meta(description="The new secret. No other response contains it.")]
+    overlap_ends_at: Annotated[int | UnsetType, Meta(description="Until when an earlier secret works.")] = UNSET
+    ends_at: Millis | None = None
+
+
+class DeletedToken(Struct):
+    existed: Annotated[bool, Meta(description="Whether there was such a token before the request.")]
+
+
+class Identity(Struct, kw_only=True):
+    access: Annotated[str, Meta(description="The setting of this node: `off`, `warn` or `enforce`.")]
+    address: str
+    right: Annotated[str, Meta(description="The highest permission of the caller's tokens, or of its address.")]
+    tokens: list[AccessToken]
+    subject: Annotated[str | UnsetType, Meta(description="The name in the caller's JWT.")] = UNSET
+    issuer: str | UnsetType = UNSET
+    ends_at: Annotated[int | UnsetType, Meta(description="When its secret, its JWT or a token expires.")] = UNSET
 
 
 class TokenRoutes:
@@ -53,59 +160,109 @@ class TokenRoutes:
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
+        self._tokens = deps.layer.tokens
 
     async def tokens(self, request: DialectRequest) -> ApiResponse:
         """List all tokens, without their secrets."""
-        found = [
-            AccessToken(
-                id=token.id,
-                right=token.right,
-                services=list(token.services),
-                ends_at=token.ends_at_ms,
-                used_at=token.used_at_ms or None,
-                certificate=not token.digest,
-                **_prefixes_of(token),
-            )
-            for token in self._deps.layer.tokens.all()
-        ]
-        return respond(self._deps.node, request, to_fields(Tokens(found)))
+        found = []
+        async for chunk in slices(self._tokens.all(), MEDIUM_BATCH_SIZE):
+            found += [to_fields(self._describe(token)) for token in chunk]
+        return respond(self._deps.node, request, {"tokens": found})
+
+    async def whoami(self, request: DialectRequest) -> ApiResponse:
+        """Describe the caller. It needs no permission, but credentials that it sends must be valid."""
+        authorizer = self._deps.layer.authorizer
+        try:
+            principal = authorizer.identify(credentials_of(request.scope))
+        except DENIALS as denial:
+            raise denial_error(denial) from None
+        identity = Identity(
+            access=authorizer.mode,
+            address=principal.address,
+            right="none" if principal.rank == NO_PERMISSION else PERMISSIONS[principal.rank],
+            tokens=[self._describe(each.token) for each in principal.policies if each.token is not None],
+        )
+        if principal.subject is not None:
+            identity.subject = principal.subject.name
+            identity.issuer = principal.subject.issuer
+        if principal.expires_at_ms != inf:
+            identity.ends_at = int(principal.expires_at_ms)
+        return self._respond(request, identity)
 
     async def create(self, request: DialectRequest) -> ApiResponse:
         """Create a token, or replace the one with the same id."""
         body = await parse_body(request, self._deps.settings, NewToken)
-        days = None if body.days is UNSET else body.days
         call = self._call(request)
         try:
-            secret, existed = await self._deps.layer.tokens.create(
-                call,
-                body.id,
-                body.right,
-                services=body.services,
-                read_keys=body.read_keys,
-                write_keys=body.write_keys,
-                locks=body.locks,
-                days=days,
-                certificate=body.certificate,
-            )
+            secret, existed = await self._tokens.create(call, body.id, _fields_of(body), certificate=body.certificate)
         except ArtemisError as exc:
             raise http_error(exc) from exc
-        return respond(self._deps.node, request, to_fields(CreatedToken(body.id, secret, existed)))
+        return self._respond(request, CreatedToken(body.id, secret, existed))
+
+    async def update(self, request: DialectRequest) -> ApiResponse:
+        """Replace the fields of a token that the request has."""
+        body = await parse_body(request, self._deps.settings, TokenUpdate)
+        try:
+            before, after = await self._tokens.update(self._call(request), body.id, _fields_of(body))
+        except ArtemisError as exc:
+            raise http_error(exc) from exc
+        return self._respond(request, UpdatedToken(self._describe(before), self._describe(after)))
+
+    async def rotate(self, request: DialectRequest) -> ApiResponse:
+        """Give a token a new secret."""
+        body = await parse_body(request, self._deps.settings, TokenRotation)
+        days = None if body.days is UNSET else body.days
+        try:
+            secret, token = await self._tokens.rotate(self._call(request), body.id, body.overlap_ms, days)
+        except ArtemisError as exc:
+            raise http_error(exc) from exc
+        described = self._describe(token)
+        return self._respond(request, RotatedToken(body.id, secret, described.overlap_ends_at, described.ends_at))
 
     async def delete(self, request: DialectRequest) -> ApiResponse:
         """Delete a token. It is not an error if the token does not exist."""
         body = await parse_body(request, self._deps.settings, TokenName)
-        call = self._call(request)
         try:
-            existed = await self._deps.layer.tokens.delete(call, body.id)
+            existed = await self._tokens.delete(self._call(request), body.id)
         except ArtemisError as exc:
             raise http_error(exc) from exc
-        return respond(self._deps.node, request, to_fields(DeletedToken(existed)))
+        return self._respond(request, DeletedToken(existed))
 
     def _call(self, request: DialectRequest) -> CallContext:
         return call_context(request, self._deps.options.write(request))
 
+    def _respond(self, request: DialectRequest, body: Struct) -> ApiResponse:
+        return respond(self._deps.node, request, to_fields(body))
 
-def _prefixes_of(token: Token) -> dict[str, Any]:
-    if not isinstance(token, PrefixToken):
-        return {}
-    return {"read_keys": list(token.read_keys), "write_keys": list(token.write_keys), "locks": list(token.locks)}
+    def _describe(self, stored: Token) -> AccessToken:
+        token = stored.extended()
+        row = AccessToken(
+            id=token.id,
+            right=token.right,
+            services=list(token.services),
+            ends_at=token.ends_at_ms,
+            used_at=token.used_at_ms or None,
+            certificate=token.is_for_certificate,
+            exact_services=list(token.exact_services) or UNSET,
+            read_services=list(token.read_services) or UNSET,
+            issuer=token.issuer or UNSET,
+            claims=[RequiredClaim(*each) for each in token.claims] or UNSET,
+            created_at=token.created_at_ms or UNSET,
+        )
+        if token.read_keys or token.write_keys or token.locks:
+            row.read_keys = list(token.read_keys)
+            row.write_keys = list(token.write_keys)
+            row.locks = list(token.locks)
+        if token.created_by is not None:
+            row.created_by = TokenCreator(token.created_by.token, token.created_by.subject)
+        overlap_ends_ms = max((each.ends_at_ms for each in token.former_secrets), default=0)
+        if overlap_ends_ms > self._deps.layer.clock.now_ms():
+            row.overlap_ends_at = min(overlap_ends_ms, token.ends_at_ms or overlap_ends_ms)
+        return row
+
+
+def _fields_of(body: NewToken | TokenUpdate) -> TokenFields:
+    given = {name: value for name, value in asdict(body).items() if value is not UNSET}
+    if body.claims is not UNSET:
+        given["claims"] = tuple((claim.name, claim.value) for claim in body.claims)
+    return {name: value for name, value in given.items() if name not in ("id", "certificate")}

@@ -8,7 +8,7 @@ from functools import partial
 from starlette.routing import BaseRoute
 
 from artemis.api.http.routing import GET, POST
-from artemis.api.protocols.admin import apply, losses, mirror, reports, rules
+from artemis.api.protocols.admin import apply, issuers, losses, mirror, reports, rules
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.export import get_export
@@ -61,6 +61,12 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/tokens", tokens.tokens, operations.LIST_TOKENS),
         route(POST, "/tokens/create", tokens.create, operations.CREATE_TOKEN),
         route(POST, "/tokens/delete", tokens.delete, operations.DELETE_TOKEN),
+        route(POST, "/tokens/update", tokens.update, operations.UPDATE_TOKEN),
+        route(POST, "/tokens/rotate", tokens.rotate, operations.ROTATE_TOKEN),
+        route(GET, "/whoami", tokens.whoami, operations.WHOAMI),
+        route(GET, "/issuers", partial(issuers.list_issuers, deps), operations.LIST_ISSUERS),
+        route(POST, "/issuers/add", partial(issuers.add_issuer, deps), operations.ADD_ISSUER),
+        route(POST, "/issuers/remove", partial(issuers.remove_issuer, deps), operations.REMOVE_ISSUER),
         route(GET, "/export", partial(get_export, deps), operations.READ_EXPORT),
         route(GET, "/regions", regions.regions, operations.LIST_REGIONS),
         route(POST, "/regions/export", regions.export, operations.EXPORT_REGION),

@@ -69,8 +69,8 @@ def error_response(
     May raise ``HTTPException``.
     """
     is_write, dialect = operation.writes, request.dialect
-    token = None if request.principal is None else request.principal.token
-    if isinstance(exc, PermissionDenied) and operation.permission == "operate" and token is not None and token.services:
+    is_limited = request.principal is not None and request.principal.has_write_limit
+    if isinstance(exc, PermissionDenied) and operation.permission == "operate" and is_limited:
         # A token of other services gets the response of one without the permission. The snake dialect has no code
         # that tells this from a bad request.
         raise HTTPException(HTTPStatus.FORBIDDEN, exc.message)

@@ -130,8 +130,8 @@ class Coordination:
             raise bad_request("If-Match: is not supported here, nor is If-None-Match; use cas")
         if options.request_id is not None:
             parameters = sorted(pair for pair in request.query if pair[0] in _WRITE_PARAMETERS)
-            token = request.principal and request.principal.token and request.principal.token.id
-            content = "consul", request.method, request.scope["raw_path"], parameters, body, host, token
+            owner = None if request.principal is None else request.principal.owner
+            content = "consul", request.method, request.scope["raw_path"], parameters, body, host, owner
             key = idempotency_key(options.request_id, content)
         call = call_context(request, options)
         call = request.call = replace(call, deadline=self._deadline(request, call.deadline.elapsed))

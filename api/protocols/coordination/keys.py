@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
@@ -56,9 +58,17 @@ class KeyRoutes:
     async def page(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeysQuery)
         page = self._keys.page(
-            request.principal, query.prefix, query.after, query.limit, values=query.values, separator=query.separator
+            request.principal,
+            query.prefix,
+            query.after,
+            query.limit,
+            values=query.values,
+            separator=query.separator,
+            partial=query.partial,
         )
-        body = schemas.KeysResponse(read.revision, page.entries, page.prefixes, page.next is not None, page.next)
+        body = schemas.KeysResponse(
+            read.revision, page.entries, page.prefixes, page.next is not None, page.next, page.limited_to or UNSET
+        )
         return self._codec.respond(body, read.level)
 
     async def watch(self, request: ApiRequest) -> ApiResponse:

@@ -265,6 +265,7 @@ class KeysQuery(Request, frozen=True):
     limit: PageLimit = limits.PAGE_ROWS_MAX
     values: Annotated[bool, Meta(description="If false, `value` is null.")] = True
     separator: Annotated[str, Meta(description="Fold keys that have this text after `prefix` into `prefixes`.")] = ""
+    partial: Annotated[bool, Meta(description="If the token covers only parts of `prefix`, list those.")] = False
 
 
 class KeyWatchQuery(Request, frozen=True):
@@ -306,6 +307,7 @@ class KeysResponse(Struct):
     prefixes: list[str]
     more: bool
     next: Annotated[str, Meta(description="The `after` of the next page.")] | None
+    limited_to: Annotated[list[str] | UnsetType, Meta(description="With `partial`: the parts that are listed.")] = UNSET
 
 
 class KeyChangesResponse(Struct):

@@ -10,13 +10,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from artemis.api.protocols.admin import failover, regions
+from artemis.api.protocols.admin import failover, issuers, regions, tokens
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.losses import Dismissal
 from artemis.api.protocols.admin.members import ChangeMember
 from artemis.api.protocols.admin.rules import RollBackRule, RuleChange, SetRule
-from artemis.api.protocols.admin.tokens import NewToken, TokenName
 from artemis.api.protocols.admin.traffic import BringBack, PullOut
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
@@ -68,6 +67,17 @@ _CHECK = {
     "timeout_ms": 2_000,
     "probers": [],
 }
+_TOKEN = {
+    "id": "ci",
+    "right": "register",
+    "services": ["orders"],
+    "certificate": False,
+    "created_by": {"token": "tests"},
+    "created_at": 1_700_000_000_000,
+}
+_ISSUER = {"name": "corp", "url": "https://login.example", "audiences": ["artemis"], "name_claim": "email"}
+_LISTED_ISSUER = {**_ISSUER, "fixed_keys": True, "key_ids": ["1"]}
+_PUBLIC_KEY = {"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": "lniiSVNXa0tqNjcU2L7j5FUSfAZwAD6zPZxYNuT9T_Q"}
 _EU = {"region": "eu", "urls": ["https://n1.eu.test:8080"]}
 _COPY = {"name": "eu", "state": "current", "age_ms": 500, "revision": 1, "instances": 1, "instances_max": 100_000}
 _POLICY = {"service_id": "orders", "regions": ["eu"], "min_up": 2, "by": "ann", "reason": "second site"}
@@ -625,27 +635,86 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "listTokens",
             "List tokens",
             "Secrets are not included.",
-            response_of(admin.Tokens),
-            {"tokens": [{"id": "ci", "right": "register", "services": ["orders"], "certificate": False}]},
+            response_of(tokens.Tokens),
+            {"tokens": [_TOKEN]},
         ),
         DocumentedOperation(
             "createToken",
             "Create a token",
             "Replaces the token with this id.",
-            response_of(admin.CreatedToken),
+            response_of(tokens.CreatedToken),
             {"id": "ci", "token": "…", "existed": False},
             ("x-artemis-timeout-ms",),
-            NewToken,
+            tokens.NewToken,
             {"id": "ci", "right": "register", "services": ["orders"]},
+        ),
+        DocumentedOperation(
+            "updateToken",
+            "Change a token",
+            "Replaces the given fields, and keeps the secret. An empty list clears a field, as null does for `days`.",
+            response_of(tokens.UpdatedToken),
+            {"before": _TOKEN, "after": {**_TOKEN, "services": ["orders", "cart"]}},
+            ("x-artemis-timeout-ms",),
+            tokens.TokenUpdate,
+            {"id": "ci", "services": ["orders", "cart"]},
+        ),
+        DocumentedOperation(
+            "rotateToken",
+            "Give a token a new secret",
+            "Earlier secrets work until the overlap ends. Without `days`, the expiry of the token stays.",
+            response_of(tokens.RotatedToken),
+            {"id": "ci", "token": "…", "overlap_ends_at": 1_700_003_600_000},
+            ("x-artemis-timeout-ms",),
+            tokens.TokenRotation,
+            {"id": "ci", "overlap_ms": 3_600_000},
+        ),
+        DocumentedOperation(
+            "whoAmI",
+            "Show the caller's tokens",
+            "Invalid credentials get 401 with the reason, whatever the setting `access` says.",
+            response_of(tokens.Identity),
+            {
+                "access": "off",
+                "address": "127.0.0.1",
+                "right": "admin",
+                "tokens": [{"id": "tests", "right": "admin", "services": [], "certificate": False}],
+            },
+        ),
+        DocumentedOperation(
+            "addIssuer",
+            "Accept the JWTs of an identity provider",
+            "Replaces the issuer with this name. Without `jwks`, the node first fetches the keys from the provider.",
+            response_of(issuers.ChangedIssuer),
+            {"existed": False, "tokens": [], "issuer": _LISTED_ISSUER},
+            ("x-artemis-timeout-ms",),
+            issuers.NewIssuer,
+            {**_ISSUER, "jwks": {"keys": [_PUBLIC_KEY]}},
+        ),
+        DocumentedOperation(
+            "listIssuers",
+            "List issuers",
+            "Bearer tokens are not included.",
+            response_of(issuers.Issuers),
+            {"issuers": [_LISTED_ISSUER]},
+        ),
+        DocumentedOperation(
+            "removeIssuer",
+            "Remove an issuer",
+            "Its tokens stay, but match no JWT. It is not an error if there is none.",
+            response_of(issuers.ChangedIssuer),
+            {"existed": True, "tokens": []},
+            ("x-artemis-timeout-ms",),
+            issuers.IssuerName,
+            {"name": "corp"},
         ),
         DocumentedOperation(
             "deleteToken",
             "Delete a token",
             "It is not an error if there is none.",
-            response_of(admin.DeletedToken),
+            response_of(tokens.DeletedToken),
             {"existed": True},
             ("x-artemis-timeout-ms",),
-            TokenName,
+            tokens.TokenName,
             {"id": "ci"},
         ),
     ),

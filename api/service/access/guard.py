@@ -34,6 +34,18 @@ SWEEP_BATCH_SIZE: Final = 128
 RevocationHandler = Callable[[ArtemisError], None]
 
 
+def _authorize(
+    authorizer: Authorizer, operation: Operation, credentials: ClientCredentials, resource: str
+) -> Principal | None:
+    """The decision at the start of a call, and again whenever a call that lasts may have lost its permission."""
+    if operation.permission is None or not authorizer.checks(operation.permission):
+        return None
+    principal = authorizer.authorize(credentials, operation.permission, resource, operation.alternative)
+    if operation.permission == "operate" and not operation.per_service:
+        authorizer.require_all_services(principal, f"call {resource[:RESOURCE_CHARACTERS_MAX]}")
+    return principal
+
+
 class Grant:
     """The permission of one caller for a call that lasts."""
 
@@ -66,10 +78,8 @@ class Grant:
     def _renew(self, principal: Principal | None) -> None:
         self._principal = principal
         self._policy = self._authorizer.policy_version()
-        self.expires_at_ms = inf
-        """When the caller's token expires."""
-        if principal is not None and principal.token is not None and principal.token.ends_at_ms is not None:
-            self.expires_at_ms = principal.token.ends_at_ms
+        self.expires_at_ms = inf if principal is None else principal.expires_at_ms
+        """When the caller's secret, JWT or token expires."""
         self._valid_until_ms = min(self._authorizer.now_ms() + GRANT_MS, self.expires_at_ms)
 
     def is_current(self) -> bool:
@@ -80,11 +90,7 @@ class Grant:
     def verify(self) -> Principal | None:
         """Return the caller as it is now. Raises one of ``DENIALS`` if it has lost the permission."""
         if not self.is_current():
-            permission, principal = self.operation.permission, None
-            if permission is not None and self._authorizer.checks(permission):
-                alternative = self.operation.alternative
-                principal = self._authorizer.authorize(self._credentials, permission, self._resource, alternative)
-            self._renew(principal)
+            self._renew(_authorize(self._authorizer, self.operation, self._credentials, self._resource))
         return self._principal
 
 
@@ -112,12 +118,7 @@ class Guard:
 
         Returns None if the operation is public or access control is off. Raises one of ``DENIALS``.
         """
-        if operation.permission is None or not self.authorizer.checks(operation.permission):
-            return None
-        principal = self.authorizer.authorize(credentials, operation.permission, resource, operation.alternative)
-        if operation.permission == "operate" and not operation.per_service:
-            self.authorizer.require_all_services(principal, f"call {resource[:RESOURCE_CHARACTERS_MAX]}")
-        return principal
+        return _authorize(self.authorizer, operation, credentials, resource)
 
     def admits(self, operation: Operation, client: Client, loop: asyncio.AbstractEventLoop | None = None) -> bool:
         """Count one call of ``client``, unless that would exceed the rate limit of ``operation``.

@@ -20,7 +20,7 @@ from artemis.api.service.native.consul import CheckRequest, instance_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
 from artemis.api.service.validation import Extras, InstanceRef, InstanceSpec, ItemFailure, WritePolicy
-from artemis.catalog.alarms import Scope, covers
+from artemis.catalog.alarms import END_OF_ID, Scope, covers
 from artemis.catalog.commands import Unregister
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
@@ -128,7 +128,10 @@ class Draft(Reading):
     @property
     def scope(self) -> Scope:
         """The services that the caller's writes to a node apply to."""
-        return self._services.authorizer.scope_of(self.call.principal)
+        limit = self._services.authorizer.scope_of(self.call.principal)
+        if limit is None:
+            return ()
+        return (*limit.prefixes, *(service_id + END_OF_ID for service_id in limit.exact))
 
     def member(self, name: str) -> Node | None:
         """The node of the member with this name. The catalog lists it even without a registration."""

@@ -101,7 +101,7 @@ class ConsulTransactions:
         call.describe = lambda: verb_audit_fields(key_verbs)
         await self._keys.authorize(call, key_verbs)
         if len(key_verbs) < len(verbs) and (
-            denial := self._services.authorizer.permission_denial(call.principal, "read", "use the catalog")
+            denial := self._services.authorizer.permission_denial(call.principal, "read", "use the catalog", None)
         ):
             raise PermissionDenied(denial)
         findings = _Findings()

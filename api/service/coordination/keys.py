@@ -50,6 +50,8 @@ class KeyPage(NamedTuple):
     prefixes: list[str]
     next: str | None
     """The ``after`` of the next page, or None if this is the last."""
+    limited_to: list[str] | None = None
+    """The prefixes that the caller may read, if they do not cover the requested one."""
 
 
 class KeyService:
@@ -145,26 +147,48 @@ class KeyService:
         return None if entry is None else KeyInfo.of(entry)
 
     def page(
-        self, principal: Principal | None, prefix: str, after: str, limit: int, *, values: bool, separator: str = ""
+        self,
+        principal: Principal | None,
+        prefix: str,
+        after: str,
+        limit: int,
+        *,
+        values: bool,
+        separator: str = "",
+        partial: bool = False,
     ) -> KeyPage:
-        """The keys with a prefix, in order. Those with ``separator`` after the prefix are folded into one row."""
-        self._check_read(principal, Topic("prefix", prefix))
-        keys, page, size = self._node.registry.keys, KeyPage([], [], None), 0
-        pending = keys.names.with_prefix(prefix, after, limit + 1)[::-1]
-        while pending:
-            if len(page.entries) + len(page.prefixes) == limit or size >= limits.PAGE_BYTES_MAX:
-                return page._replace(next=after)
-            after = pending.pop()
-            end = after.find(separator, len(prefix)) if separator else -1
-            if end < 0:
-                entry = keys.by_name[after]
-                page.entries.append(KeyInfo.of(entry, value=values))
-                size += entry.size if values else len(after)
-            else:
-                page.prefixes.append(after[: end + len(separator)])
+        """The keys with a prefix, in order. Those with ``separator`` after the prefix are folded into one row.
+
+        ``partial``: list what the caller may read of them. That is for people: a program would take it for all keys.
+        """
+        ranges = self._authorizer.visible_below(principal, "read-keys", prefix) if partial else []
+        if ranges in ([], [prefix]):
+            self._check_read(principal, Topic("prefix", prefix))
+            ranges = [prefix]
+        keys = self._node.registry.keys
+        page = KeyPage([], [], None, None if ranges == [prefix] else ranges)
+        size = 0
+        for readable in ranges:
+            pending = keys.names.with_prefix(readable, after, limit + 1)[::-1]
+            while pending:
+                if len(page.entries) + len(page.prefixes) == limit or size >= limits.PAGE_BYTES_MAX:
+                    return page._replace(next=after)
+                after = pending.pop()
+                end = after.find(separator, len(prefix)) if separator else -1
+                if end < 0:
+                    entry = keys.by_name[after]
+                    page.entries.append(KeyInfo.of(entry, value=values))
+                    size += entry.size if values else len(after)
+                    continue
+                folder = after[: end + len(separator)]
+                page.prefixes.append(folder)
                 size += end
-                after = keys.names.last_with_prefix(page.prefixes[-1]) or after
-                pending = keys.names.with_prefix(prefix, after, limit + 1)[::-1]
+                # Skip to the folder's last readable key. The caller sees it as the cursor.
+                parts = (
+                    [folder] if folder.startswith(readable) else [each for each in ranges if each.startswith(folder)]
+                )
+                after = max(keys.names.last_with_prefix(each) or after for each in parts)
+                pending = keys.names.with_prefix(readable, after, limit + 1)[::-1]
         return page
 
     async def history(

@@ -105,10 +105,13 @@ class LockService:
         call.describe = lambda: fields
         limits.check_name("name", command.lock)
         self._authorize(call.principal, command.lock)
-        if denial := self._authorizer.permission_denial(call.principal, "operate", "revoke a lock"):
-            raise PermissionDenied(denial)
         if (service_id := elected_service(command.lock)) is not None:  # that deposes the primary of the service
             self._authorizer.require_service(call.principal, service_id)
+        denial = self._authorizer.permission_denial(
+            call.principal, "operate", "revoke a lock", service_id, command.lock
+        )
+        if denial is not None:
+            raise PermissionDenied(denial)
         outcome = await commit(self._node, call, command, Coordinated, idempotency_key(call.request_id, command))
         fields["fencing_tokens"] = outcome.tokens
         return outcome.tokens
@@ -153,7 +156,7 @@ class LockService:
         limits.check_text("prefix", prefix)
         found: list[LockInfo] = []
         claim_count = 0
-        for permitted in self._permitted(principal, prefix):
+        for permitted in self._authorizer.visible_below(principal, "locks", prefix):
             for name in self._node.registry.locks.names.with_prefix(permitted, after, limit + 1):
                 if len(found) == limit or claim_count >= limits.PAGE_CLAIMS_MAX:
                     return found, True
@@ -165,7 +168,7 @@ class LockService:
         self, principal: Principal | None, topic: Topic, limit: int, wanted: EventFilter
     ) -> tuple[list[LockEvent], Position | None]:
         """The last retained events of the tenures of some locks, the oldest first, and where older ones start."""
-        permitted = tuple(self._permitted(principal, topic.name))
+        permitted = tuple(self._authorizer.visible_below(principal, "locks", topic.name))
         found: list[LockEvent] = []
         async for events in slices(self._node.registry.sessions.events.copy()[::-1]):
             for event in filter(attrgetter("token"), events):  # the other events concern sessions and waiters
@@ -177,17 +180,6 @@ class LockService:
                     tenure = event.session_id, event.session_name, event.token, event.reason, event.address
                     found.append(LockEvent(event.revision, event.at_ms, event.lock, event.type, *tenure, actor))
         return found[::-1], None
-
-    def _permitted(self, principal: Principal | None, prefix: str) -> list[str]:
-        """Sorted, disjoint prefixes that cover the names with ``prefix`` that ``principal`` may see."""
-        granted = self._authorizer.visible_prefixes(principal, "locks")
-        if prefix.startswith(granted):
-            return [prefix]
-        disjoint: list[str] = []
-        for each in sorted(granted):
-            if each.startswith(prefix) and not (disjoint and each.startswith(disjoint[-1])):
-                disjoint.append(each)
-        return disjoint
 
     def _describe(self, name: str, waiters_max: int) -> LockInfo:
         registry = self._node.registry

@@ -1,4 +1,4 @@
-"""Opens, renews and closes sessions. Only the token that opened a session, or an admin, may use it."""
+"""Opens, renews and closes sessions. Only the token or the JWT's subject that opened one, or an admin, may use it."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ class SessionService:
         limits.check_text("name", name, limits.SESSION_NAME_BYTES_MAX)
         if not self._ttl_ms_min <= ttl_ms <= limits.SESSION_TTL_MS_MAX:
             raise InvalidInput("ttl_ms", f"must be {self._ttl_ms_min} to {limits.SESSION_TTL_MS_MAX}, not {ttl_ms}")
-        key = idempotency_key(call.request_id, ("open-session", name, ttl_ms, _token_id(call.principal)))
+        key = idempotency_key(call.request_id, ("open-session", name, ttl_ms, _owner_of(call.principal)))
         return self.describe(await self.create(call, name, ttl_ms, key))
 
     async def create(
         self, call: CallContext, name: str, ttl_ms: int, key: RequestId | None, terms: SessionTerms | None = None
     ) -> str:
         """Open a session whose arguments have been validated, and return its id."""
-        command = OpenSession(str(uuid4()), ttl_ms, name, _token_id(call.principal), terms)
+        command = OpenSession(str(uuid4()), ttl_ms, name, _owner_of(call.principal), terms)
         # With the id already now, because the outcome may stay unknown.
         fields = {"session_name": name, "ttl_ms": ttl_ms, "session": command.session_id}
         call.describe = lambda: fields
@@ -128,7 +128,7 @@ class SessionService:
             raise PermissionDenied(denial)
         # A campaign changes what lookups show of a service, as a registration does.
         service_id = elected_service(lock)
-        if service_id is not None and (denial := self._authorizer.service_denial(principal, service_id)):
+        if service_id is not None and (denial := self._authorizer.service_denial(principal, service_id, lock)):
             raise PermissionDenied(denial)
 
     async def find(self, call: CallContext, session_id: str) -> Session | None:
@@ -165,5 +165,5 @@ class SessionService:
         )
 
 
-def _token_id(principal: Principal | None) -> str | None:
-    return None if principal is None or principal.token is None else principal.token.id
+def _owner_of(principal: Principal | None) -> str | None:
+    return None if principal is None else principal.owner

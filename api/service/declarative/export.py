@@ -32,6 +32,7 @@ from artemis.api.service.declarative.variables import secret_capable_fields, sto
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer, slices
 from artemis.api.service.traffic.rules import WEIGHTED
+from artemis.auth.scopes import ServiceScope
 from artemis.keys.model import RECEIPTS
 from artemis.management.model import RouteRule
 from artemis.management.routes import is_active
@@ -153,7 +154,7 @@ class DefinitionReads:
             await slicer.spend(len(names))
 
     async def _of_services(
-        self, registry: Registry, kind: Kind, prefix: str, scope: tuple[str, ...], after: ObjectRef
+        self, registry: Registry, kind: Kind, prefix: str, scope: ServiceScope | None, after: ObjectRef
     ) -> AsyncGenerator[Row, None]:
         routing = registry.management.routing
         if kind == "instance":
@@ -165,7 +166,7 @@ class DefinitionReads:
         slicer = Slicer()
         for service_id in sorted(filter(after.service_id.__le__, service_ids)):
             await slicer.spend()
-            if not service_id.startswith(prefix) or (scope and not service_id.startswith(scope)):
+            if not service_id.startswith(prefix) or (scope is not None and not scope.covers(service_id)):
                 continue
             ref = ObjectRef(kind, service_id)
             if kind == "instance":

@@ -115,7 +115,7 @@ class ObjectPlanner:
         authorizer, principal = self._services.authorizer, self._principal
         if ref.kind == "key":
             self._services.keys.authorize(principal, "write-keys", ref.name)
-        elif denial := authorizer.permission_denial(principal, "operate", "apply anything but keys"):
+        elif denial := authorizer.permission_denial(principal, "operate", "apply anything but keys", None):
             raise PermissionDenied(denial)
         elif ref.kind == "failover" and ref.service_id == ALL_SERVICES:
             authorizer.require_all_services(principal, "set the failover policy *")

@@ -319,7 +319,7 @@ class EurekaService:
 
     def _pull_out(self, call: CallContext, key: InstanceKey, *, begin: bool) -> Manage:
         """The step that begins or ends the pull-out ``PULL_OUT`` of an instance. Its other pull-outs stay."""
-        if denial := self._authorizer.permission_denial(call.principal, "operate", "change a pull-out"):
+        if denial := self._authorizer.permission_denial(call.principal, "operate", "change a pull-out", key.service_id):
             raise PermissionDenied(denial)
         edit = Begin(_target_of(key), PULL_OUT) if begin else End(_target_of(key), PULL_OUT)
         return Manage((edit,), self._traffic.author(call))

@@ -231,7 +231,7 @@ class RegistrationService:
         kept = [each for each in checks if not (entries[0] and each.name == CHECK_METADATA)]
         updated = self._validator.checks.validated(kept, instance, clamp_ttl=True)
         loses_checks = record.permanent and checks and not updated
-        if loses_checks and (denial := self._validator.unchecked_denial(call.principal, WritePolicy())):
+        if loses_checks and (denial := self._validator.unchecked_denial(call.principal, instance, WritePolicy())):
             raise PermissionDenied(denial)
         return updated
 

@@ -313,7 +313,7 @@ class TrafficService:
     async def _commit(
         self, call: CallContext, command: Manage, request: object, expected: Sequence[RoutesAre] | None = None
     ) -> int:
-        if call.principal is not None and call.principal.token is not None and call.principal.token.services:
+        if call.principal is not None and call.principal.has_write_limit:
             self._authorize_edits(call, command.edits)
         node, key = self._node, idempotency_key(call.request_id, request)
         for edit in command.edits if node.registry.imports.by_name else ():

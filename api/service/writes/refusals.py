@@ -11,6 +11,7 @@ from artemis.api.service.errors import (
     StateConflict,
 )
 from artemis.api.service.text import shown
+from artemis.auth.issuers import ISSUERS_MAX, PutIssuer
 from artemis.auth.tokens import TOKENS_MAX, PutToken
 from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, SetElection
 from artemis.coordination.model import SESSION_CLAIMS_MAX, WAITERS_MAX, elected_service
@@ -50,6 +51,8 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
             return InvalidInput("operations", f"the management plane is full: it has {SIZE_BYTES_MAX} bytes")
         case "quota", PutToken():
             return StateConflict(f"there are {TOKENS_MAX} tokens; delete some first")
+        case "quota", PutIssuer():
+            return StateConflict(f"there are {ISSUERS_MAX} issuers; remove one first")
         case "quota", PutImport():
             return StateConflict(f"this cluster imports {IMPORTS_MAX} regions; remove one first")
         case "reserved", PutImport(name=name):

@@ -22,18 +22,19 @@ import (
 const requestTimeout = 3 * time.Second
 
 var (
-	system  = flag.String("system", "artemis", "artemis or etcd")
-	kind    = flag.String("client", "python", "for artemis: python (the default Python client), websocket (a minimal one), eureka or consul")
-	caFile  = flag.String("ca", "", "PEM file of the nodes' CA; enables TLS")
-	count   = flag.Int("n", 1000, "applications in this process")
-	first   = flag.Int("first", 0, "number of the first application")
-	total   = flag.Int("total", 1000, "applications in all processes")
-	list    = flag.String("nodes", "", "127.0.0.1:port,...")
-	ttl     = flag.Duration("ttl", 20*time.Second, "lease TTL; renewed after about a third of it")
-	ramp    = flag.Duration("ramp", 20*time.Second, "time within which all applications arrive")
-	life    = flag.Duration("life", 300*time.Second, "mean time between two changes of one application")
-	seconds = flag.Int("seconds", 60, "duration of the run")
-	nodes   []string
+	system    = flag.String("system", "artemis", "artemis or etcd")
+	kind      = flag.String("client", "python", "for artemis: python (the default Python client), websocket (a minimal one), eureka or consul")
+	tokenFile = flag.String("tokens", "", "file with a token for each application, instead of ARTEMIS_TOKEN")
+	caFile    = flag.String("ca", "", "PEM file of the nodes' CA; enables TLS")
+	count     = flag.Int("n", 1000, "applications in this process")
+	first     = flag.Int("first", 0, "number of the first application")
+	total     = flag.Int("total", 1000, "applications in all processes")
+	list      = flag.String("nodes", "", "127.0.0.1:port,...")
+	ttl       = flag.Duration("ttl", 20*time.Second, "lease TTL; renewed after about a third of it")
+	ramp      = flag.Duration("ramp", 20*time.Second, "time within which all applications arrive")
+	life      = flag.Duration("life", 300*time.Second, "mean time between two changes of one application")
+	seconds   = flag.Int("seconds", 60, "duration of the run")
+	nodes     []string
 
 	statistics sync.Mutex
 	counts     = map[string]int{}
@@ -175,10 +176,21 @@ func main() {
 	if *system == "etcd" {
 		newClient = newEtcd
 	}
+	var tokens []string
+	if *tokenFile != "" {
+		text, err := os.ReadFile(*tokenFile)
+		if tokens = strings.Fields(string(text)); len(tokens) < *first+*count {
+			log.Fatalf("-tokens: must have a line for each application: %v", err)
+		}
+	}
 	for id := *first; id < *first+*count; id++ {
+		own := *credentials
+		if tokens != nil {
+			own.token = tokens[id]
+		}
 		go func() {
 			time.Sleep(time.Duration(rand.Int63n(int64(*ramp))))
-			client := newClient(newApplication(id), credentials)
+			client := newClient(newApplication(id), &own)
 			var began time.Time
 			retry(client, "register", func() error { began = time.Now(); return client.register(0) })
 			increment("arrived")

@@ -84,7 +84,7 @@ def test_an_argument_overrides_the_token_file_which_overrides_the_token(environm
         ({"TOKEN": '"secret"'}, "ARTEMIS_TOKEN: has spaces, quotes"),
         ({"TOKEN": " "}, "ARTEMIS_TOKEN: is empty"),
         ({"TOKEN_FILE": "missing"}, "ARTEMIS_TOKEN_FILE: missing: cannot be read"),
-        ({"TOKEN_FILE": "/dev/zero"}, "ARTEMIS_TOKEN_FILE: /dev/zero: has more than 4096 bytes"),
+        ({"TOKEN_FILE": "/dev/zero"}, "ARTEMIS_TOKEN_FILE: /dev/zero: has more than 20480 bytes"),
         ({"SERVERS": "n1", "CACERT": "missing"}, "ARTEMIS_CACERT: missing: No such file"),
         ({"SERVERS": "n1", "CERT": "missing"}, "ARTEMIS_CERT: missing: No such file"),
         ({"KEY": "key.pem"}, "ARTEMIS_KEY: requires ARTEMIS_CERT"),

@@ -149,8 +149,8 @@ LAYERS = {
     ),
     SERVICE: (
         "layer",
-        "consul declarative mirror",
-        "eureka reports tokens",
+        "consul declarative identity mirror",
+        "eureka reports",
         "coordination regions traffic",
         "cluster registration",
         "discovery",
@@ -204,7 +204,8 @@ BROAD_EXCEPTS = {
 CACHES = {
     "artemis/machines.py:origin_of": "1,024 addresses",
     "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
-    "api/service/access/auth.py:__init__": "4,096 addresses",
+    "api/service/access/authenticator.py:__init__": "4,096 addresses",
+    "api/service/access/jwts.py:public_key": "1,024 keys of at most 2 kB",
     "api/jobs/checks/connections.py:__init__": "50,000 addresses",
     "api/load/limits.py:__init__": "4,096 addresses",
     "api/http/cache.py:cached_header_test": "does not keep long headers",
@@ -438,6 +439,10 @@ WIRE_MODULES = (
 SERVICE_MAY_IMPORT = {
     "artemis.api.load.limits": "the memory limit and client addresses, which have no HTTP in them",
     "api/service/access/audit.py:orjson": "the format of its log file",
+    "api/service/access/jwts.py:orjson": "the format of a JWT, which is the same in all protocols",
+    "api/service/identity/jwks.py:orjson": "the format of signing keys",
+    "api/service/identity/provider.py:orjson": "the node is the client of an identity provider",
+    "api/service/identity/provider.py:http": "the node is the client of an identity provider",
 }
 
 

@@ -11,9 +11,12 @@ from msgspec.structs import replace
 from artemis.api.config.settings import AccessSettings
 from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account
 from artemis.api.service.access.auth import digest_of
+from artemis.api.service.identity.jwks import parse_jwks
 from artemis.api.service.pacing import PATIENCE_S_MAX
-from artemis.auth.tokens import PutToken, Token
+from artemis.auth.issuers import Issuer, PutIssuer
+from artemis.auth.tokens import ExtendedToken, PutExtendedToken, PutToken, Token
 from artemis.model import key_of
+from tests.support.identity import jwk, sign
 from tests.support.open_connections import IDLE_S, LOOKUP, Server, heartbeat
 from tests.support.replica import instance, register, unregister
 from tests.support.virtual_time import run
@@ -41,6 +44,22 @@ async def test_repeats_share_one_command_and_need_no_handler():
     assert [responses(connection) for connection in connections] == [1] * len(names)
     assert [len(command.lease_ids) for command in server.node.proposed] == [len(names)]
     assert [connection.cycle for connection in connections] == cycles
+    await server.close()
+
+
+@virtual
+async def test_a_heartbeat_with_a_long_jwt_is_a_repeat_until_that_expires():
+    server = Server(access=AccessSettings(mode="enforce"))
+    await server.commit(PutIssuer(Issuer("k8s", "urn:k8s", ("a",), "sub", None, parse_jwks({"keys": [jwk("k1")]}))))
+    await server.commit(PutExtendedToken(ExtendedToken("app", b"", "register", issuer="k8s", claims=(("sub", "pod"),))))
+    text = sign({"iss": "urn:k8s", "aud": "a", "sub": "pod", "exp": server.now_ms // 1000 + 60, "more": "x" * 4_000})
+    request = heartbeat("a", headers=f"authorization: Bearer {text}\r\n".encode())
+    connection = await server.connect(request, "a")
+    cycle = connection.cycle
+    assert (await server.send(connection, request, IDLE_S)).startswith(b"HTTP/1.1 200")
+    assert connection.cycle is cycle
+    server.now_ms += 60_000
+    assert (await server.send(connection, request, IDLE_S)).startswith(b"HTTP/1.1 401")
     await server.close()
 
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from artemis.api.config.settings import AccessSettings, CheckSettings, HttpSettings
-from artemis.api.service.access.auth import RANKS, Principal
+from artemis.api.service.access.principal import RANKS, ClientCredentials, Policy, Principal
 from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.checks.specs import CheckSpec
 from artemis.api.service.errors import NotFound, PermissionDenied
@@ -99,13 +99,15 @@ async def test_a_health_check_url_alone_is_no_check(node, layer):
 
 async def test_a_permanent_instance_without_a_check_requires_operate(node):
     layer = layer_of(node, checks=NETWORKS, access=AccessSettings(mode="enforce"))
-    owner, operator = (Principal("127.0.0.1", RANKS[name]) for name in ("register", "operate"))
+    reader, owner, operator = (
+        Principal(ClientCredentials("127.0.0.1"), (Policy(RANKS[name]),)) for name in ("read", "register", "operate")
+    )
     assert "operate" in await register(layer, owner, permanent=True)
     assert await register(layer, operator, permanent=True) is None
     assert await register(layer, owner, WritePolicy(unchecked_permanent="register"), permanent=True) is None
     assert await register(layer, owner, permanent=True, checks=[TTL]) is None
     with pytest.raises(PermissionDenied):
-        await layer.checks.report(call(principal=Principal("127.0.0.1", RANKS["read"])), KEY, None, "passing")
+        await layer.checks.report(call(principal=reader), KEY, None, "passing")
 
 
 async def test_until_all_members_are_upgraded_a_native_registration_is_left_out():

@@ -82,7 +82,7 @@ async def test_heartbeats_of_different_protocols_share_one_command():
 
 async def test_a_token_writes_only_its_services_and_their_aliases():
     layer = layer_of(LoopbackCluster()["n1"], access=AccessSettings(mode="enforce"))
-    secret, _ = await layer.tokens.create(call(), "shop", "register", services=["Orders"])
+    secret, _ = await layer.tokens.create(call(), "shop", {"right": "register", "services": ("Orders",)})
     credentials = ClientCredentials("192.0.2.1", secret.encode())
     shop = call(principal=layer.authorizer.authorize(credentials, "register"))
     alias = spec("i3", metadata={EUREKA_FIELDS: '{"vipAddress": "payments"}'})
@@ -138,7 +138,7 @@ async def test_an_update_is_planned_again_after_another_write_came_in_between():
 @pytest.mark.parametrize("log_format", [5, 6, 7, 8])
 async def test_a_write_of_a_token_says_whether_it_existed_in_every_log_format(log_format):
     tokens = layer_of(LoopbackCluster(log_format=log_format)["n1"]).tokens
-    assert [(await tokens.create(call(), "shop", "read")).existed for _ in range(2)] == [False, True]
+    assert [(await tokens.create(call(), "shop", {"right": "read"})).existed for _ in range(2)] == [False, True]
     assert [await tokens.delete(call(), "shop") for _ in range(2)] == [True, False]
 
 

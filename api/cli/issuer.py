@@ -1,0 +1,137 @@
+"""``artemis issuer``: manages the identity providers whose JWTs the cluster accepts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import click
+import orjson
+
+from artemis.api.cli.api_client import allow_long_requests, read, write
+from artemis.api.cli.options import FILE, CliGroup, not_blank
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
+from artemis.text_files import decode_text, parse_token
+
+FILE_BYTES_MAX = 256 * 1024
+
+T = TypeVar("T")
+
+
+@click.group("issuer", cls=CliGroup, short_help="Accept JWTs: company login, pods and CI jobs.")
+def issuer() -> None:
+    """Manage the identity providers whose JWTs the cluster accepts in place of a secret.
+
+    An issuer grants nothing by itself; see artemis token create --issuer. This requires the admin permission.
+
+    Example: artemis issuer list
+    """
+
+
+@issuer.command()
+@click.argument("name")
+@click.option("--url", required=True, metavar="URL", help="The claim iss of its JWTs, where members discover its keys.")
+@click.option(
+    "--audience",
+    "audiences",
+    type=not_blank,
+    required=True,
+    multiple=True,
+    metavar="NAME",
+    help="A value that the claim aud must have. If repeated, one of them.",
+)
+@click.option("--name-claim", default="sub", metavar="CLAIM", help="The claim that names the caller. [default: sub]")
+@click.option("--ca-file", type=FILE, metavar="PATH", help="CA of the provider's certificate. [default: the system's]")
+@click.option("--bearer-file", type=FILE, metavar="PATH", help="Token with which members fetch the keys. It is stored.")
+@click.option("--jwks-url", metavar="URL", help="Fetch the keys here, without discovery.")
+@click.option("--jwks-file", type=FILE, metavar="PATH", help="Fixed public keys, as a JWKS. Nothing is fetched.")
+def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, **body: object) -> None:
+    """Add the issuer NAME, or replace it. It is refused unless its keys can be loaded.
+
+    Example: artemis issuer add corp --url https://login.example --audience artemis --name-claim email
+    """
+    from artemis.client.connection.tokens import jwt_expiry_s
+
+    if jwks_file is not None and (ca_file or bearer_file or body["jwks_url"]):
+        raise CommandError("--jwks-file cannot be combined with --jwks-url, --ca-file or --bearer-file", EXIT_USAGE)
+    bearer = _read_file("--bearer-file", bearer_file, parse_token)
+    body["bearer"] = bearer
+    body["ca"] = _read_file("--ca-file", ca_file, str)
+    body["jwks"] = _read_file("--jwks-file", jwks_file, _parse_jwks)
+    allow_long_requests()  # the node waits for the provider
+    result = write("issuers/add", body).content
+    added = result["issuer"]
+    verb = "replaced" if result["existed"] else "added"
+    show(result, [f"{verb} issuer {added['name']}; signing keys: {len(added['key_ids'])}"])
+    if result["tokens"]:
+        hint(f"Its JWTs can match these tokens: {', '.join(result['tokens'])}")
+    else:
+        hint(
+            f"Grant permissions with: artemis token create NAME --issuer {added['name']} --claim CLAIM=VALUE --right …"
+        )
+    if (expiry_s := jwt_expiry_s(bearer)) is not None:
+        warn(f"The token in --bearer-file expires at {time_of(int(expiry_s * 1000))}. Later keys cannot be fetched.")
+
+
+@issuer.command("list")
+def list_issuers() -> None:
+    """List all issuers and the ids of their keys. artemis status reports keys that cannot be refreshed.
+
+    Example: artemis issuer list
+    """
+    result = read("issuers")
+    rows = [
+        (
+            each["name"],
+            each["url"],
+            each["audiences"],
+            each["name_claim"],
+            "fixed" if each["fixed_keys"] else "fetched",
+            time_of(each.get("keys_changed_at")),
+            each["key_ids"],
+        )
+        for each in result["issuers"]
+    ]
+    show(result, table(("NAME", "URL", "AUDIENCE", "NAME_CLAIM", "KEYS", "CHANGED", "KEY_IDS"), *rows))
+
+
+@issuer.command()
+@click.argument("name")
+def remove(name: str) -> None:
+    """Remove the issuer NAME. Its JWTs are refused immediately.
+
+    Example: artemis issuer remove corp
+    """
+    result = write("issuers/remove", {"name": name}).content
+    show(result, [f"removed issuer {name}"] if result["existed"] else [])
+    if not result["existed"]:
+        warn(f"There is no issuer {name}, so nothing was removed. See artemis issuer list.")
+    elif result["tokens"]:
+        warn(f"These tokens stay, and work again if an issuer {name} is added: {', '.join(result['tokens'])}")
+
+
+def _read_file(option: str, path: Path | None, parse: Callable[[str], T]) -> T | None:
+    """Read and parse the file of an option, if it is given. Raises ``CommandError``."""
+    if path is None:
+        return None
+    try:
+        with path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+        if len(data) > FILE_BYTES_MAX:
+            raise ValueError(f"has more than {FILE_BYTES_MAX} bytes")
+        return parse(decode_text(data))
+    except OSError as exc:
+        raise CommandError(f"{option} = {path}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
+    except ValueError as exc:
+        raise CommandError(f"{option} = {path}: {exc}", EXIT_USAGE) from None
+
+
+def _parse_jwks(text: str) -> object:
+    try:
+        document = orjson.loads(text)
+    except ValueError:
+        document = None
+    if not isinstance(document, dict):
+        raise ValueError('is not a JSON Web Key Set, which has the form {"keys": [{"kty": …}]}')
+    return document

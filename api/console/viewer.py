@@ -1,0 +1,75 @@
+"""Who views the console: the holder of the login cookie, or whoever a proxy has logged in.
+
+The browser's flow with an identity provider is left to a proxy such as oauth2-proxy, which passes on the ID token in
+``Authorization``. But that header may also hold a login that only the proxy understands, and must then not lock out a
+viewer whom the cookie, a client certificate or the address admits.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from starlette.requests import Request
+
+from artemis.api.http.auth import credentials_of
+from artemis.api.http.responses import Headers
+from artemis.api.server.header_cache import TOKEN_HEADERS
+from artemis.api.service.access.authenticator import Authenticator
+from artemis.api.service.access.guard import DENIALS
+from artemis.api.service.access.principal import NO_PERMISSION, Principal
+
+COOKIE: Final = "artemis-token"
+
+
+class Viewer(NamedTuple):
+    """The sender of a request to the console."""
+
+    credentials: Headers
+    """The headers with which the console calls the API for it."""
+    principal: Principal | None
+    """None if they are invalid."""
+
+    @property
+    def tokens(self) -> list[str]:
+        """The names of its tokens."""
+        policies = () if self.principal is None else self.principal.policies
+        return [policy.token.id for policy in policies if policy.token is not None]
+
+    @property
+    def name(self) -> str | None:
+        """The subject of its JWT, or else the name of its token."""
+        if self.principal is not None and self.principal.subject is not None:
+            return self.principal.subject.name
+        return next(iter(self.tokens), None)
+
+    @property
+    def is_unmatched(self) -> bool:
+        """Whether it has a valid JWT that matches no token."""
+        return self.name is not None and not self.tokens
+
+
+def bearer_header(secret: str) -> tuple[bytes, bytes]:
+    """The header that presents ``secret``."""
+    return b"authorization", b"Bearer " + secret.encode()
+
+
+def identify_viewer(authenticator: Authenticator, request: Request) -> Viewer:
+    """Choose the credentials of a request. This refuses nothing: the API does that."""
+
+    def viewer_with(headers: Headers) -> Viewer:
+        try:
+            return Viewer(headers, authenticator.authenticate(credentials_of({**request.scope, "headers": headers})))
+        except DENIALS:
+            return Viewer(headers, None)
+
+    forwarded = [(name, value) for name, value in request.scope["headers"] if name in TOKEN_HEADERS]
+    if COOKIE in request.cookies:
+        return viewer_with([bearer_header(request.cookies[COOKIE]), *forwarded])
+    viewer = viewer_with(forwarded)
+    if viewer.tokens or not forwarded:
+        return viewer
+    without = viewer_with([])
+    is_admitted = without.tokens or (without.principal is not None and without.principal.rank != NO_PERMISSION)
+    is_password = all(value.lower().startswith(b"basic ") for _, value in forwarded)
+    # Otherwise the headers stay, so that the login page can say why they were refused.
+    return without if is_admitted or is_password else viewer

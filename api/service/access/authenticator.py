@@ -1,0 +1,280 @@
+"""Identifies callers by their secret, JWT, client certificate or address.
+
+Credentials are checked against the applied state of this node, so they work without a quorum. The loopback address has
+no special permission: behind a proxy, every client has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from functools import lru_cache
+from hashlib import sha256
+from ipaddress import ip_network
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from artemis.api.config.settings import AccessSettings
+from artemis.api.load.limits import address_of
+from artemis.api.service.access.claims import ClaimIndex
+from artemis.api.service.access.jwts import JwtVerifier, Throttled, UnknownSigner, VerifiedJwt, claims_of, is_jwt
+from artemis.api.service.access.principal import NO_PERMISSION, RANKS, ClientCredentials, Policy, Principal
+from artemis.api.service.errors import Unauthenticated
+from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
+from artemis.auth.issuers import Issuer
+from artemis.auth.tokens import ExtendedToken, Token, Tokens, UseTokens
+from artemis.errors import Unavailable
+
+logger = logging.getLogger(__name__)
+
+DAY_MS: Final = 86_400_000
+ADDRESS_CACHE_SIZE: Final = 4096
+TOKENS_OF_JWT_MAX: Final = 100
+"""Each item of a request is checked against all tokens of its caller."""
+USES_SECONDS = 60.0
+"""How long a node collects the ids of used tokens before it records their use in the log."""
+KEYS_WAIT_S: Final = 1.0
+"""How long a request waits for the keys of its issuer. It is less than the default timeout of a request."""
+
+UNKNOWN_TOKEN: Final = "the token is unknown; the admin-token of a member is valid on that member only"
+_NO_POLICY: Final = (Policy(NO_PERMISSION),)
+
+
+def digest_of(secret: bytes) -> bytes:
+    """The hash that the replicated state stores instead of a secret."""
+    return sha256(secret).digest()
+
+
+class Authenticator:
+    """Turns the credentials that one process receives into principals, and records which tokens are in use."""
+
+    def __init__(self, node: ReplicatedRegistry, now_ms: Callable[[], int], own: Token | None) -> None:
+        """``now_ms``: the wall clock. ``own``: a token that is valid on this node only. Call ``use`` next."""
+        self._node = node
+        self._now_ms = now_ms
+        self._own = own
+        self._policies_at = lru_cache(maxsize=ADDRESS_CACHE_SIZE)(self._find_address)
+        self._version = 0
+        self._tokens: Tokens | None = None
+        self._issuers: Mapping[str, Issuer] | None = None
+        self._by_digest: dict[bytes, tuple[Token, float]] = {}
+        """The token of each secret, and when a rotation ends that secret."""
+        self._by_secret: dict[bytes, tuple[tuple[Policy, ...], float]] = {}
+        """Saves hashing a secret on every request. Only known secrets are cached, so the tokens bound its size."""
+        self._policies: dict[str, Policy] = {}
+        """By the id of a token without a secret."""
+        self._by_claims = ClaimIndex()
+        self._jwts = JwtVerifier()
+        self.refresh_keys: Callable[[str], asyncio.Future[None] | None] = lambda _url: None
+        """Starts to fetch the keys of the issuers with a URL, or joins the fetch that is under way."""
+        self.used = set[str]()
+        """Ids of tokens whose use is not recorded yet."""
+        self._recording: asyncio.Task[None] | None = None
+
+    def use(self, settings: AccessSettings) -> None:
+        """Apply new settings."""
+        self._register_networks = tuple(map(ip_network, settings.anonymous_register))
+        self._read_networks = tuple(map(ip_network, settings.anonymous_read))
+        self._policies_at.cache_clear()
+        self._version += 1
+
+    def version(self) -> int:
+        """A number that grows whenever the tokens, the issuers or the settings change."""
+        registry = self._node.registry
+        # Both tables are immutable, so every change replaces them.
+        if registry.auth.tokens is not self._tokens:
+            self._index_tokens(registry.auth.tokens)
+            self._version += 1
+        if registry.issuers.by_name is not self._issuers:
+            self._issuers = registry.issuers.by_name
+            self._jwts.use(self._issuers)
+            self._version += 1
+        return self._version
+
+    def authenticate(self, credentials: ClientCredentials) -> Principal:
+        """Identify a caller. Raises ``Unauthenticated``, or ``Unavailable`` if this node cannot tell yet."""
+        self.version()
+        if credentials.secret is not None:
+            if credentials.other_secret is None:
+                return self._holder_of(credentials, credentials.secret)
+            return self._holder_of_either(credentials, credentials.secret, credentials.other_secret)
+        if credentials.error is not None:
+            raise Unauthenticated(credentials.error)
+        for name in credentials.certificate_names:
+            token = self._node.registry.tokens.get(name)
+            if token is not None and token.is_for_certificate:
+                return self._token_holder(credentials, (self._policy_of(token),), inf)
+        return self.anonymous(credentials)
+
+    def anonymous(self, credentials: ClientCredentials) -> Principal:
+        """The caller with only the permission of its address."""
+        return Principal(credentials, self._policies_at(credentials.address), self._version)
+
+    def pending(self, credentials: ClientCredentials) -> Awaitable[object] | None:
+        """What a request has to wait for before its JWT can be judged: new keys, or the end of its throttling.
+
+        A provider may sign with a key as soon as it has published it, and a client takes a refusal as final.
+        """
+        self.version()
+        for secret in (credentials.secret, credentials.other_secret):
+            if secret is None or secret in self._jwts.verified or not is_jwt(text := _bare(secret)):
+                continue
+            try:
+                self._jwts.verify(text, credentials.address, self._now_ms())
+            except Throttled as exc:
+                return asyncio.sleep(exc.wait_s + 0.01)  # a timer may fire a little early
+            except UnknownSigner as exc:
+                if (refresh := self.refresh_keys(exc.url)) is not None:
+                    return asyncio.wait([refresh], timeout=KEYS_WAIT_S)
+            except Unauthenticated:
+                continue
+        return None
+
+    def require_ready(self) -> None:
+        """A node that is catching up may lack a valid token, and a client that is denied would try no other node."""
+        if not self._node.status().ready:
+            raise Unavailable("this node is not ready, and does not know the token", definite=True)
+
+    def _index_tokens(self, tokens: Tokens) -> None:
+        self._tokens = tokens
+        self._by_digest = {}
+        with_claims = []
+        for token in tokens:
+            if token.right == "export":  # during a rotation, each caller gets it with the digest of its own secret
+                self._by_digest |= {digest: (replace(token, digest=digest), inf) for digest in token.digests}
+            elif token.digest:
+                self._by_digest[token.digest] = token, inf
+            if isinstance(token, ExtendedToken):
+                for former in token.former_secrets:
+                    self._by_digest[former.digest] = token, former.ends_at_ms
+                if token.issuer is not None:
+                    with_claims.append(token)
+        if self._own is not None:
+            self._by_digest[self._own.digest] = self._own, inf
+        self._by_claims = ClaimIndex(with_claims)
+        self._by_secret.clear()
+        self._policies.clear()
+
+    def _policy_of(self, token: Token) -> Policy:
+        if token.id not in self._policies:
+            self._policies[token.id] = Policy.of(token)
+        return self._policies[token.id]
+
+    def _holder_of_either(self, credentials: ClientCredentials, *secrets: bytes) -> Principal:
+        """The holder of the first secret that proves a token. If none does, the first one decides."""
+        for secret in secrets:
+            try:
+                principal = self._holder_of(credentials, secret)
+            except (Unauthenticated, Unavailable):
+                continue
+            if principal.token is not None:
+                return principal
+        return self._holder_of(credentials, secrets[0])
+
+    def _holder_of(self, credentials: ClientCredentials, secret: bytes) -> Principal:
+        if (known := self._by_secret.get(secret)) is not None:
+            return self._token_holder(credentials, *known)
+        now_ms = self._now_ms()
+        jwt = self._jwts.verified.get(secret)
+        if jwt is not None and jwt.policy_version == self._version and now_ms < jwt.expires_at_ms:
+            return self._jwt_holder(credentials, jwt, now_ms)
+
+        # Only the bare secret is cached, so that its many spellings cannot fill the caches.
+        secret = _bare(secret)
+        if jwt is not None or is_jwt(secret):
+            return self._jwt_holder(credentials, self._verify_jwt(secret, credentials.address, now_ms), now_ms)
+        if (found := self._by_digest.get(digest_of(secret))) is None:
+            self.require_ready()
+            raise Unauthenticated(UNKNOWN_TOKEN)
+        token, ends_at_ms = found
+        known = self._by_secret[secret] = (Policy.of(token),), ends_at_ms
+        return self._token_holder(credentials, *known)
+
+    def _token_holder(
+        self, credentials: ClientCredentials, policies: tuple[Policy, ...], ends_at_ms: float
+    ) -> Principal:
+        """The holder of one token. ``ends_at_ms``: when a rotation ends its secret."""
+        token = policies[0].token
+        assert token is not None
+        now_ms = self._now_ms()
+        if token.ends_at_ms is not None:
+            if now_ms >= token.ends_at_ms:
+                raise Unauthenticated(f"token {token.id} has expired")
+            ends_at_ms = min(ends_at_ms, token.ends_at_ms)
+        if now_ms >= ends_at_ms:
+            raise Unauthenticated(f"token {token.id} was rotated, and this secret has expired")
+        if now_ms - token.used_at_ms > DAY_MS and token is not self._own:
+            self._note_use(token)
+        return Principal(credentials, policies, self._version, ends_at_ms)
+
+    def _verify_jwt(self, text: bytes, address: str, now_ms: int) -> VerifiedJwt:
+        """Verify a JWT, and find its tokens."""
+        try:
+            jwt = self._jwts.verify(text, address, now_ms)
+        except Unauthenticated:
+            self.require_ready()
+            raise
+        claims = claims_of(text)
+        tokens = [token for issuer in jwt.issuers for token in self._by_claims.matching(issuer, claims)]
+        if len(tokens) > TOKENS_OF_JWT_MAX:
+            raise Unauthenticated(f"the JWT matches {len(tokens)} tokens, and the limit is {TOKENS_OF_JWT_MAX}")
+        tokens.sort(key=lambda token: (-RANKS.get(token.right, NO_PERMISSION), token.id))
+        jwt.policies = tuple(map(self._policy_of, tokens))
+        jwt.policy_version = self._version
+        return jwt
+
+    def _jwt_holder(self, credentials: ClientCredentials, jwt: VerifiedJwt, now_ms: int) -> Principal:
+        policies = jwt.policies
+        expires_at_ms = jwt.expires_at_ms
+        for policy in jwt.policies:
+            token = policy.token
+            assert token is not None
+            if token.ends_at_ms is not None:
+                if now_ms >= token.ends_at_ms:
+                    policies = tuple([each for each in policies if each is not policy])
+                    if not policies:
+                        raise Unauthenticated(f"token {token.id} has expired")
+                    continue
+                expires_at_ms = min(expires_at_ms, token.ends_at_ms)
+            if now_ms - token.used_at_ms > DAY_MS:
+                self._note_use(token)
+        used: list[str] | None = [] if len(policies) > 1 else None
+        return Principal(credentials, policies or _NO_POLICY, self._version, expires_at_ms, jwt.subject, used)
+
+    def _find_address(self, host: str) -> tuple[Policy, ...]:
+        address = address_of(host)
+        if address is None:
+            return _NO_POLICY
+        if any(address in network for network in self._register_networks):
+            return (Policy(RANKS["register"]),)
+        if any(address in network for network in self._read_networks):
+            return (Policy(RANKS["read"]),)
+        return _NO_POLICY
+
+    def _note_use(self, token: Token) -> None:
+        self.used.add(token.id)
+        if self._recording is None:
+            self._recording = asyncio.ensure_future(self._record_uses())
+
+    async def _record_uses(self) -> None:
+        used: tuple[str, ...] = ()
+        try:
+            await asyncio.sleep(USES_SECONDS)
+            used = tuple(sorted(self.used))
+            await self._node.propose(
+                UseTokens(used, self._now_ms()), timeout_ms=1_000, extension_ms_max=JOB_EXTENSION_MS_MAX
+            )
+        except Unavailable as exc:
+            logger.debug("the next use of these tokens will be stored: %s", exc)
+        finally:
+            self.used.difference_update(used)
+            self._recording = None
+
+
+def _bare(secret: bytes) -> bytes:
+    """Clients that read a file may send its byte order mark, or its line end in a Basic password or a query."""
+    return secret.strip().removeprefix(codecs.BOM_UTF8).strip()

@@ -1,0 +1,64 @@
+"""Finds the tokens whose claims a JWT has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from artemis.auth.tokens import ExtendedToken
+
+Claims = Mapping[str, object]
+
+
+def claim_value(claims: Claims, name: str) -> object:
+    """The value of a claim, or None. A name that starts with a slash is a JSON pointer (RFC 6901) to a nested one."""
+    path = [name]
+    if name.startswith("/"):
+        path = [segment.replace("~1", "/").replace("~0", "~") for segment in name[1:].split("/")]
+    if path == ["email"] and has_unverified_email(claims):
+        return None
+    value: object = claims
+    for segment in path:
+        if not isinstance(value, dict):
+            return None
+        value = value.get(segment)
+    return value
+
+
+def has_unverified_email(claims: Claims) -> bool:
+    """Whether the provider says that it has not verified ``email``. The user may have entered somebody else's."""
+    return claims.get("email_verified") in (False, "false")
+
+
+def claim_texts(claims: Claims, name: str) -> set[str]:
+    """The values that a token may require of a claim: the claim itself, or each item of a list."""
+    value = claim_value(claims, name)
+    texts = set()
+    for item in value if isinstance(value, list) else [value]:
+        if isinstance(item, bool):
+            texts.add("true" if item else "false")
+        elif isinstance(item, str | int):
+            texts.add(str(item))
+    return texts
+
+
+class ClaimIndex:
+    """Tokens by the claims that they require. A cluster may have one token for each of thousands of workloads."""
+
+    def __init__(self, tokens: Iterable[ExtendedToken] = ()) -> None:
+        self._tokens: dict[str | None, dict[str, dict[str, list[ExtendedToken]]]] = {}
+        """By issuer, and by the name and the value of one of their claims."""
+        for token in tokens:
+            by_name = self._tokens.setdefault(token.issuer, {})
+            lists = [by_name.setdefault(name, {}).setdefault(value, []) for name, value in token.claims]
+            if lists:
+                min(lists, key=len).append(token)  # a claim that all tokens share, such as a branch, selects nothing
+
+    def matching(self, issuer: str, claims: Claims) -> Iterator[ExtendedToken]:
+        """Yield the tokens of ``issuer`` all of whose claims are in ``claims``."""
+        by_name = self._tokens.get(issuer, {})
+        texts = {name: claim_texts(claims, name) for name in by_name}
+        for name, by_value in by_name.items():
+            for text in texts[name]:
+                for token in by_value.get(text, ()):
+                    if all(value in texts[required] for required, value in token.claims):
+                        yield token

@@ -1,0 +1,271 @@
+"""Verifies JWTs with the replicated keys of their issuers.
+
+A JWT only selects among the stored issuers and keys. Its headers ``jku``, ``jwk``, ``x5u`` and ``x5c`` are never read,
+and each key fixes its algorithms. No error quotes a JWT.
+
+A fleet sends the same JWTs with every heartbeat, so the result of a signature check is cached. It stays valid while the
+key that made the signature is trusted: a provider that adds a key does not cause a check of every JWT.
+
+PyJWT is imported on first use, because most clusters have no issuer and ``artemis.client.testing`` lacks the library.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from base64 import urlsafe_b64decode
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, Final
+
+import orjson
+
+from artemis.api.service.access.claims import Claims, claim_value, has_unverified_email
+from artemis.api.service.access.principal import Policy, Subject
+from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
+from artemis.api.service.errors import Unauthenticated
+from artemis.api.service.text import shown
+from artemis.auth.issuers import Issuer, SigningKey
+from artemis.errors import Unavailable
+
+JWT_BYTES_MAX: Final = 16 * 1024
+SUBJECT_CHARACTERS_MAX: Final = 255
+"""The limit of OpenID Connect for ``sub``."""
+CLOCK_SKEW_MS: Final = 60_000
+"""How far the clock of a provider may be ahead. There is no tolerance for ``exp``: clients renew before it."""
+VERIFIED_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Room for 35,000 JWTs of 1 kB in each process."""
+REJECTED_BYTES_MAX: Final = 1024 * 1024
+KEYS_TRIED_MAX: Final = 8
+"""For a JWT without a key id."""
+FAILURES_OF_ADDRESS_MAX: Final = 100
+"""Failed signature checks per second for one address."""
+FAILURES_MAX: Final = 500
+"""Failed signature checks per second, beyond which each address gets only one."""
+ALGORITHMS: Final[Mapping[str, tuple[str, ...]]] = {
+    "RSA": ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
+    "P-256": ("ES256",),
+    "P-384": ("ES384",),
+    "P-521": ("ES512",),
+    "Ed25519": ("EdDSA",),
+    "Ed448": ("EdDSA",),
+}
+"""By the type or curve of a key. All are asymmetric."""
+
+_SHAPE: Final = re.compile(rb"e[\w=-]+\.[\w=-]*\.[\w=-]*")
+_MALFORMED: Final = "the JWT is malformed"
+
+Trust = tuple[tuple[str, tuple[str, ...], str], ...]
+"""The name, audiences and name claim of each issuer that has a certain URL and key."""
+
+
+class UnknownSigner(Unauthenticated):
+    """No stored key has made the signature. The issuers with ``url`` may have a new one."""
+
+    def __init__(self, message: str, url: str) -> None:
+        super().__init__(message)
+        self.url = url
+
+
+class Throttled(Unavailable):
+    """The caller's address has caused too many failed signature checks. More are allowed after ``wait_s``."""
+
+    def __init__(self, wait_s: float) -> None:
+        super().__init__("too many JWTs from this address had an invalid signature; retry later", definite=True)
+        self.wait_s = wait_s
+
+
+@dataclass(slots=True)
+class VerifiedJwt:
+    """A JWT with a valid signature, issuer and audience."""
+
+    subject: Subject
+    issuers: tuple[str, ...]
+    """The names of the issuers that accept it. One provider may have been added several times."""
+    expires_at_ms: float
+    url: str
+    key: SigningKey
+    trust: Trust
+    policies: tuple[Policy, ...] = ()
+    """Those of the tokens that it matches. The ``Authenticator`` keeps them here."""
+    policy_version: int = -1
+    """The ``Authenticator.version`` at which ``trust`` and ``policies`` were last found."""
+
+
+def is_jwt(secret: bytes) -> bool:
+    """Whether ``secret`` has the form of a JWT. The secret of a token has no dots."""
+    return _SHAPE.fullmatch(secret) is not None
+
+
+def claims_of(text: bytes) -> Claims:
+    """The claims of a JWT, without verifying it. Raises ``Unauthenticated``."""
+    return _decode_segment(text, 1)
+
+
+@lru_cache(maxsize=1024)
+def public_key(key: SigningKey) -> Any:
+    """The key as PyJWT takes it. Raises ``ValueError`` if its parameters are invalid."""
+    import jwt
+
+    try:
+        return jwt.PyJWK.from_json(key.jwk, key.algorithms[0]).key
+    except jwt.PyJWTError as exc:
+        raise ValueError("invalid parameters") from exc
+
+
+class JwtVerifier:
+    """Verifies the JWTs that one process receives."""
+
+    def __init__(self) -> None:
+        self.verified = BoundedCache[bytes, VerifiedJwt](VERIFIED_BYTES_MAX, _entry_bytes)
+        """By JWT. Entries may have expired, or have lost their key."""
+        self.use({})
+        self._failures = Counter[str]()
+        """Failed signature checks in the current second, by address."""
+        self._failure_count = 0
+        self._second_ends_at = 0.0
+
+    def use(self, issuers: Mapping[str, Issuer]) -> None:
+        """Apply a change of the issuers."""
+        self._by_url: dict[str, list[Issuer]] = {}
+        for issuer in issuers.values():
+            self._by_url.setdefault(issuer.url, []).append(issuer)
+        self._rejected = BoundedCache[bytes, tuple[str, bool]](REJECTED_BYTES_MAX, _entry_bytes)
+        """By JWT, the reason, and whether a new key could change it."""
+
+    def verify(self, text: bytes, address: str, now_ms: int) -> VerifiedJwt:
+        """Raises ``Unauthenticated`` with the reason, or ``Throttled``."""
+        found = self.verified.get(text)
+        if found is not None and now_ms < found.expires_at_ms and found.trust == self._trust(found.url, found.key):
+            return found
+
+        # First the checks that need no signature. Their result is no secret: the caller can read its JWT.
+        if len(text) > JWT_BYTES_MAX:
+            raise Unauthenticated(f"the JWT has more than {JWT_BYTES_MAX} bytes")
+        claims = claims_of(text)
+        for name in ("iss", "aud", "exp"):
+            if claims.get(name) is None:
+                raise Unauthenticated(f"the JWT lacks the claim {name}")
+        url = claims["iss"]
+        if not isinstance(url, str):
+            raise Unauthenticated("the claim iss of the JWT is not a string")
+        if url not in self._by_url:
+            raise Unauthenticated(f"the issuer of the JWT, {shown(url)}, is unknown; see artemis issuer list")
+        if now_ms >= _time_ms(claims, "exp"):
+            raise Unauthenticated("the JWT has expired")
+        if max(_time_ms(claims, "nbf"), _time_ms(claims, "iat")) > now_ms + CLOCK_SKEW_MS:
+            raise Unauthenticated("the JWT is not valid yet; compare the clocks of its issuer and this node")
+
+        if text in self._rejected:
+            reason, needs_key = self._rejected[text]
+            raise UnknownSigner(reason, url) if needs_key else Unauthenticated(reason)
+        try:
+            found = self._accept(claims, url, self._find_signer(text, url, address))
+        except Unauthenticated as exc:
+            self._rejected.put(text, (exc.message, isinstance(exc, UnknownSigner)))
+            raise
+        self._drop_expired(now_ms)
+        self.verified.put(text, found)
+        return found
+
+    def _trust(self, url: str, key: SigningKey) -> Trust:
+        issuers = self._by_url.get(url, ())
+        return tuple([(each.name, each.audiences, each.name_claim) for each in issuers if key in each.keys])
+
+    def _find_signer(self, text: bytes, url: str, address: str) -> SigningKey:
+        """The stored key that has made the signature."""
+        import jwt
+
+        header = _decode_segment(text, 0)
+        algorithm = header.get("alg")
+        if not any(algorithm in names for names in ALGORITHMS.values()):
+            raise Unauthenticated("the algorithm of the JWT is not accepted; it must be asymmetric, such as RS256")
+        keys = dict.fromkeys(key for issuer in self._by_url[url] for key in issuer.keys)
+        named = [key for key in keys if "kid" not in header or key.id in ("", header["kid"])]
+        if not named:
+            raise UnknownSigner("the JWT is signed with an unknown key; see artemis issuer list", url)
+        self._check_rate(address)
+        for key in [each for each in named if algorithm in each.algorithms][:KEYS_TRIED_MAX]:
+            try:
+                jwt.api_jws.decode(text, public_key(key), key.algorithms)
+            except jwt.InvalidSignatureError:
+                self._failures[address] += 1
+                self._failure_count += 1
+            except (jwt.PyJWTError, ValueError, RecursionError):
+                raise Unauthenticated(_MALFORMED) from None
+            else:
+                return key
+        raise UnknownSigner("the signature of the JWT is invalid", url)
+
+    def _accept(self, claims: Claims, url: str, key: SigningKey) -> VerifiedJwt:
+        """Check the audience and the name of a JWT that ``key`` has signed."""
+        audiences = claims["aud"] if isinstance(claims["aud"], list) else [claims["aud"]]
+        signers = [issuer for issuer in self._by_url[url] if key in issuer.keys]
+        issuers = [issuer for issuer in signers if any(each in audiences for each in issuer.audiences)]
+        if not issuers:
+            raise Unauthenticated(f"the audience of the JWT does not include {shown(signers[0].audiences[0])}")
+        issuer = issuers[0]
+        name = _name(claims, issuer.name_claim)
+        subject = Subject(issuer.name, _name(claims, "sub") if "sub" in claims else name, name)
+        names = tuple([each.name for each in issuers])
+        return VerifiedJwt(subject, names, _time_ms(claims, "exp"), issuer.url, key, self._trust(url, key))
+
+    def _check_rate(self, address: str) -> None:
+        now = time.monotonic()
+        if now >= self._second_ends_at:
+            self._failures.clear()
+            self._failure_count = 0
+            self._second_ends_at = now + 1
+        allowed = FAILURES_OF_ADDRESS_MAX if self._failure_count < FAILURES_MAX else 1
+        if self._failures[address] >= allowed:
+            raise Throttled(self._second_ends_at - now)
+
+    def _drop_expired(self, now_ms: int) -> None:
+        """Examine a few entries for each new one, so that the cache follows the number of valid JWTs."""
+        for _ in range(min(3, len(self.verified))):
+            text = next(iter(self.verified))
+            if now_ms >= self.verified[text].expires_at_ms:
+                self.verified.discard(text)
+            else:
+                self.verified.move_to_end(text)
+
+
+def _entry_bytes(text: bytes, _result: object) -> int:
+    return len(text) + 2 * ENTRY_OVERHEAD_BYTES
+
+
+def _decode_segment(text: bytes, position: int) -> Claims:
+    # PyJWT takes ten times as long, and the claims of all JWTs are read again after every change of a token.
+    try:
+        found = orjson.loads(urlsafe_b64decode(text.split(b".")[position] + b"=="))
+    except ValueError:
+        raise Unauthenticated(_MALFORMED) from None
+    if not isinstance(found, dict):
+        raise Unauthenticated(_MALFORMED)
+    return found
+
+
+def _time_ms(claims: Claims, name: str) -> float:
+    """A claim that is a time, or 0 if it is absent."""
+    value = claims.get(name, 0)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 10**11:
+        raise Unauthenticated(f"the claim {name} of the JWT is not a time in seconds")
+    return value * 1000
+
+
+def _name(claims: Claims, claim: str) -> str:
+    """A claim that names the caller."""
+    value = claim_value(claims, claim)
+    if value is None and claim == "email" and has_unverified_email(claims):
+        raise Unauthenticated("the email address in the JWT is not verified")
+    if value is None:
+        raise Unauthenticated(f"the JWT lacks the claim {claim}, which names the caller")
+    if type(value) is int:
+        value = str(value)
+    if not isinstance(value, str) or not 0 < len(value) <= SUBJECT_CHARACTERS_MAX or not value.isprintable():
+        raise Unauthenticated(
+            f"the claim {claim} of the JWT must be 1 to {SUBJECT_CHARACTERS_MAX} printable characters"
+        )
+    return value

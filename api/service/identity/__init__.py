@@ -1,0 +1,1 @@
+"""Administration of tokens and of the issuers of JWTs."""

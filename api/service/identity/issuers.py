@@ -1,0 +1,77 @@
+"""Adds and removes the issuers of JWTs."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+from msgspec.structs import replace
+
+from artemis.api.service.context import CallContext
+from artemis.api.service.identity.jwks import parse_jwks
+from artemis.api.service.identity.provider import FetchError, fetch_keys, tls_context
+from artemis.api.service.identity.refresh import FETCH_TIMEOUT_S
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.writes.commit import commit
+from artemis.api.service.writes.retries import idempotency_key
+from artemis.auth.issuers import DeleteIssuer, Issuer, KeySource, PutIssuer
+from artemis.auth.tokens import ExtendedToken
+from artemis.errors import InvalidInput
+from artemis.outcomes import Stored
+
+
+class IssuerService:
+    """Issuer administration. The methods raise ``ArtemisError``."""
+
+    def __init__(self, node: ReplicatedRegistry) -> None:
+        self._node = node
+
+    def all(self) -> list[Issuer]:
+        """The issuers in the applied state."""
+        return list(self._node.registry.issuers.by_name.values())
+
+    def tokens_of(self, name: str) -> list[str]:
+        """The names of the tokens for the JWTs of an issuer."""
+        tokens = self._node.registry.tokens
+        return [token.id for token in tokens if isinstance(token, ExtendedToken) and token.issuer == name]
+
+    async def add(self, call: CallContext, issuer: Issuer, jwks: object) -> tuple[Issuer, bool]:
+        """Store an issuer with the keys from its source, or with the fixed ones in ``jwks`` if it has no source.
+
+        Returns it, and whether it has replaced another. It is refused unless it has a usable key.
+        """
+        if re.match(r"\w+://[^/]*@", issuer.url):  # the audit log would show it
+            raise InvalidInput("url", "must not contain a user or password")
+        call.describe = lambda: {"issuer": issuer.name, "url": issuer.url, "audiences": issuer.audiences}
+        if issuer.source is None:
+            try:
+                stored = replace(issuer, keys=await asyncio.to_thread(parse_jwks, jwks))
+            except ValueError as exc:
+                raise InvalidInput("jwks", str(exc)) from None
+        else:
+            stored = await self._with_fetched_keys(call, issuer, issuer.source)
+        key = idempotency_key(call.request_id, ("add-issuer", issuer, None if issuer.source else stored.keys))
+        outcome = await commit(self._node, call, PutIssuer(stored), Stored, key)
+        return stored, outcome.existed
+
+    async def remove(self, call: CallContext, name: str) -> bool:
+        """Remove an issuer, and return whether it existed. Its JWTs are refused at once."""
+        call.describe = lambda: {"issuer": name}
+        key = idempotency_key(call.request_id, ("remove-issuer", name))
+        return (await commit(self._node, call, DeleteIssuer(name), Stored, key)).existed
+
+    async def _with_fetched_keys(self, call: CallContext, issuer: Issuer, source: KeySource) -> Issuer:
+        if source.ca is not None:
+            if "PRIVATE KEY" in source.ca:
+                raise InvalidInput("ca", "contains a private key; it must have only certificates")
+            try:
+                await asyncio.to_thread(tls_context, source.ca)
+            except ValueError as exc:
+                raise InvalidInput("ca", str(exc)) from None
+        # The rest of the time is for the commit.
+        timeout_s = min(FETCH_TIMEOUT_S, 0.8 * call.deadline.remaining_ms(self._node) / 1000)
+        try:
+            url, keys = await fetch_keys(issuer.url, source, timeout_s)
+        except FetchError as exc:
+            raise InvalidInput("url" if source.jwks_url is None else "jwks_url", str(exc)) from None
+        return replace(issuer, url=url, keys=keys)

@@ -1,0 +1,252 @@
+"""Creates, updates, rotates and deletes access tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from artemis.api.service.access.auth import new_secret
+from artemis.api.service.access.authenticator import DAY_MS, Authenticator, digest_of
+from artemis.api.service.clock import WallClock
+from artemis.api.service.context import CallContext, read_barrier
+from artemis.api.service.coordination.limits import check_text
+from artemis.api.service.errors import NotFound, StateConflict
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.writes.commit import commit, existed, optimistic, update
+from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.auth.tokens import (
+    DeleteToken,
+    ExtendedToken,
+    FormerSecret,
+    PrefixToken,
+    PutExtendedToken,
+    PutPrefixToken,
+    PutToken,
+    Token,
+    TokenEquals,
+)
+from artemis.deduplication import RequestId
+from artemis.errors import InvalidInput
+from artemis.model import canonical
+from artemis.outcomes import Transacted
+
+FORMER_SECRETS_MAX: Final = 8
+EXPIRY_WARNING_MS: Final = 7 * DAY_MS
+IN_USE_MS: Final = 8 * DAY_MS
+"""A token counts as in use for this long after a recorded use, which covers a weekly job."""
+_SERVICE_FIELDS: Final = ("services", "exact_services", "read_services")
+_PREFIX_FIELDS: Final = ("read_keys", "write_keys", "locks")
+
+TokenFields = Mapping[str, object]
+"""Fields of ``ExtendedToken`` that grant permissions, and ``days``: the lifetime from now, or None for no expiry."""
+
+
+class IssuedToken(NamedTuple):
+    """The result of creating a token."""
+
+    secret: str | None
+    """None for a token that a certificate or a JWT proves."""
+    existed: bool
+    """It has replaced a token with the same id."""
+
+
+class ChangedToken(NamedTuple):
+    """A token before and after an update or a rotation."""
+
+    before: ExtendedToken
+    after: ExtendedToken
+
+
+class TokenService:
+    """Token administration. The methods raise ``ArtemisError``."""
+
+    def __init__(self, node: ReplicatedRegistry, clock: WallClock, authenticator: Authenticator) -> None:
+        self._node = node
+        self._clock = clock
+        self._authenticator = authenticator
+
+    def all(self) -> list[Token]:
+        """The tokens in the applied state."""
+        return list(self._node.registry.tokens)
+
+    def expiries(self) -> list[tuple[int, str]]:
+        """The expiry and the name of each token in use, the earliest first.
+
+        An expired token stays for a day, so that its alert does not end when its outage begins.
+        """
+        now_ms = self._clock.now_ms()
+        found = []
+        for token in self._node.registry.tokens:
+            if token.ends_at_ms is None or token.ends_at_ms < now_ms - DAY_MS:
+                continue
+            if now_ms - token.used_at_ms < IN_USE_MS or token.id in self._authenticator.used:
+                found.append((token.ends_at_ms, token.id))
+        return sorted(found)
+
+    async def create(
+        self, call: CallContext, token_id: str, fields: TokenFields, *, certificate: bool = False
+    ) -> IssuedToken:
+        """Create or replace a token. Only a hash of its secret is stored, so a retry has to make a new one.
+
+        ``certificate``: it has no secret, and belongs to clients whose certificate has its name.
+        """
+        token = self._with_fields(ExtendedToken(token_id, b"", "none"), fields)
+        if certificate and token.issuer is not None:
+            raise InvalidInput("certificate", "cannot be combined with issuer")
+        secret = None
+        if not certificate and token.issuer is None:
+            secret = new_secret()
+            token = replace(token, digest=digest_of(secret.encode()))
+        call.describe = lambda: {"created": token_id, **{name: each or None for name, each in _granted(token).items()}}
+
+        async def plan() -> Transacted:
+            self._require_issuer(token)
+            stored = token
+            if self._node.registry.log_format >= PutExtendedToken.since_format:
+                creator = None if call.principal is None else call.principal.actor
+                stored = replace(token, created_by=creator, created_at_ms=self._clock.now_ms())
+            return await commit(self._node, call, optimistic([_put(stored.simplified())]), Transacted)
+
+        return IssuedToken(secret, existed(await update(self._node, call, plan)))
+
+    async def update(self, call: CallContext, token_id: str, fields: TokenFields) -> ChangedToken:
+        """Replace the given fields of a token. Its other fields and its secret stay."""
+        call.describe = lambda: {"updated": token_id, "changed": dict(fields)}
+        if not fields:
+            raise InvalidInput("body", "must name a field to change")
+
+        def change(token: ExtendedToken) -> ExtendedToken:
+            if token.issuer is None and (fields.get("issuer") or fields.get("claims")):
+                raise StateConflict(f"token {token_id} is not for JWTs; create another token with an issuer")
+            changed = self._with_fields(token, fields)
+            if "issuer" in fields:
+                self._require_issuer(changed)
+            return changed
+
+        key = idempotency_key(call.request_id, ("update-token", token_id, dict(fields)))
+        return await self._change(call, token_id, change, key)
+
+    async def rotate(
+        self, call: CallContext, token_id: str, overlap_ms: int, days: int | None = None
+    ) -> tuple[str, ExtendedToken]:
+        """Give a token a new secret, and return that and the token. ``days``: its new lifetime.
+
+        All earlier secrets expire within ``overlap_ms``. They are all kept until then: if the response to a rotation is
+        lost, its retry must not end the secret that applications use.
+        """
+        call.describe = lambda: {"rotated": token_id, "overlap_ms": overlap_ms, "days": days}
+        secret = new_secret()
+
+        def change(token: ExtendedToken) -> ExtendedToken:
+            if not token.digest:
+                proof = "a client certificate" if token.is_for_certificate else "a JWT"
+                raise StateConflict(f"token {token_id} has no secret to rotate: its clients present {proof}")
+            now_ms = self._clock.now_ms()
+            overlap_ends_ms = now_ms + overlap_ms
+            if token.ends_at_ms is not None and token.ends_at_ms <= now_ms:
+                if days is None:
+                    raise InvalidInput("days", f"is required, because token {token_id} has expired")
+                overlap_ends_ms = now_ms  # an expired secret does not become valid again
+            former = []
+            for each in (*token.former_secrets, FormerSecret(token.digest, overlap_ends_ms)):
+                if (ends_at_ms := min(each.ends_at_ms, overlap_ends_ms)) > now_ms:
+                    former.append(FormerSecret(each.digest, ends_at_ms))
+            if len(former) > FORMER_SECRETS_MAX:
+                raise StateConflict(
+                    f"token {token_id} has {FORMER_SECRETS_MAX} earlier secrets that still work; "
+                    "wait until one expires, or end them all with an overlap of 0"
+                )
+            if days is not None:
+                token = replace(token, ends_at_ms=now_ms + days * DAY_MS)
+            return replace(token, digest=digest_of(secret.encode()), former_secrets=tuple(former))
+
+        return secret, (await self._change(call, token_id, change)).after
+
+    async def delete(self, call: CallContext, token_id: str) -> bool:
+        """Delete a token, and return whether it existed."""
+        call.describe = lambda: {"deleted": token_id}
+        key = idempotency_key(call.request_id, ("delete-token", token_id))
+        return existed(await commit(self._node, call, optimistic([DeleteToken(token_id)]), Transacted, key))
+
+    async def _change(
+        self,
+        call: CallContext,
+        token_id: str,
+        change: Callable[[ExtendedToken], ExtendedToken],
+        key: RequestId | None = None,
+    ) -> ChangedToken:
+        """Store ``change`` of a token, without undoing a concurrent change or deletion."""
+
+        async def plan() -> ChangedToken:
+            stored = self._node.registry.tokens.get(token_id)
+            if stored is None:
+                raise NotFound(f"there is no token {token_id}; see artemis token list")
+            if stored.right == "export":
+                raise StateConflict(f"token {token_id} is an export; change it with artemis region export")
+            before = stored.extended()
+            if earlier_result(self._node, key) is not None:
+                return ChangedToken(before, before)
+            after = change(before)
+            transaction = optimistic([PutExtendedToken(after)], [TokenEquals(before)])
+            await commit(self._node, call, transaction, Transacted, key)
+            return ChangedToken(before, after)
+
+        await read_barrier(self._node, call.deadline)  # a refusal must not follow from an outdated token
+        return await update(self._node, call, plan)
+
+    def _with_fields(self, token: ExtendedToken, fields: TokenFields) -> ExtendedToken:
+        """``token`` with ``fields`` in their stored form. Raises ``InvalidInput`` if the result is contradictory."""
+        values: dict[str, object] = {}
+        for name, value in fields.items():
+            if name == "days":
+                values["ends_at_ms"] = self._clock.now_ms() + value * DAY_MS if isinstance(value, int) else None
+            elif isinstance(value, tuple):
+                values[name] = tuple(dict.fromkeys(map(canonical, value) if name in _SERVICE_FIELDS else value))
+            else:
+                values[name] = value
+        token = replace(token, **values)
+        _validate(token)
+        return token
+
+    def _require_issuer(self, token: ExtendedToken) -> None:
+        if token.issuer is not None and token.issuer not in self._node.registry.issuers.by_name:
+            raise NotFound(f"there is no issuer {token.issuer}; see artemis issuer list")
+
+
+def _validate(token: ExtendedToken) -> None:
+    """Refuse every limit that would have no effect."""
+    may_write = token.right in ("register", "operate")
+    for field in ("services", "exact_services"):
+        if getattr(token, field) and not may_write:
+            raise InvalidInput(field, "only the register and operate permissions can be limited to services")
+    if token.read_services and token.right in ("none", "admin"):
+        raise InvalidInput("read_services", "requires the read, register or operate permission")
+    if token.read_services and may_write and not (token.services or token.exact_services):
+        raise InvalidInput("read_services", "a token reads all services that it may change, so limit its services too")
+    for field in _PREFIX_FIELDS:
+        for prefix in getattr(token, field):
+            if token.right == "admin":
+                raise InvalidInput(field, "the admin permission covers all keys and locks, and cannot be limited")
+            check_text(field, prefix)
+    if token.right == "none" and not (token.read_keys or token.write_keys or token.locks):
+        raise InvalidInput("right", "none requires a prefix in read_keys, write_keys or locks")
+    if token.issuer is None and token.claims:
+        raise InvalidInput("claims", "require an issuer")
+    if token.issuer is not None and not token.claims:
+        raise InvalidInput("claims", "at least one is required, or every account at the issuer would have the token")
+
+
+def _granted(token: ExtendedToken) -> dict[str, object]:
+    """What a token grants and to whom, for the audit log."""
+    return {name: getattr(token, name) for name in ("right", *_SERVICE_FIELDS, *_PREFIX_FIELDS, "issuer", "claims")}
+
+
+def _put(token: Token) -> PutToken:
+    """The oldest command that can store ``token``, so that it also works during a rolling upgrade."""
+    if isinstance(token, ExtendedToken):
+        return PutExtendedToken(token)
+    if isinstance(token, PrefixToken):
+        return PutPrefixToken(token)
+    return PutToken(token)

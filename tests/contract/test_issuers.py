@@ -1,0 +1,154 @@
+"""The keys of an issuer are validated when it is added, and follow its provider."""
+
+import asyncio
+import ssl
+
+import pytest
+import trustme
+from cryptography.hazmat.primitives.asymmetric import rsa
+from jwt.algorithms import RSAAlgorithm
+
+from artemis.api.service.access import authenticator
+from artemis.api.service.identity import refresh
+from artemis.auth.issuers import SetIssuerKeys
+from tests.support.identity import DISCOVERY, Company, Provider, jwk, sign
+from tests.support.sockets import play, until
+
+
+@pytest.fixture
+def provider():
+    with Provider() as provider:
+        yield provider
+
+
+@pytest.fixture(scope="module")
+def shared():
+    return Company()
+
+
+@pytest.fixture
+def site(provider, monkeypatch):
+    monkeypatch.setattr(authenticator, "KEYS_WAIT_S", 60)
+    site = Company()
+    site.issuer_url = provider.url
+    assert site.add_issuer(url=provider.url + "/").json()["issuer"]["url"] == provider.url
+    site.grant("people")
+    provider.requests.clear()
+    return site
+
+
+def refusal(site, **fields):
+    before = site.admin("issuers").json()
+    response = site.add_issuer(**fields)
+    assert (response.status_code, site.admin("issuers").json()) == (400, before)
+    return response.json()["message"]
+
+
+@pytest.mark.parametrize(
+    ("path", "document", "cause"),
+    [
+        (DISCOVERY, 404, "responded with HTTP 404"),
+        (DISCOVERY, 302, "responded with HTTP 302"),
+        (DISCOVERY, b"<html>", "is not JSON"),
+        (DISCOVERY, [], "has no valid issuer"),
+        (DISCOVERY, {"issuer": "urn:other", "jwks_uri": "x"}, "names the issuer urn:other"),
+        ("/keys", 401, "--bearer-file"),
+        ("/keys", {"keys": []}, "has no usable signing key"),
+        ("/keys", ["x" * 300_000], "has more than"),
+    ],
+)
+def test_a_wrong_url_is_refused(shared, provider, path, document, cause):
+    provider.documents[path] = document
+    message = refusal(shared, url=provider.url)
+    assert message.startswith(f"url: {provider.url}{path} ")
+    assert cause in message
+    assert "/elsewhere" not in provider.requests
+
+
+def test_keys_come_only_over_tls_or_loopback(shared, provider):
+    # This spelling would reach the provider, but does not count as loopback.
+    remote = provider.url.replace("127.0.0.1", "127.1")
+    assert "must use https://" in refusal(shared, url=remote)
+    provider.documents[DISCOVERY]["jwks_uri"] = f"{remote}/keys"
+    assert "must use https://" in refusal(shared, url=provider.url)
+    assert provider.requests == [DISCOVERY]
+    assert "is not an https:// URL" in refusal(shared, url="127.0.0.1")
+    assert "hunter2" not in refusal(shared, url=provider.url.replace("//", "//ann:hunter2@")) + str(shared.lines)
+
+
+def test_wrong_fixed_keys_are_refused(shared):
+    weak = RSAAlgorithm.to_jwk(rsa.generate_private_key(65537, 1024).public_key(), as_dict=True)
+    for keys, cause in (
+        (None, "is not a JSON Web Key Set"),
+        ([jwk("k1"), jwk("k2", d="c2VjcmV0")], "private or symmetric"),
+        ([{"kty": "oct", "k": "c2VjcmV0"}], "private or symmetric"),
+        ([jwk("k1", use="enc")], "is not for signatures"),
+        ([jwk("k1", alg="HS256")], "unsupported"),
+        ([jwk("k1", x=jwk("k2")["x"])], "invalid parameters"),
+        ([jwk("k1", kty="OKP")], "invalid parameters"),
+        ([{"kty": "RSA", "n": 5}], "invalid parameters"),
+        ([weak], "has 1024 bits"),
+        ([jwk("k1")] * 65, "the limit is 64"),
+    ):
+        assert cause in refusal(shared, jwks={"keys": keys})
+    assert "cannot be combined" in refusal(shared, jwks={"keys": [jwk("k1")]}, bearer="x")
+
+
+def test_a_provider_may_need_a_ca_a_bearer_token_and_another_address(shared):
+    authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
+    ca = "# Zürich\n" + authority.cert_pem.bytes().decode()
+    with Provider(context, bearer="hunter2") as provider:
+        assert "certificate verify failed" in refusal(shared, url=provider.url, bearer="hunter2")
+        assert "ca: has no valid PEM" in refusal(shared, url=provider.url, ca="text")
+        assert "HTTP 403" in refusal(shared, url=provider.url, ca=ca)
+        response = shared.add_issuer(jwks_url=f"{provider.url}/keys", ca=ca, bearer="hunter2")
+    assert shared.call(shared.jwt(), "whoami").json()["issuer"] == "corp"
+    assert response.json()["issuer"]["fixed_keys"] is False
+    assert "hunter2" not in f"{response.text}{shared.admin('issuers').text}{shared.lines}"
+
+
+def test_the_first_jwt_with_a_new_key_is_accepted(site, provider):
+    old = site.jwt()
+    assert (site.status(old), provider.requests) == (200, [])
+    provider.publish("k2")
+    assert [site.status(site.jwt("k2")), site.status(old)] == [200, 401]
+
+
+def test_unknown_keys_cause_few_fetches_and_choose_no_url(site, provider, monkeypatch):
+    monkeypatch.setattr(refresh, "DEMAND_INTERVAL_S", 1_000)
+    provider.documents["/forged"] = {"keys": [jwk("k2")]}
+    for number in range(20):
+        assert site.status(sign(site.claims(jti=number), "k2", jku=f"{provider.url}/forged")) == 401
+    assert provider.requests == [DISCOVERY, "/keys"] * refresh.DEMAND_BURST
+
+
+@pytest.mark.parametrize("fault", [503, {"keys": []}])
+def test_the_leader_follows_the_provider_and_keeps_the_keys_through_an_outage(site, provider, monkeypatch, fault):
+    for name in ("POLL_S", "REFRESH_S", "DEMAND_INTERVAL_S"):
+        monkeypatch.setattr(refresh, name, 0.01)
+    refresher = site.app.state.deps.layer.key_refresher
+
+    def run_until(condition):
+        async def story():
+            task = asyncio.ensure_future(refresher.run())
+            await until(lambda: condition() and not refresher._progress["corp"].task)
+            task.cancel()
+
+        play(story)
+        return [each["code"] for each in site.admin("status/report").json()["findings"]]
+
+    provider.documents["/keys"] = fault
+    assert "issuer-keys" in run_until(refresher.failures)
+    assert site.status(site.jwt()) == 200
+    provider.publish("k2")
+    assert "issuer-keys" not in run_until(lambda: not refresher.failures())
+    assert site.admin("issuers").json()["issuers"][0]["key_ids"] == ["k2"]
+
+
+def test_a_late_fetch_does_not_bring_back_a_replaced_key(site):
+    former = site.node.registry.issuers.by_name["corp"]
+    site.admin("issuers/remove", {"name": "corp"})
+    site.add_issuer(jwks={"keys": [jwk("k2")]})
+    asyncio.run(site.node.propose(SetIssuerKeys("corp", former.version, former.keys), timeout_ms=1_000))
+    assert [site.status(site.jwt(key)) for key in ("k1", "k2")] == [401, 200]
