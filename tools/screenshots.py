@@ -17,7 +17,7 @@ import httpx
 from playwright.sync_api import Browser
 
 from artemis.api.console.pages import PAGES
-from artemis.api.console.site import COOKIE
+from artemis.api.console.viewer import COOKIE
 from tools import sample_data
 from tools.browser import NoBrowser, Theme, chromium, new_page
 from tools.local_cluster import ClusterError, LocalCluster, free_ports

@@ -695,7 +695,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "List issuers",
             "Bearer tokens are not included.",
             response_of(issuers.Issuers),
-            {"issuers": [_LISTED_ISSUER]},
+            {"issuers": [{**_LISTED_ISSUER, "keys_changed_at": 1_700_000_000_000}]},
         ),
         DocumentedOperation(
             "removeIssuer",
