@@ -1,0 +1,43 @@
+// An OpenID provider on loopback: node provider.js ISSUER_URL REDIRECT_URL CLIENT_SECRET
+// Anyone may log in. The user "ann@shop.example" is in the group "shop".
+import { generateKeyPairSync, randomUUID } from "node:crypto";
+import { createServer } from "node:http";
+import Provider from "oidc-provider";
+
+const [issuer, redirect, secret] = process.argv.slice(2);
+const key = generateKeyPairSync("rsa", { modulusLength: 2048 }).privateKey.export({ format: "jwk" });
+
+const provider = new Provider(issuer, {
+  clients: [{ client_id: "artemis", client_secret: secret, redirect_uris: [redirect] }],
+  jwks: { keys: [key] },
+  cookies: { keys: [randomUUID()] },
+  claims: { email: ["email", "email_verified"], groups: ["groups"] },
+  conformIdTokenClaims: false,
+  // The built-in pages load a font from the internet.
+  features: { devInteractions: { enabled: false } },
+  renderError: (context, error) => {
+    context.body = error;
+  },
+  findAccount: (_, email) => ({
+    accountId: email,
+    claims: () => ({ sub: email, email, email_verified: true, groups: ["staff", email.split(/[@.]/)[1]] }),
+  }),
+});
+
+async function logIn(request, response) {
+  const accountId = new URL(request.url, issuer).searchParams.get("email");
+  if (!accountId) {
+    response.setHeader("content-type", "text/html");
+    response.end('<!doctype html><form><label>Email <input name="email"></label><button>Sign in</button></form>');
+    return;
+  }
+  const { params } = await provider.interactionDetails(request, response);
+  const grant = new provider.Grant({ accountId, clientId: params.client_id });
+  grant.addOIDCScope(params.scope);
+  await provider.interactionFinished(request, response, { login: { accountId }, consent: { grantId: await grant.save() } });
+}
+
+const serve = provider.callback();
+const { port, hostname } = new URL(issuer);
+createServer((request, response) => (request.url.startsWith("/interaction/") ? logIn : serve)(request, response))
+  .listen(port, hostname);
