@@ -53,8 +53,6 @@ class AccessToken:
         self._is_failing = False
         self._kept = self._token
         """The token of work that is under way."""
-        self._kept_expiry_s: float | None = None
-        """Set if the kept token is a JWT from the file."""
         self._predecessor: str | None = None
         """The JWT that the one in the file has renewed."""
         self.is_kept_for_all_calls = False
@@ -67,7 +65,7 @@ class AccessToken:
             raise InvalidInput("token_file", f"must be a path, not {type(token_file).__name__}")
         path = Path(token_file)
         self._token = read_token(path)
-        self.keep(_headers_of(self._token))
+        self._kept = self._token
         if path.is_file():  # a pipe can be read only once
             # Symbolic links are not resolved, because Kubernetes replaces them when a Secret changes.
             self._path = path.absolute()
@@ -75,13 +73,22 @@ class AccessToken:
     def headers(self, *, is_ongoing: bool = False) -> dict[str, str]:
         """Return the header for a call. ``is_ongoing``: the call continues earlier work, as a heartbeat does."""
         if (is_ongoing or self.is_kept_for_all_calls) and not _prefers_file.get():
-            expiry_s = self._kept_expiry_s
-            if expiry_s is not None and time.time() > expiry_s - JWT_MARGIN_S:
-                self.file_headers()
-                if _is_successor(found := self._token, self._kept):
-                    self.keep(_headers_of(found))
-            return _headers_of(self._kept)
+            kept = _headers_of(self._kept)
+            renewed = self.renewed(kept)
+            if renewed != kept:
+                self.keep(renewed)
+            return renewed
         return self.file_headers()
+
+    def renewed(self, headers: Mapping[str, str]) -> dict[str, str]:
+        """Return ``headers``, unless they have a JWT that is about to expire, and the file has its successor."""
+        token = _token_in(headers)
+        expiry_s = None if self._path is None else jwt_expiry_s(token)
+        if expiry_s is not None and time.time() > expiry_s - JWT_MARGIN_S:
+            current = self.file_headers()
+            if _is_successor(_token_in(current), token):
+                return current
+        return dict(headers)
 
     def alternative_to(self, refused: Mapping[str, str], status: int) -> dict[str, str] | None:
         """Return the header to try after a refusal with this HTTP status, if there is another one."""
@@ -104,8 +111,7 @@ class AccessToken:
     def keep(self, headers: Mapping[str, str]) -> None:
         """Keep the token in ``headers`` from now on."""
         if headers:
-            self._kept = headers["authorization"].removeprefix("Bearer ")
-            self._kept_expiry_s = jwt_expiry_s(self._kept)
+            self._kept = _token_in(headers)
 
     def file_headers(self) -> dict[str, str]:
         """Return the header with the current token. While the file is unusable, the previous token stays in use."""
@@ -156,6 +162,10 @@ def jwt_expiry_s(token: str | None) -> float | None:
     """When a token expires, in seconds since 1970, if it is a JWT that says so."""
     claims = _claims_of(token)
     return None if claims is None else claims.exp
+
+
+def _token_in(headers: Mapping[str, str]) -> str | None:
+    return headers["authorization"].removeprefix("Bearer ") if headers else None
 
 
 def _headers_of(token: str | None) -> dict[str, str]:

@@ -349,8 +349,10 @@ class SessionKeeper:
 
     async def _renew(self) -> None:
         budget_s = self._ttl_s if self._is_waiting else max(0.001, self.remaining_s)
+        self.token_headers = self._client.factory.token.renewed(self.token_headers)
         call = calls.renewal(self._client.factory, self.id, self.token_headers, budget_s, lambda _now: self._ttl_s / 20)
         response = await self._client.connection.call(call, self.ended)
+        self.token_headers = call.token_headers  # after a rotation, the call has changed to the file's secret
         self._observe(response.session, renewed_at=call.applied_not_before)
 
     def _observe(self, session: SessionState, renewed_at: float | None = None) -> None:

@@ -66,6 +66,7 @@ def _target(text: str) -> str:
 @click.option(
     "--caller-token-file", type=FILE, metavar="PATH", help="A token for the application, to copy into the file."
 )
+@click.option("--jwt-file", metavar="PATH", help="Where the application finds its current JWT. Python and Go only.")
 @click.option("--ca-file", metavar="PATH", help="Where the application finds the CA of the nodes' certificates.")
 @click.option("--cert-file", metavar="PATH", help="Where the application finds its client certificate.")
 @click.option("--key-file", metavar="PATH", help="Where the application finds the key of that certificate.")
@@ -78,6 +79,7 @@ def xds_bootstrap(
     call_timeout: float | None,
     service_config: Path | None,
     caller_token_file: Path | None,
+    jwt_file: str | None,
     ca_file: str | None,
     cert_file: str | None,
     key_file: str | None,
@@ -91,6 +93,12 @@ def xds_bootstrap(
 
     Example: artemis xds-bootstrap --retries 2 > xds.json
     """
+    from artemis.client.connection.tokens import jwt_expiry_s
+
+    if jwt_file is not None and caller_token_file is not None:
+        raise CommandError("--jwt-file cannot be combined with --caller-token-file", EXIT_USAGE)
+    if jwt_file is not None and language in ("java", "node"):
+        raise CommandError(f"--jwt-file is for Python and Go; for {language.title()}, use --caller-token-file", EXIT_USAGE)
     if (cert_file is None) != (key_file is None):
         raise CommandError("--cert-file and --key-file must be given together", EXIT_USAGE)
     if cert_file is not None and language in ("java", "node"):
@@ -98,6 +106,8 @@ def xds_bootstrap(
     metadata = {}
     if caller_token_file is not None:
         metadata[TOKEN_KEY] = _read("--caller-token-file", caller_token_file, parse_token)
+        if jwt_expiry_s(metadata[TOKEN_KEY]) is not None:
+            warn("the copy of this JWT expires, and the caller then gets no more changes; see --jwt-file")
     if config := _service_config(service_config, retries, call_timeout):
         metadata[SERVICE_CONFIG_KEY] = config
 
@@ -105,7 +115,7 @@ def xds_bootstrap(
     for url, settings in members.items():
         if metadata and "xds_tls_listen" not in settings:  # the setting is as old as the metadata
             warn(f"the member at {url} ignores the token, retries and timeouts of this file until it is upgraded")
-    caller = Caller(language, ca_file, cert_file, key_file, has_token=caller_token_file is not None)
+    caller = Caller(language, ca_file, cert_file, key_file, has_token=bool(caller_token_file or jwt_file), jwt_file=jwt_file)
     node: dict[str, Any] = {"id": caller_id or socket.gethostname(), "locality": {}}  # Node requires a locality
     if metadata:
         node["metadata"] = metadata

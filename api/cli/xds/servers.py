@@ -28,6 +28,7 @@ class Caller(NamedTuple):
     cert_file: str | None
     key_file: str | None
     has_token: bool
+    jwt_file: str | None = None
 
 
 def xds_servers(members: dict[Url, Settings], caller: Caller, address: str | None) -> list[Entry]:
@@ -45,6 +46,10 @@ def xds_servers(members: dict[Url, Settings], caller: Caller, address: str | Non
         used[url] = setting
         uri = address or _address_of(url, Address(settings[setting]), has_tls=credentials != PLAINTEXT)
         entries[uri] = {"server_uri": uri, "channel_creds": [credentials], "server_features": ["xds_v3"]}
+        if caller.jwt_file is not None:
+            if credentials == PLAINTEXT:
+                raise CommandError(f"the member at {url} has no TLS, without which gRPC sends no JWT", EXIT_USAGE)
+            entries[uri]["call_creds"] = [{"type": "jwt_token_file", "config": {"jwt_token_file": caller.jwt_file}}]
     if not entries:
         setting = next(iter(missing.values()))
         lack = "cannot use TLS for xDS" if caller.language == "node" else "has no client certificate"
@@ -101,7 +106,9 @@ def _explain_credentials(
         warn('the members ignore client certificates; set tls_client_certificates = "accepted" on them')
     elif caller.cert_file is None and not caller.has_token and any(members[url]["access"] == "enforce" for url in used):
         hint("The caller needs --caller-token-file, unless its address is in anonymous_read.")
-    if caller.has_token:
+    if caller.jwt_file is not None:
+        hint("Set GRPC_EXPERIMENTAL_XDS_BOOTSTRAP_CALL_CREDS=true for the caller, or it sends no JWT.")
+    elif caller.has_token:
         hint("The file contains the token, so keep it secret.")
         if not has_tls:
             warn("the caller sends its token without TLS")

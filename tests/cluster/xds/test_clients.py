@@ -9,6 +9,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -24,6 +25,7 @@ from tests.cluster.calls import checked
 from tests.cluster.xds.scenario import SeverableXdsCluster, metric, start_cluster
 from tests.support import programs
 from tests.support.grpc_callers import LANGUAGES
+from tests.support.identity import Provider
 from tests.support.waiting import until, until_equal
 from tests.support.xds import certificate_pem, key_pem
 
@@ -273,6 +275,18 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     expect_refusal("", "(?i)unavailable")
     expect_refusal("edge", "requires the read permission")
     expect_refusal("former", "the client certificate is revoked")
+
+    # A pod sends its JWT, whose signing key the node has yet to fetch.
+    with Provider() as provider:
+        scenario.artemis(f"issuer add k8s --url {provider.url} --audience artemis")
+        scenario.artemis("token create pods --issuer k8s --claim sub=pod --right read")
+        scenario.environment["GRPC_EXPERIMENTAL_XDS_BOOTSTRAP_CALL_CREDS"] = "true"
+        provider.publish("k2")
+        (folder / "jwt").write_text(provider.issue(key="k2", exp=int(time.time()) + 600, padding="x" * 4_000))
+        with_jwt = scenario.artemis(f"xds-bootstrap --ca-file {folder / 'ca.pem'} --jwt-file {folder / 'jwt'}")
+        pods = scenario.start_grpc_callers(with_jwt, suffix="-jwt", languages=["python", "go"])
+        scenario.expect(a=1)
+        scenario.stop_callers(pods)
 
     # HTTP refuses a weak key in the handshake, but grpcio's TLS library does not.
     (folder / "weak").mkdir()

@@ -1,6 +1,7 @@
 """Work that is under way keeps its token until that is refused, whatever is written into the file."""
 
 import asyncio
+import time
 from contextlib import suppress
 
 import httpx
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 from artemis.api.bridge.http import Http, TokenFile
 from artemis.client import ArtemisClient, Instance, Refused
 from artemis.client.base import access_token_of
+from tests.support.identity import sign
 
 STATUSES = st.fixed_dictionaries(dict.fromkeys("abc", st.sampled_from([200, 401, 403])))
 
@@ -63,3 +65,26 @@ def test_a_refused_registration_leaves_the_heartbeats_their_token(tmp_path, perm
         with pytest.raises(Refused):
             client.register(Instance(service_id="orders", instance_id="1", url="http://a.test/"), permanent=permanent)
         assert access_token_of(client).headers(is_ongoing=True) == {"authorization": "Bearer a"}
+
+
+@pytest.mark.parametrize(
+    ("left_s", "subject", "refused", "expected"),
+    [
+        (600, "pod", None, ["old"]),
+        (60, "pod", None, ["new"]),
+        (60, "other", None, ["old"]),
+        (60, "pod", "new", ["new", "old"]),
+        (-1, "pod", "new", ["new"]),
+    ],
+)
+def test_a_jwt_gives_way_to_its_successor_before_it_expires(tmp_path, left_s, subject, refused, expected):
+    now = time.time()
+    texts = {"old": sign({"sub": "pod", "exp": now + left_s}), "new": sign({"sub": subject, "exp": now + 900})}
+    path, sent = tmp_path / "token", []
+    path.write_text(texts["old"])
+    transport = answering({text: 401 if name == refused else 200 for name, text in texts.items()}, sent)
+    with ArtemisClient(["n1"], token_file=path, transport=transport) as client, suppress(Refused):
+        access_token_of(client).is_kept_for_all_calls = True
+        path.write_text(texts["new"])
+        client.request("/api/keys/put", body={"key": "k"})
+    assert sent == [texts[name] for name in expected]
