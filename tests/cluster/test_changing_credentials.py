@@ -3,7 +3,6 @@
 import json
 import re
 import shlex
-import time
 from codecs import BOM_UTF8
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -60,7 +59,9 @@ def statuses(cluster, secret):
 
 
 def refusals(cluster):
-    return [re.findall("^artemis_access_refused_total.*", cluster.text(node, "/metrics", 30), re.M) for node in cluster.ids]
+    return [
+        re.findall("^artemis_access_refused_total.*", cluster.text(node, "/metrics", 30), re.M) for node in cluster.ids
+    ]
 
 
 class Application:
@@ -126,8 +127,8 @@ def test_applications_lose_nothing(cluster, artemis):
         def is_refused_during_renewals():
             before = refusals(cluster)
             for each in (shop, pod):
-                deadline = time.monotonic() + each.lock.remaining_s
-                until(lambda each=each, deadline=deadline: time.monotonic() + each.lock.remaining_s > deadline + 1)
+                deadline = each.lock.deadline
+                until(lambda each=each, deadline=deadline: each.lock.deadline > deadline)
             return refusals(cluster) != before
 
         until(lambda: not is_refused_during_renewals())

@@ -98,7 +98,9 @@ def xds_bootstrap(
     if jwt_file is not None and caller_token_file is not None:
         raise CommandError("--jwt-file cannot be combined with --caller-token-file", EXIT_USAGE)
     if jwt_file is not None and language in ("java", "node"):
-        raise CommandError(f"--jwt-file is for Python and Go; for {language.title()}, use --caller-token-file", EXIT_USAGE)
+        raise CommandError(
+            f"--jwt-file is for Python and Go; for {language.title()}, use --caller-token-file", EXIT_USAGE
+        )
     if (cert_file is None) != (key_file is None):
         raise CommandError("--cert-file and --key-file must be given together", EXIT_USAGE)
     if cert_file is not None and language in ("java", "node"):
@@ -115,7 +117,9 @@ def xds_bootstrap(
     for url, settings in members.items():
         if metadata and "xds_tls_listen" not in settings:  # the setting is as old as the metadata
             warn(f"the member at {url} ignores the token, retries and timeouts of this file until it is upgraded")
-    caller = Caller(language, ca_file, cert_file, key_file, has_token=bool(caller_token_file or jwt_file), jwt_file=jwt_file)
+    caller = Caller(
+        language, ca_file, cert_file, key_file, has_token=bool(caller_token_file or jwt_file), jwt_file=jwt_file
+    )
     node: dict[str, Any] = {"id": caller_id or socket.gethostname(), "locality": {}}  # Node requires a locality
     if metadata:
         node["metadata"] = metadata
