@@ -27,7 +27,7 @@ KEEPALIVE_SECONDS = 15.0
 """Interval of the comments that keep proxies from closing a stream."""
 AGE_STEP_MS = 10_000
 """Without a leader, pages update the displayed age of the state at this interval."""
-VIEW_PAGES = Operation(name="console", permission="read", waits=True)
+VIEW_PAGES = Operation(name="console", permission="read", read_limit="unaffected", waits=True)
 """What the viewer of a page that updates itself must be permitted to do."""
 
 

@@ -18,6 +18,7 @@ from urllib.parse import unquote_to_bytes
 
 from starlette.exceptions import HTTPException
 
+from artemis.api.http.errors import denied_service_header
 from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.auth import ClientCredentials, Principal
@@ -101,7 +102,7 @@ def denial_error(denial: ArtemisError, headers: Mapping[str, str] | None = None)
     if isinstance(denial, Unauthenticated):
         return HTTPException(HTTPStatus.UNAUTHORIZED, denial.message, {**_CHALLENGE, **(headers or {})})
     if isinstance(denial, PermissionDenied):
-        return HTTPException(HTTPStatus.FORBIDDEN, denial.message, headers)
+        return HTTPException(HTTPStatus.FORBIDDEN, denial.message, {**denied_service_header(denial), **(headers or {})})
     return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, denial.message, headers)
 
 

@@ -32,7 +32,7 @@ from artemis.api.server.connection_limiter import RETRY_AFTER
 from artemis.api.server.extensions import CONNECTION
 from artemis.api.server.statuses import serves_consul_locks, status_at
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
-from artemis.api.service.access.guard import Grant, Guard
+from artemis.api.service.access.guard import NARROWED, Grant, Guard
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.work import RequestWork, WorkStopped
@@ -91,6 +91,7 @@ class Dispatcher:
                 if grant is None:
                     response = await endpoint(request)
                 else:
+                    request.grant = grant
                     response = await while_granted(self._guard, grant, endpoint(request))
             except (ArtemisError, Refusal) as exc:
                 response = self._refusal_response(route, request, exc, is_admitted=is_admitted)
@@ -107,7 +108,9 @@ class Dispatcher:
             if grant is not None:
                 verify(grant)
             elif not operation.writes and principal is not None and not self._guard.authorizer.is_current(principal):
-                authorize(self._guard, scope, operation)
+                current = authorize(self._guard, scope, operation)
+                if self._guard.has_narrowed(operation, principal, current):
+                    raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NARROWED)
 
             if response.renewed is not None and route.fast and self._repeater is not None:
                 self._repeater.remember(route, request, response, response.renewed)
@@ -116,7 +119,8 @@ class Dispatcher:
                 work.close()  # the server counts a complete response for as long as it is unread
                 await response(scope, empty_receive, send)
             else:
-                await response(scope, empty_receive, _verifying(grant_of(self._guard, scope, operation), send))
+                grant = grant or grant_of(self._guard, scope, operation)
+                await response(scope, empty_receive, _verifying(grant, send))
             outcome = response.outcome  # a stream may have been broken off
         except (HTTPException, LimitReached, WorkStopped) as exc:
             # No variable may outlive this block with the exception: its traceback refers to this frame and the request

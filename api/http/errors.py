@@ -7,12 +7,18 @@ Every error message names the invalid part of the request and the values that ar
 from __future__ import annotations
 
 from http import HTTPStatus
+from urllib.parse import quote
 
 import orjson
 from starlette.exceptions import HTTPException
 
+from artemis.api.service.errors import ReadDenied
+
 PHRASES = {413: "Payload Too Large", 422: "Unprocessable Entity"}
 """Reason phrases that differ between Python versions."""
+DENIED_SERVICE = "x-artemis-denied-service"
+DENIED_CHARACTERS_MAX = 2_048
+"""Proxies reject a response whose headers exceed 4 KiB."""
 
 
 class ValidationError(HTTPException):
@@ -30,6 +36,14 @@ def bad_request(message: str) -> HTTPException:
 def not_found(path: str) -> HTTPException:
     """HTTP 404 for a path without a route."""
     return HTTPException(HTTPStatus.NOT_FOUND, f"{path}: not found; the API is under /artemis/api/ and /api/")
+
+
+def denied_service_header(error: Exception) -> dict[str, str]:
+    """The header that tells a client which of its services it may not read, so that it can go on with the others."""
+    if not isinstance(error, ReadDenied) or len(error.service_id) > DENIED_CHARACTERS_MAX:
+        return {}
+    encoded = quote(error.service_id, errors="replace")
+    return {DENIED_SERVICE: encoded} if len(encoded) <= DENIED_CHARACTERS_MAX else {}
 
 
 def too_large(message: str) -> HTTPException:

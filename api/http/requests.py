@@ -21,6 +21,7 @@ from artemis.api.http.origins import BROWSER_HEADERS
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.server.header_cache import CachedHeaders
 from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.guard import Grant
 from artemis.api.service.context import CallContext
 from artemis.api.service.text import shown
 from artemis.api.service.work import HOLD_STEP_BYTES, hold, pause
@@ -87,6 +88,8 @@ class ApiRequest(Request):
     _query: list[tuple[str, str]] | None = None
     call: CallContext | None = None
     """Set by ``call_context``. The audit line has the fields that the service layer describes in it."""
+    grant: Grant
+    """Set by the dispatcher, only for an operation that waits."""
     is_audited = False
     """Whether the request gets an audit line. Set by ``Admission.admit``."""
     audit_fields: Callable[[], Mapping[str, object]] = dict

@@ -66,12 +66,12 @@ class ApiSocket(WebSocket):
         super().__init__(scope, receive, send)
         self.client_key = client_key
         self.connection: SocketProtocol = scope["extensions"][SOCKET]
-        self._grant = grant
+        self.grant = grant
 
     def verify(self) -> Principal | None:
         """Return the client as it is now. If it has lost its permission, close and raise ``WebSocketDisconnect``."""
         try:
-            return self._grant.verify()
+            return self.grant.verify()
         except DENIALS as denial:
             self.revoke(denial)
         raise WebSocketDisconnect(WS_1008_POLICY_VIOLATION)
@@ -93,10 +93,15 @@ class ApiSocket(WebSocket):
         await self.wait_writable()
         self.write_frame(frame)
 
-    def write_frame(self, frame: bytes) -> None:
-        """Write a ``text_frame`` to the send buffer now. Call ``wait_writable`` first."""
+    def write_frame(self, frame: bytes, service_id: str | None = None) -> None:
+        """Write a ``text_frame`` to the send buffer now. Call ``wait_writable`` first.
+
+        A frame about ``service_id`` is dropped if the client may not read that service.
+        """
         self.verify()
-        self.connection.write_frame(frame)
+        scope = self.grant.read_scope
+        if scope is None or service_id is None or scope.covers(service_id):
+            self.connection.write_frame(frame)
 
     def push_frame(self, frame: bytes) -> bool:
         """Write a ``text_frame`` from outside the handler's task. Returns False if the socket is not open."""

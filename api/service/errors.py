@@ -18,6 +18,14 @@ class PermissionDenied(ArtemisError):
     """The caller lacks a permission, or belongs to a region or zone that this node does not serve."""
 
 
+class ReadDenied(PermissionDenied):
+    """The request names a service that the caller may not read."""
+
+    def __init__(self, message: str, service_id: str) -> None:
+        super().__init__(message)
+        self.service_id = service_id
+
+
 class NotFound(ArtemisError):
     """The instance does not exist."""
 

@@ -86,7 +86,7 @@ class ServiceLayer:
         self.imports = ImportReads(node, self.clock)
         self.catalog = CatalogReads(node)
         self.router = Router(filters)
-        self.discovery = DiscoveryService(node, self.consistency, placement, self.imports)
+        self.discovery = DiscoveryService(node, self.consistency, placement, self.imports, self.authorizer)
         self.watches = WatchService(node, self.feed)
         self.traffic = TrafficService(node, self.consistency, self.clock, filters, self.authorizer, validator)
         self.rules = RuleService(node, self.traffic, filters, settings.region_id)

@@ -7,6 +7,8 @@ only because they have their own names in the metrics and in the audit log.
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec import Struct
 
 from artemis.api.config.rate_limits import DEFAULT_LIMITS
@@ -28,6 +30,10 @@ class Operation(Struct, frozen=True, kw_only=True):
     per_service: bool = False
     """For ``operate``: whether the service layer confines a token that is limited to services. If not, the guard
     refuses such a token, so that a new operation cannot reach past its prefixes by omission."""
+    read_limit: Literal["refused", "applied", "unaffected"] = "refused"
+    """How it treats a token that may read only some services. ``applied``: it denies or leaves out the others, also in
+    its errors and warnings. ``unaffected``: it says nothing of services. By default the guard refuses such a token, so
+    that a new operation cannot reveal a service by omission."""
     writes: bool = False
     """Whether it changes something. Every failure then says whether the change may still happen."""
     is_heartbeat: bool = False
@@ -71,6 +77,7 @@ INSTANCES = ("instances", "failed")
 REGISTER = Operation(
     name="register",
     permission="register",
+    read_limit="applied",
     writes=True,
     rate_limit="register",
     audit_subject=INSTANCES,
@@ -79,6 +86,7 @@ REGISTER = Operation(
 HEARTBEAT = Operation(
     name="heartbeat",
     permission="register",
+    read_limit="applied",
     writes=True,
     is_heartbeat=True,
     rate_limit="heartbeat",
@@ -87,6 +95,7 @@ HEARTBEAT = Operation(
 UNREGISTER = Operation(
     name="unregister",
     permission="register",
+    read_limit="applied",
     writes=True,
     rate_limit="unregister",
     audit_subject=INSTANCES,
@@ -99,24 +108,29 @@ MIRROR_READ = Operation(name="mirror-read", permission="read")
 
 # Discovery
 
-LOOKUP = Operation(name="lookup", permission="read", openapi="lookUpServices")
-GET_SERVICE = Operation(name="service", permission="read", openapi="getService")
-GET_SERVICES = Operation(name="services", permission="read", openapi="listServices")
+LOOKUP = Operation(name="lookup", permission="read", read_limit="applied", openapi="lookUpServices")
+GET_SERVICE = Operation(name="service", permission="read", read_limit="applied", openapi="getService")
+GET_SERVICES = Operation(name="services", permission="read", read_limit="applied", openapi="listServices")
 GET_DELTA = Operation(name="delta", permission="read")
-WATCH = Operation(name="watch", permission="read", waits=True, openapi="watchChanges")
-LIST_REGISTRY_NODES = Operation(name="nodes", permission="read", rate_limit="up-registry-nodes", openapi="listNodes")
-LIST_DISCOVERY_NODES = Operation(name="nodes", permission="read", rate_limit="up-discovery-nodes")
-PROMETHEUS = Operation(name="prometheus", permission="read")
-TRAEFIK = Operation(name="traefik", permission="read")
-ENVOY = Operation(name="envoy", permission="read")
-XDS = Operation(name="xds", permission="read", waits=True)
+WATCH = Operation(name="watch", permission="read", read_limit="applied", waits=True, openapi="watchChanges")
+LIST_REGISTRY_NODES = Operation(
+    name="nodes", permission="read", read_limit="unaffected", rate_limit="up-registry-nodes", openapi="listNodes"
+)
+LIST_DISCOVERY_NODES = Operation(
+    name="nodes", permission="read", read_limit="unaffected", rate_limit="up-discovery-nodes"
+)
+PROMETHEUS = Operation(name="prometheus", permission="read", read_limit="applied")
+TRAEFIK = Operation(name="traefik", permission="read", read_limit="applied")
+ENVOY = Operation(name="envoy", permission="read", read_limit="applied")
+XDS = Operation(name="xds", permission="read", read_limit="applied", waits=True)
 
 # Health checks
 
-LIST_CHECKS = Operation(name="list-checks", permission="read", openapi="listChecks")
+LIST_CHECKS = Operation(name="list-checks", permission="read", read_limit="applied", openapi="listChecks")
 REPORT_CHECK = Operation(
     name="report-check",
     permission="register",
+    read_limit="applied",
     writes=True,
     is_heartbeat=True,
     rate_limit="heartbeat",
@@ -125,6 +139,7 @@ REPORT_CHECK = Operation(
 RUN_CHECKS = Operation(
     name="run-checks",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -138,6 +153,7 @@ _TARGET = ("instance", "machine", "zone", "group")
 PULL_OUT = Operation(
     name="pull-out",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -147,6 +163,7 @@ PULL_OUT = Operation(
 BRING_BACK = Operation(
     name="bring-back",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -156,6 +173,7 @@ BRING_BACK = Operation(
 SET_RULE = Operation(
     name="set-rule",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -165,6 +183,7 @@ SET_RULE = Operation(
 RELEASE_RULE = Operation(
     name="release",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -174,6 +193,7 @@ RELEASE_RULE = Operation(
 ROLL_BACK_RULE = Operation(
     name="rollback",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -183,25 +203,29 @@ ROLL_BACK_RULE = Operation(
 DELETE_RULE = Operation(
     name="delete-rule",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
     audit_subject=("rule",),
     openapi="deleteRule",
 )
-GET_TRAFFIC = Operation(name="traffic", permission="read", openapi="getTraffic")
+GET_TRAFFIC = Operation(name="traffic", permission="read", read_limit="applied", openapi="getTraffic")
 
 # Reports
 
-GET_HISTORY = Operation(name="history", permission="read", openapi="getHistory")
-EXPLAIN = Operation(name="why", permission="read", openapi="explain")
-LIST_SERVICES = Operation(name="list-services", permission="read", openapi="listServiceCounts")
-LIST_INSTANCES = Operation(name="list-instances", permission="read", openapi="listInstances")
-LIST_MACHINES = Operation(name="list-machines", permission="read", openapi="listMachines")
-LIST_LOST_SERVICES = Operation(name="list-lost-services", permission="read", openapi="listLostServices")
+GET_HISTORY = Operation(name="history", permission="read", read_limit="applied", openapi="getHistory")
+EXPLAIN = Operation(name="why", permission="read", read_limit="applied", openapi="explain")
+LIST_SERVICES = Operation(name="list-services", permission="read", read_limit="applied", openapi="listServiceCounts")
+LIST_INSTANCES = Operation(name="list-instances", permission="read", read_limit="applied", openapi="listInstances")
+LIST_MACHINES = Operation(name="list-machines", permission="read", read_limit="applied", openapi="listMachines")
+LIST_LOST_SERVICES = Operation(
+    name="list-lost-services", permission="read", read_limit="applied", openapi="listLostServices"
+)
 DISMISS_LOSSES = Operation(
     name="dismiss-losses",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -212,7 +236,7 @@ DISMISS_LOSSES = Operation(
 # Regions
 
 READ_EXPORT = Operation(name="export", permission="export", waits=True, openapi="readExport")
-LIST_REGIONS = Operation(name="list-regions", permission="read", openapi="listRegions")
+LIST_REGIONS = Operation(name="list-regions", permission="read", read_limit="applied", openapi="listRegions")
 EXPORT_REGION = Operation(
     name="export-region", permission="admin", writes=True, audit_subject=("exported_to",), openapi="exportToRegion"
 )
@@ -225,10 +249,11 @@ IMPORT_REGION = Operation(
 REMOVE_REGION = Operation(
     name="remove-region", permission="admin", writes=True, audit_subject=("removed",), openapi="removeImport"
 )
-LIST_FAILOVER = Operation(name="list-failover", permission="read", openapi="listFailover")
+LIST_FAILOVER = Operation(name="list-failover", permission="read", read_limit="applied", openapi="listFailover")
 SET_FAILOVER = Operation(
     name="set-failover",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="manage",
@@ -241,13 +266,14 @@ SET_FAILOVER = Operation(
 APPLY = Operation(
     name="apply",
     permission="operate",
+    read_limit="applied",
     alternative="write-keys",
     per_service=True,
     writes=True,
     rate_limit="manage",
     audit_subject=("set",),
 )
-LIST_DEFINITIONS = Operation(name="list-definitions", permission="read")
+LIST_DEFINITIONS = Operation(name="list-definitions", permission="read", read_limit="applied")
 
 # Administration
 
@@ -287,24 +313,29 @@ CONSOLE = Operation(name="console", permission=None)
 GET_METRICS = Operation(name="metrics", permission="read")
 # Public, because it serves as a probe, and members of version 0.1.0 call it.
 NODE_STATUS = Operation(name="status", permission=None)
-CLUSTER_STATUS = Operation(name="status", permission="read", rate_limit="get-cluster")
-LIST_LEASES = Operation(name="status", permission="read", rate_limit="get-leases")
-LIST_LEGACY_LEASES = Operation(name="status", permission="read", rate_limit="get-legacy-leases")
+CLUSTER_STATUS = Operation(name="status", permission="read", read_limit="unaffected", rate_limit="get-cluster")
+LIST_LEASES = Operation(name="status", permission="read", read_limit="applied", rate_limit="get-leases")
+LIST_LEGACY_LEASES = Operation(name="status", permission="read", read_limit="applied", rate_limit="get-legacy-leases")
 GET_CONFIG = Operation(name="status", permission="read", rate_limit="get-config")
-GET_DEPLOYMENT = Operation(name="status", permission="read", rate_limit="get-deployment")
+GET_DEPLOYMENT = Operation(name="status", permission="read", read_limit="unaffected", rate_limit="get-deployment")
 COUNT_CONNECTIONS = Operation(name="status", permission="read")
 LIST_WATCHERS = Operation(name="status", permission="read", openapi="listListeners")
-GET_REPORT = Operation(name="status", permission="read", openapi="getReport")
+GET_REPORT = Operation(name="status", permission="read", read_limit="applied", openapi="getReport")
 DEBUG = Operation(name="status", permission="operate")
 
 # Clients and members of the Java and Rust servers
 
 JAVA_HEARTBEAT = Operation(
-    name="java-heartbeat", permission="register", writes=True, is_heartbeat=True, rate_limit="heartbeat"
+    name="java-heartbeat",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    is_heartbeat=True,
+    rate_limit="heartbeat",
 )
-JAVA_CHANGES = Operation(name="java-changes", permission="read", waits=True)
+JAVA_CHANGES = Operation(name="java-changes", permission="read", read_limit="applied", waits=True)
 JAVA_ALL_CHANGES = Operation(name="java-all-changes", permission="read", waits=True)
-RUST_CHANGES = Operation(name="rust", permission="read", waits=True)
+RUST_CHANGES = Operation(name="rust", permission="read", read_limit="applied", waits=True)
 REPLICATION_REGISTER = Operation(
     name="replication-register",
     permission="register",
@@ -349,38 +380,74 @@ def management_query(name: str, *, rate_limit: str | None = None) -> Operation:
 # Eureka
 
 EUREKA_REGISTER = Operation(
-    name="eureka-register", permission="register", writes=True, rate_limit="register", audit_subject=INSTANCES
+    name="eureka-register",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    rate_limit="register",
+    audit_subject=INSTANCES,
 )
 EUREKA_RENEW = Operation(
-    name="eureka-renew", permission="register", writes=True, is_heartbeat=True, rate_limit="heartbeat"
+    name="eureka-renew",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    is_heartbeat=True,
+    rate_limit="heartbeat",
 )
 EUREKA_UNREGISTER = Operation(
-    name="eureka-unregister", permission="register", writes=True, rate_limit="unregister", audit_subject=INSTANCES
+    name="eureka-unregister",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    rate_limit="unregister",
+    audit_subject=INSTANCES,
 )
 EUREKA_SET_STATUS = Operation(
-    name="eureka-status", permission="register", writes=True, rate_limit="register", audit_subject=INSTANCES
+    name="eureka-status",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    rate_limit="register",
+    audit_subject=INSTANCES,
 )
 EUREKA_SET_METADATA = Operation(
-    name="eureka-metadata", permission="register", writes=True, rate_limit="register", audit_subject=INSTANCES
+    name="eureka-metadata",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    rate_limit="register",
+    audit_subject=INSTANCES,
 )
-EUREKA_APPS = Operation(name="eureka-apps", permission="read")
-EUREKA_DELTA = Operation(name="eureka-delta", permission="read")
-EUREKA_APP = Operation(name="eureka-app", permission="read")
-EUREKA_INSTANCE = Operation(name="eureka-instance", permission="read")
-EUREKA_VIP = Operation(name="eureka-vip", permission="read")
+EUREKA_APPS = Operation(name="eureka-apps", permission="read", read_limit="applied")
+EUREKA_DELTA = Operation(name="eureka-delta", permission="read", read_limit="applied")
+EUREKA_APP = Operation(name="eureka-app", permission="read", read_limit="applied")
+EUREKA_INSTANCE = Operation(name="eureka-instance", permission="read", read_limit="applied")
+EUREKA_VIP = Operation(name="eureka-vip", permission="read", read_limit="applied")
 
 # Consul
 
 _INSTANCES_OR_NODE = (*INSTANCES, "consul_node")
 CONSUL_REGISTER = Operation(
-    name="consul-register", permission="register", writes=True, rate_limit="register", audit_subject=_INSTANCES_OR_NODE
+    name="consul-register",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    rate_limit="register",
+    audit_subject=_INSTANCES_OR_NODE,
 )
 CONSUL_REPORT_CHECK = Operation(
-    name="consul-heartbeat", permission="register", writes=True, is_heartbeat=True, rate_limit="heartbeat"
+    name="consul-heartbeat",
+    permission="register",
+    read_limit="applied",
+    writes=True,
+    is_heartbeat=True,
+    rate_limit="heartbeat",
 )
 CONSUL_UNREGISTER = Operation(
     name="consul-unregister",
     permission="register",
+    read_limit="applied",
     writes=True,
     rate_limit="unregister",
     audit_subject=_INSTANCES_OR_NODE,
@@ -388,33 +455,54 @@ CONSUL_UNREGISTER = Operation(
 CONSUL_MAINTENANCE = Operation(
     name="consul-operate",
     permission="operate",
+    read_limit="applied",
     per_service=True,
     writes=True,
     rate_limit="register",
     audit_subject=_INSTANCES_OR_NODE,
 )
-CONSUL_READ = Operation(name="consul", permission="read", waits=True)
+CONSUL_READ = Operation(name="consul", permission="read", read_limit="applied", waits=True)
 # Readers without a prefix have always been told that a key does not exist, and applications start on that.
-CONSUL_READ_KEYS = Operation(name="consul-kv", permission="read", alternative="read-keys", waits=True)
+CONSUL_READ_KEYS = Operation(
+    name="consul-kv", permission="read", read_limit="unaffected", alternative="read-keys", waits=True
+)
 _KEYS = ("keys", "deleted_keys", "deleted_prefixes")
-CONSUL_WRITE_KEYS = Operation(name="consul-kv-write", permission="write-keys", writes=True, audit_subject=_KEYS)
+CONSUL_WRITE_KEYS = Operation(
+    name="consul-kv-write", permission="write-keys", read_limit="unaffected", writes=True, audit_subject=_KEYS
+)
 CONSUL_TRANSACTION = Operation(
     name="consul-txn",
     permission="read-keys",
+    read_limit="applied",
     alternative="read",
     writes=True,
     rate_limit="register",
     audit_subject=(*_KEYS, *_INSTANCES_OR_NODE),
 )
-CONSUL_READ_SESSIONS = Operation(name="consul-session", permission="sessions", alternative="read-keys", waits=True)
+CONSUL_READ_SESSIONS = Operation(
+    name="consul-session", permission="sessions", read_limit="unaffected", alternative="read-keys", waits=True
+)
 CONSUL_CREATE_SESSION = Operation(
-    name="consul-session-create", permission="sessions", writes=True, audit_subject=("session", "session_name")
+    name="consul-session-create",
+    permission="sessions",
+    read_limit="applied",
+    writes=True,
+    audit_subject=("session", "session_name"),
 )
 CONSUL_RENEW_SESSION = Operation(
-    name="consul-session-renew", permission="sessions", writes=True, is_heartbeat=True, rate_limit="heartbeat"
+    name="consul-session-renew",
+    permission="sessions",
+    read_limit="unaffected",
+    writes=True,
+    is_heartbeat=True,
+    rate_limit="heartbeat",
 )
 CONSUL_DESTROY_SESSION = Operation(
-    name="consul-session-destroy", permission="sessions", writes=True, audit_subject=("session",)
+    name="consul-session-destroy",
+    permission="sessions",
+    read_limit="unaffected",
+    writes=True,
+    audit_subject=("session",),
 )
 # Always refused. Declared as a write, so that the refusal says that nothing was changed.
-CONSUL_UNSUPPORTED_WRITE = Operation(name="consul", permission="read", writes=True)
+CONSUL_UNSUPPORTED_WRITE = Operation(name="consul", permission="read", read_limit="unaffected", writes=True)

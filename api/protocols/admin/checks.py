@@ -92,6 +92,7 @@ class CheckRoutes:
             text=canonical(given.get("text")),
             worst_first=bool(sort),
             after=decode_cursor(given.get("after", "[]")),
+            scope=self._deps.layer.discovery.read_scope(request.principal, given.get("service")),
         )
 
         async def query() -> Fields:

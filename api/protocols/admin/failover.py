@@ -89,16 +89,18 @@ class FailoverRoutes:
         """List the policies and the services in failover, by id and in pages, or what applies to one service."""
         given = read_parameters(request.query, ("service", "after", "limit", *READ_PARAMETERS))
         limit = min(read_number(given, "limit", ROWS_MAX, range(1, 2**31)), ROWS_MAX)
+        named = given.get("service")
+        scope = self._deps.layer.discovery.read_scope(request.principal, None if named == ALL_SERVICES else named)
 
         async def query() -> Fields:
             failover, service_id = self._deps.layer.failover, canonical(given.get("service"))
             if service_id:
                 ids = [service_id] if failover.policy_of(service_id) or failover.regions_in_use(service_id) else []
             else:
-                ids = failover.service_ids(given.get("after", ""), limit + 1)
+                ids = failover.service_ids(given.get("after", ""), limit + 1, scope)
             rows = list(map(self._row, ids[:limit]))
             following = ids[limit - 1] if len(ids) > limit else None
-            return to_fields({"services": rows, "in_failover": failover.count_in_failover(), "next": following})
+            return to_fields({"services": rows, "in_failover": failover.count_in_failover(scope), "next": following})
 
         return await report(self._deps, request, query)
 

@@ -29,9 +29,10 @@ async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiRespo
     given = read_parameters(request.query, ("text", "after", "limit", *READ_PARAMETERS))
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
     after = decode_cursor(given.get("after", "[]"))
+    scope = deps.layer.discovery.read_scope(request.principal)
 
     async def query() -> Fields:
-        page, cursor = await deps.layer.losses.page(canonical(given.get("text")), after, limit)
+        page, cursor = await deps.layer.losses.page(canonical(given.get("text")), after, limit, scope)
         return {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)}
 
     return await report(deps, request, query)

@@ -65,7 +65,7 @@ class WriteBody(Struct, frozen=True, forbid_unknown_fields=True):
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List instances with their native registrations, and whether they get traffic."""
-    wanted = inventory_query(request, (), "service")
+    wanted = inventory_query(deps, request, (), "service")
 
     async def query() -> Fields:
         page, cursor = await deps.layer.mirror.page(wanted)

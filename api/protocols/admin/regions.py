@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Annotated, Literal, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -156,6 +157,10 @@ class RegionRoutes:
         async def query() -> Fields:
             node = self._deps.node
             imports = [self._listed(each, failures) for each in self._regions.imports()]
+            if self._deps.layer.discovery.read_scope(request.principal) is not None:
+                # The state of a link concerns every reader. Sizes, errors and exports tell of other services.
+                imports = [replace(each, instances=0, bytes=0, errors=[]) for each in imports]
+                return to_fields(Regions(node.status().node_id, self._regions.own_name, imports, []))
             exports = [
                 ListedExport(
                     name=name,

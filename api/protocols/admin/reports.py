@@ -50,7 +50,7 @@ REPEATS_MAX = 20
 
 async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the services whose id contains ``text``, with their instance counts."""
-    wanted = inventory_query(request, SERVICE_COLUMNS, "from", *FILTERS)
+    wanted = inventory_query(deps, request, SERVICE_COLUMNS, "from", *FILTERS)
 
     async def query() -> Fields:
         page, cursor = await deps.layer.inventory.services(wanted)
@@ -61,7 +61,7 @@ async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the instances whose id, address, machine or URL contains ``text``, in one service or in all."""
-    wanted = inventory_query(request, INSTANCE_COLUMNS, "service", "instance", "from", *FILTERS)
+    wanted = inventory_query(deps, request, INSTANCE_COLUMNS, "service", "instance", "from", *FILTERS)
     if wanted.instance_id and not wanted.service_id:
         raise bad_request("service: is required with instance")
 
@@ -74,7 +74,7 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the machines whose address or name contains ``text``, with their instance counts."""
-    wanted = inventory_query(request, MACHINE_COLUMNS, "zone")
+    wanted = inventory_query(deps, request, MACHINE_COLUMNS, "zone")
 
     async def query() -> Fields:
         page, cursor = await deps.layer.reports.machines(wanted)
@@ -98,7 +98,8 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     except InvalidInput as exc:
         raise bad_request(exc.message) from exc
     selected = EventFilter(until_ms, given.get("actor", ""), before)
-    wanted = HistoryQuery(service_id, instance_id, since_ms, limit, _flag(given, "collapse"), selected)
+    scope = deps.layer.discovery.read_scope(request.principal, service_id)
+    wanted = HistoryQuery(service_id, instance_id, since_ms, limit, _flag(given, "collapse"), selected, scope)
 
     async def query() -> Fields:
         found = await deps.layer.reports.history(wanted)
@@ -120,9 +121,10 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     )
     if bool(service) == bool(ip) or (instance and not service):
         raise bad_request("query: must have either service, with or without instance, or ip")
+    scope = deps.layer.discovery.read_scope(request.principal, service)
 
     async def query() -> Fields:
-        diagnosis = deps.layer.reports.diagnosis(given.get("region"), given.get("zone"))
+        diagnosis = deps.layer.reports.diagnosis(given.get("region"), given.get("zone"), scope)
         if service is None:
             findings = await diagnosis.of_machine(given["ip"])
         elif instance is None:
@@ -140,7 +142,9 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-def inventory_query(request: DialectRequest, columns: Sequence[str], *filters: str) -> InventoryQuery:
+def inventory_query(
+    deps: Dependencies, request: DialectRequest, columns: Sequence[str], *filters: str
+) -> InventoryQuery:
     names = ("text", "trouble", "warnings", "after", "limit", "sort", *filters)
     repeated = [(name, value) for name, value in request.query if name in REPEATED and name in names]
     if len(repeated) > REPEATS_MAX:
@@ -153,7 +157,8 @@ def inventory_query(request: DialectRequest, columns: Sequence[str], *filters: s
     wanted = _instance_filter(given, repeated)
     sort, region = _sort(given.get("sort", ""), columns), canonical(given.get("from"))
     trouble, warnings = _flag(given, "trouble"), _flag(given, "warnings")
-    return InventoryQuery(limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings)
+    scope = deps.layer.discovery.read_scope(request.principal, service_id)
+    return InventoryQuery(limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings, scope)
 
 
 def _sort(text: str, columns: Sequence[str]) -> Sort | None:

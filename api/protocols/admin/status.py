@@ -55,9 +55,14 @@ class NodeRoutes:
     async def report(self, request: DialectRequest) -> ApiResponse:
         """The machine-readable form of ``/readyz?verbose``, for ``artemis status``."""
         layer = self._deps.layer
-        key_prefixes = layer.authorizer.visible_prefixes(request.principal, "read-keys")
-        findings = await layer.reports.quota_users.explain(self._deployment.findings(self._deps), key_prefixes)
-        state, status = layer.reports.summary(), self._deps.node.status()
+        scope = layer.discovery.read_scope(request.principal)
+        if scope is None:
+            key_prefixes = layer.authorizer.visible_prefixes(request.principal, "read-keys")
+            findings = await layer.reports.quota_users.explain(self._deployment.findings(self._deps), key_prefixes)
+            state = layer.reports.summary()
+        else:
+            state, findings = await layer.reports.status_within(scope)
+        status = self._deps.node.status()
         report = Report(
             node_id=status.node_id,
             cluster_id=status.cluster_id or None,

@@ -159,9 +159,11 @@ class TrafficRoutes:
     async def traffic(self, request: DialectRequest) -> ApiResponse:
         """List the newest pull-outs and the first route rules, with their totals."""
         service_id = canonical(read_parameters(request.query, ("service", *READ_PARAMETERS)).get("service"))
+        scope = self._deps.layer.discovery.read_scope(request.principal, service_id)
 
         async def query() -> Fields:
-            out, rules = self._traffic.pull_outs(service_id), self._deps.layer.rules.rules(service_id)
+            out = await self._traffic.pull_outs(service_id, scope)
+            rules = self._deps.layer.rules.rules(service_id, scope)
             newest, first = list(_first_page(reversed(out))), list(_first_page(rules))
             return {
                 "out": list(map(self._pull_out_fields, newest)),

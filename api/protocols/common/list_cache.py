@@ -29,6 +29,7 @@ from artemis.api.service.discovery.consistency import ReadResult
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.imports import ImportReads, ImportStatuses
 from artemis.api.service.work import WorkStopped, wait_for, with_deadline
+from artemis.auth.scopes import ServiceScope
 from artemis.changes import ALL_SOURCES, LOCAL
 
 CACHE_BYTES_MAX = 32 * 1024 * 1024
@@ -119,6 +120,8 @@ class ListKey(NamedTuple):
     """The regions whose imports it lists."""
     has_local: bool = True
     """Whether it lists the local services."""
+    scope: ServiceScope | None = None
+    """The services that its clients may read. Only clients with the same limit share a list."""
 
 
 class _CacheEntry(NamedTuple):
@@ -233,7 +236,8 @@ class ListCache:
     ) -> _CacheEntry:
         clock = asyncio.get_running_loop().time
         began, revision = clock(), self._catalog.revision
-        imports = self._imports.of_regions(key.regions, unnamed=self._imports.in_failover() if key.has_local else ())
+        in_failover = self._imports.in_failover(key.scope) if key.has_local else ()
+        imports = self._imports.of_regions(key.regions, unnamed=in_failover)
         try:
             compressed = await with_deadline(_compress(make()), BUILD_S_MAX)
         except WorkStopped:

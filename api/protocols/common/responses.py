@@ -9,8 +9,9 @@ from typing import Literal
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import Consistency
+from artemis.api.http.auth import denial_error
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import error_body
+from artemis.api.http.errors import denied_service_header, error_body
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Headers, Refusal, write_failed
 from artemis.api.protocols.dialects import ResponseKind
@@ -20,7 +21,7 @@ from artemis.api.service.cluster import health_of
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.consistency import ReadResult
 from artemis.api.service.discovery.imports import ImportStatuses
-from artemis.api.service.errors import NotFound, PermissionDenied, PreconditionFailed, StateConflict
+from artemis.api.service.errors import NotFound, PermissionDenied, PreconditionFailed, ReadDenied, StateConflict
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
@@ -69,6 +70,12 @@ def error_response(
     May raise ``HTTPException``.
     """
     is_write, dialect = operation.writes, request.dialect
+    if isinstance(exc, ReadDenied) and isinstance(dialect, Java) and kind in ("lookup", "service"):
+        # Java clients take any status but 200 for a broken node.
+        headers = [(name.encode(), value.encode()) for name, value in denied_service_header(exc).items()]
+        exc = Refusal("no-permission", exc.message, headers=headers)
+    elif isinstance(exc, ReadDenied) or (isinstance(exc, PermissionDenied) and kind == "watch"):
+        raise denial_error(exc)
     is_limited = request.principal is not None and request.principal.has_write_limit
     if isinstance(exc, PermissionDenied) and operation.permission == "operate" and is_limited:
         # A token of other services gets the response of one without the permission. The snake dialect has no code
@@ -91,6 +98,8 @@ def error_response(
 def status_response(deps: Dependencies, request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:
     """The response to a failed request where errors are HTTP status codes. May raise ``HTTPException``."""
     assert isinstance(exc, ArtemisError), "only the dialects of Artemis have refusals"
+    if isinstance(exc, ReadDenied):
+        raise denial_error(exc)
     if type(exc) in _STATUS_CODES:
         raise HTTPException(_STATUS_CODES[type(exc)], exc.message)
     refusal, node = refusal_for(deps, exc), deps.node

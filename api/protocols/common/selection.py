@@ -27,6 +27,7 @@ from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.api.service.text import shown
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import canonical
@@ -79,6 +80,8 @@ class Selection(NamedTuple):
     """Without ``services``: select the services that are imported from these regions instead of the local ones."""
     rule: str = CANARY
     """The canonical name of the route rule that gives the weights."""
+    scope: ServiceScope | None = None
+    """Without ``services``: select only these, which the caller may read."""
 
 
 def read_rule(query: Iterable[tuple[str, str]], default: str = CANARY) -> str:

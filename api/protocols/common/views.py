@@ -78,7 +78,7 @@ class Views:
         """
         encoder = self._encoder(view, selection.healthy).with_rule(selection.rule)
         if selection.services is None:
-            services = await self._discovery.services_with_pulled_out(selection.regions)
+            services = await self._discovery.services_with_pulled_out(selection.regions, scope=selection.scope)
             async for batch in encode_lines(self.line_cache, encoder, services, selection.wanted):
                 yield [each for each in batch if each[1]]
             return
@@ -138,7 +138,9 @@ class Views:
             return join_list(view.before, self.lines(view, selection), view.frame, view.after, empty=view.empty)
 
         is_cached = selection.services is None and selection.wanted is None and selection.rule == view.default_rule
-        key = ListKey((view, selection.healthy), tuple(selection.regions), has_local=not selection.regions)
+        key = ListKey(
+            (view, selection.healthy), tuple(selection.regions), has_local=not selection.regions, scope=selection.scope
+        )
         return await self.lists.find(request, key if is_cached else None, make, any_age=any_age)
 
     def _encoder(self, view: View, healthy: bool | None) -> ServiceEncoder:

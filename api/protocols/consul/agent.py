@@ -88,7 +88,8 @@ class AgentRoutes:
 
     async def checks(self, request: ApiRequest) -> ApiResponse:
         wanted, result = await self._filters.of(request, selectors.CHECK), await self._queries.local(request)
-        _, of_node = self._rows.current().encoder.node(self._agents.node_of(self._hosts.of(request)))
+        node = self._agents.node_of(self._hosts.of(request))
+        _, of_node = self._rows.current().encoder.node(node, scope=request.grant.read_scope)
         records = self._own_records(request)
 
         async def checks() -> AsyncIterator[Json]:
@@ -111,10 +112,11 @@ class AgentRoutes:
             if content_hash != query.get("hash") or not may_wait:
                 body = orjson.dumps({**service, "ContentHash": content_hash})
                 return result.response(body, HTTPStatus.OK, (b"x-consul-contenthash", content_hash.encode()))
+            request.grant.follow((service["Service"],))
             wait_ms = max(int((deadline - clock.time()) * 1000), 0)
             may_wait = await self._queries.wait_for_change(request, [canonical(service["Service"])], wait_ms)
             result = result._replace(read=await self._queries.read_again(request))
-        raise self._agents.not_found(self._hosts.of(request), "service", service_id)
+        raise self._agents.not_found(self._hosts.of(request), "service", service_id, request.grant.read_scope)
 
     async def health_by_id(self, request: ApiRequest) -> ApiResponse:
         """The aggregated status of one instance, which also decides the HTTP status."""
@@ -136,11 +138,11 @@ class AgentRoutes:
         return await _health_response(request, result, body, next(filter(statuses.__contains__, _STATUS_CODES), None))
 
     def _resolve(self, request: ApiRequest, service_id: str) -> Entry | None:
-        found = self._agents.find_service(self._hosts.of(request), service_id)
+        found = self._agents.find_service(self._hosts.of(request), service_id, request.grant.read_scope)
         return None if found is None else self._entry(found)
 
     def _own_records(self, request: ApiRequest) -> Sequence[Record]:
-        return self._agents.records_of(self._hosts.of(request))
+        return self._agents.records_of(self._hosts.of(request), request.grant.pin_scope())
 
     async def _entries(self, records: Sequence[Record]) -> AsyncIterator[Entry]:
         slicer = Slicer()

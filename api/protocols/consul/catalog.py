@@ -63,7 +63,7 @@ class CatalogRoutes:
         self._lists = lists
 
     def _rows_for(self, request: ApiRequest, region: str | None) -> Rows:
-        return self._rows.current(region).with_rule(read_rule(request.query))
+        return self._rows.current(region).with_rule(read_rule(request.query)).within(request.grant.read_scope)
 
     # One service
 
@@ -167,7 +167,10 @@ class CatalogRoutes:
 
         def key(region: str | None) -> ListKey | None:
             versioned = "consul", name, self._rows.current(region).version, 0 if region else self._nodes.revision("any")
-            return ListKey(versioned, (region,) if region else (), has_local=not region) if is_cached else None
+            regions = (region,) if region else ()
+            return (
+                ListKey(versioned, regions, has_local=not region, scope=request.grant.read_scope) if is_cached else None
+            )
 
         def body(region: str | None, _service_id: str | None = None) -> AsyncIterator[Piece]:
             return make(self._rows_for(request, region))
@@ -217,12 +220,12 @@ class CatalogRoutes:
     ) -> tuple[Json | None, list[Json], AsyncIterator[Entry]]:
         """A node, its own checks, and its instances."""
         rows, name = self._rows_for(request, result.region), canonical(name)
-        node, node_checks = rows.encoder.registered_node(name) or (None, [])
-        first = [each for each in rows.encoder.member_entries() if canonical(each.node["Node"]) == name]
+        node, node_checks = rows.registered_node(name) or (None, [])
+        first = [each for each in rows.member_entries() if canonical(each.node["Node"]) == name]
         on_node = rows.entries(wanted=lambda each: canonical(node_name_of(each)) == name)
         others = (entry async for entry in on_node if not entry.is_failover)
         # Clients take the node's address for all of its services, so that of a scoped token cannot stand for others.
-        if scope := rows.encoder.listed_scope(name):
+        if node is not None and (scope := rows.encoder.listed_scope(name)):
             uncovered = rows.entries(
                 wanted=lambda each: canonical(node_name_of(each)) == name and not covers(scope, each.key.service_id)
             )

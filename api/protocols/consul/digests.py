@@ -51,7 +51,8 @@ class ResponseDigests:
         if any(name == "filter" for name, _ in query):
             return Digest(None)  # a filter may be expensive, so it runs only within the limits of a request
         at = index()
-        key = blake2b(repr((request.scope["raw_path"], query, at)).encode(), digest_size=16).digest()
+        identity = request.scope["raw_path"], query, request.grant.read_scope, at
+        key = blake2b(repr(identity).encode(), digest_size=16).digest()
         if (digest := self._digests.get(key)) is not None:
             return digest
         if key not in self._tasks:

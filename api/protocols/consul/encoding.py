@@ -15,7 +15,7 @@ from artemis.api.protocols.consul.canary import share_check, with_share
 from artemis.api.protocols.consul.credentials import without_secrets
 from artemis.api.protocols.consul.primary import with_role
 from artemis.api.service.checks.text import short_reason_text
-from artemis.api.service.consul.nodes import NodeReads, member_entry, member_node
+from artemis.api.service.consul.nodes import NodeReads, applies_within, member_entry, member_node
 from artemis.api.service.consul.presenting import describe
 from artemis.api.service.discovery.routing import RoutingTable, State
 from artemis.api.service.native.consul import (
@@ -27,6 +27,7 @@ from artemis.api.service.native.consul import (
     Service,
     decode,
 )
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import Scope
 from artemis.model import CheckStatus, Member, Record, canonical
 from artemis.nodes.model import NodeCheck, NodeEntry
@@ -128,12 +129,18 @@ class Encoder:
             yield Entry(node, encode_service(service, 1), [], checks)
 
     def node(
-        self, node: Node, *, is_alive: bool = True, region: str | None = None, service_id: str | None = None
+        self,
+        node: Node,
+        *,
+        is_alive: bool = True,
+        region: str | None = None,
+        service_id: str | None = None,
+        scope: ServiceScope | None = None,
     ) -> tuple[Json, list[Json]]:
         """Encode a node and its own checks. A description in the catalog takes precedence over ``node``.
 
         ``region``: the node is in that imported region, so an entry with its name describes another machine.
-        ``service_id``: show only what applies to this service.
+        ``service_id``: show only what applies to this service. ``scope``: only the checks that apply to one of these.
         """
         checks = [_serf_health(is_alive=is_alive)] if node.is_agent else []
         entry = None if region else self._entry_of(node.name)
@@ -144,7 +151,8 @@ class Encoder:
                 node = description.node
             elif not entry.descriptions:
                 node = entry.agent or node
-            checks += map(_node_check, entry.checks if service_id is None else entry.checks_for(service_id))
+            applicable = entry.checks if service_id is None else entry.checks_for(service_id)
+            checks += [_node_check(each) for each in applicable if scope is None or applies_within(each, scope)]
             if entry.maintenance is not None:
                 checks.append(_maintenance("Node", "_node_maintenance", entry.maintenance))
         revision = 1 if entry is None else entry.revision

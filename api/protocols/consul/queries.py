@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
+from artemis.api.http.auth import verify
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
@@ -150,6 +151,7 @@ class Queries:
         """A read that an agent would serve from its own state: it ignores the datacenter, and does not block."""
         reject_unsupported(request)
         read = await wait_for_read(self._deps, self.read_options(dict(request.query)).by(request.principal))
+        verify(request.grant)  # the wait may have brought a new read limit
         return BlockingRead(read, self._consul_index(None, None))
 
     async def blocking(
@@ -176,17 +178,23 @@ class Queries:
         if named is not None and "consistent" in query:
             message = f"consistent: is not possible for the datacenter {named}, which is read from a local copy"
             raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, message)
+        if service is not None:
+            request.grant.follow((service,))
         index = self._consul_index(service, named)
         # An index from the future belongs to another cluster, and its client needs the current state.
         if index <= known <= self._index_of(self._catalog.revision):
             await self._wait_for_other_body(request, service, region, wait_ms, listed, body)
             read = await self.read_again(request)
+            verify(request.grant)
             self.region_of(query.get("dc"))  # the import may have been removed during the wait
             index = self._consul_index(service, named)
+        scope = request.grant.pin_scope() if service is None else None
         if named is not None:
             imports = self._imports.of_regions([named], self._deps.options.read(request).max_stale_ms)
         else:
-            imports = self._imports.of_list(()) if service is None else self._imports.of_services([service])
+            imports = (
+                self._imports.of_list((), scope=scope) if service is None else self._imports.of_services([service])
+            )
         return BlockingRead(read.with_imports(imports), index, region, service)
 
     async def _wait_for_other_body(

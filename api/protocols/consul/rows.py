@@ -20,12 +20,14 @@ from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.views import LINES_BYTES_MAX, Views
 from artemis.api.protocols.consul.encoding import MEMBERS_SERVICE, Encoder, Entry, Json, RemoteEncoder
 from artemis.api.protocols.consul.filtering import RowFilter
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.cluster import health_of
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.slicing import BATCH_BYTES, HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, weight
 from artemis.api.service.work import hold
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.model import Instance, Record, canonical
 from artemis.weights import CANARY
@@ -73,6 +75,7 @@ class Rows:
         self.encoder = encoder
         self.version = version
         self._regions: tuple[str, ...] = ()
+        self._scope: ServiceScope | None = None
 
     def of_region(self, region: str) -> Rows:
         """The lists of an imported region, with the encoder and the cached lines of this object."""
@@ -88,6 +91,29 @@ class Rows:
         rows._rule = rule
         return rows
 
+    def within(self, scope: ServiceScope | None) -> Rows:
+        """These lists with only the services in ``scope``. Their nodes are the members and those of these services."""
+        if scope is None:
+            return self
+        rows = copy(self)
+        rows._scope = scope
+        return rows
+
+    def member_entries(self) -> Iterable[Entry]:
+        """The members as instances of the service ``consul``."""
+        return self.encoder.member_entries() if may_read(self._scope, MEMBERS_SERVICE) else ()
+
+    def registered_node(self, name: str) -> tuple[Json, list[Json]] | None:
+        """The node with this canonical name and its checks, if it is listed even without an instance."""
+        if self._scope is None:
+            return self.encoder.registered_node(name)
+        return next((each for each in self._registered_nodes() if canonical(each[0]["Node"]) == name), None)
+
+    def _registered_nodes(self) -> Iterable[tuple[Json, list[Json]]]:
+        if self._scope is None:
+            return self.encoder.registered_nodes()
+        return [(entry.node, entry.node_checks) for entry in self.encoder.member_entries()]
+
     async def of_instances(
         self, shape: Shape, service: str | None = None, *, members: bool = True
     ) -> AsyncIterator[Lines]:
@@ -97,7 +123,7 @@ class Rows:
         """
         services, slicer = await self._services(service), Slicer()
         if members and canonical(service) in ("", MEMBERS_SERVICE):
-            for entry in self.encoder.member_entries():
+            for entry in self.member_entries():
                 yield list(map(line_of, shape(entry)))
         for view in services:
             version = self.version, self._views.line_cache.version(view)
@@ -169,7 +195,7 @@ class Rows:
             hold(getsizeof(name))
             return True
 
-        for node, checks in self.encoder.registered_nodes():
+        for node, checks in self._registered_nodes():
             if is_new(node):
                 yield node, checks
             await slicer.spend(_work_of_node(node, checks))
@@ -181,7 +207,7 @@ class Rows:
 
     async def _services(self, service: str | None) -> Sequence[ServiceView]:
         if service is None:
-            return await self._discovery.services_with_pulled_out(self._regions)
+            return await self._discovery.services_with_pulled_out(self._regions, scope=self._scope)
         return list(filter(None, [self._discovery.service_with_pulled_out(service)]))
 
     async def _entry(self, table: RoutingTable, record: Record, slicer: Slicer) -> Entry | None:

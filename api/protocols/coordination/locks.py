@@ -86,7 +86,7 @@ class LockRoutes:
         read, query = await self._codec.read(request, schemas.LocksQuery)
         topic = parse_topic(query.prefix, "name", query.name)
         if topic.kind == "prefix":
-            locks, more = self._locks.page(request.principal, topic.name, query.after, query.limit)
+            locks, more = await self._locks.page(request.principal, topic.name, query.after, query.limit)
         else:
             lock = self._locks.get(request.principal, topic.name)
             locks, more = [] if lock is None else [lock], False
@@ -105,6 +105,7 @@ class LockRoutes:
 class PrimaryRoutes:
     def __init__(self, deps: Dependencies, codec: Codec) -> None:
         self._primaries = deps.layer.primaries
+        self._discovery = deps.layer.discovery
         self._codec = codec
 
     async def enable(self, request: ApiRequest) -> ApiResponse:
@@ -124,8 +125,9 @@ class PrimaryRoutes:
 
     async def page(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.PrimariesQuery)
+        scope = self._discovery.read_scope(request.principal, query.service_id)
         if query.service_id is None:
-            primaries, more = await self._primaries.page(query.after, query.limit)
+            primaries, more = await self._primaries.page(query.after, query.limit, scope)
         else:
             primary = self._primaries.get(query.service_id)
             primaries, more = [] if primary is None else [primary], False

@@ -29,6 +29,7 @@ from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
 from artemis.api.service.native.eureka import PROTOCOL, STATUSES, address_list, virtual_addresses_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.work import hold
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.changes import ALL_SOURCES, LOCAL, Change, InstanceChange
 from artemis.model import InstanceKey, Record, canonical
@@ -126,10 +127,10 @@ class Applications:
     def joined(self, before: bytes, batches: AsyncIterator[LineBatch], after: bytes) -> AsyncIterator[Piece]:
         return join_list(before, batches, self.wire_format.application, after, separator=self.wire_format.separator)
 
-    async def all(self, regions: Regions) -> AsyncIterator[Piece]:
+    async def all(self, regions: Regions, scope: ServiceScope | None) -> AsyncIterator[Piece]:
         """Produce the full list, at the revision at which iteration starts."""
         revision = self._catalog.newest_revision(ALL_SOURCES if regions else LOCAL)
-        services = await self._deps.layer.discovery.services_with_pulled_out(regions, with_local=True)
+        services = await self._deps.layer.discovery.services_with_pulled_out(regions, scope=scope, with_local=True)
         head = self.wire_format.head(revision, await self._hash(services, regions))
         lines = self._encode(self._merged_lines if regions else self.lines, services, regions)
         async for piece in self.joined(head, lines, self.wire_format.tail):
@@ -142,13 +143,13 @@ class Applications:
             return merged_lines(self._views.line_cache, encoder, services, regions)
         return encode_lines(self._views.line_cache, encoder, services)
 
-    async def with_address(self, name: str, *, secure: bool) -> AsyncIterator[Piece]:
+    async def with_address(self, name: str, scope: ServiceScope | None, *, secure: bool) -> AsyncIterator[Piece]:
         """Produce a list of the instances with a canonical virtual address. It has its own hash and, as in Eureka, no
         version.
 
         Usually all instances of a service have the address or none has, so the cached lines of services suffice.
         """
-        services = await self._deps.layer.discovery.services_with_pulled_out()
+        services = await self._deps.layer.discovery.services_with_pulled_out(scope=scope)
         with_it, without_it = set[str](), set[str]()
         # A name with a comma would match two neighbours, but no line contains a line break.
         entry = _address_key(address_list(name)) if name and "," not in name else b"\n"
@@ -176,11 +177,14 @@ class Applications:
         async for piece in self.joined(self.wire_format.head(-1, _hash_of(counts)), found, self.wire_format.tail):
             yield piece
 
-    async def changed(self, regions: Regions) -> AsyncIterator[Piece]:
+    async def changed(self, regions: Regions, scope: ServiceScope | None) -> AsyncIterator[Piece]:
         """Produce the delta: the current state of each instance that changed in the last minutes."""
         sources = ALL_SOURCES if regions else LOCAL
         revision, recent = self._catalog.newest_revision(sources), self._catalog.recent_changes(sources, DELTA_MS)
-        services = await self._deps.layer.discovery.services_with_pulled_out(regions, with_local=True)
+        services = await self._deps.layer.discovery.services_with_pulled_out(regions, scope=scope, with_local=True)
+        if scope is not None:
+            changes = [each async for some in slices(recent.changes) for each in some if scope.covers(each.service_id)]
+            recent = recent._replace(changes=changes)
         head = self.wire_format.head(revision, await self._hash(services, regions) if recent.is_complete else RESYNC)
         async for piece in self.joined(head, self._delta_lines(recent, services, regions), self.wire_format.tail):
             yield piece

@@ -35,6 +35,7 @@ from artemis.api.service.native.eureka import STATUSES, Status, status_named
 from artemis.api.service.registration.service import not_registered
 from artemis.api.service.text import shown
 from artemis.api.service.validation import INT64_MAX
+from artemis.auth.scopes import ServiceScope
 from artemis.model import canonical
 
 ROOT_FIELD = "instance"
@@ -173,14 +174,19 @@ class EurekaRoutes:
 
     async def _by_address(self, request: ApiRequest, *, secure: bool) -> ApiResponse:
         name = canonical(request.path_values[0])
-        return await self._list(request, lambda: self._lists(request).with_address(name, secure=secure))
+        scope = self._discovery.read_scope(request.principal)
+        return await self._list(request, lambda: self._lists(request).with_address(name, scope, secure=secure))
 
     async def _matching(
         self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
     ) -> AsyncIterator[LineBatch]:
         """Encode the ``wanted`` instances of one application, or of all."""
-        service = None if app is None else self._discovery.service_with_pulled_out(app)
-        services = await self._discovery.services_with_pulled_out() if app is None else [service] if service else []
+        if app is None:
+            scope = self._discovery.read_scope(request.principal)
+            services = await self._discovery.services_with_pulled_out(scope=scope)
+        else:
+            service = self._discovery.service_with_pulled_out(app)
+            services = [service] if service else []
         async for batch in encode_lines(self._views.line_cache, self._lists(request).lines, services, wanted):
             yield batch
 
@@ -188,9 +194,13 @@ class EurekaRoutes:
         self, request: ApiRequest, make: Callable[[], AsyncIterator[Piece]], apps: Sequence[str] = ()
     ) -> ApiResponse:
         """Respond with the list that ``make`` builds from these applications, or from all. It is not cached."""
+        scope = self._discovery.read_scope(request.principal, *apps)
         options = view_options(self._deps, request)
         read = await wait_for_read(self._deps, options)
-        imports = self._imports.of_services(apps, options.max_stale_ms) if apps else self._imports.of_list(())
+        if apps:
+            imports = self._imports.of_services(apps, options.max_stale_ms)
+        else:
+            imports = self._imports.of_list((), scope=scope)
         found = await self._views.lists.find(request, None, make)
         return found.response(read.with_imports(imports), self._lists(request).wire_format.media_type)
 
@@ -198,7 +208,7 @@ class EurekaRoutes:
         self,
         request: ApiRequest,
         name: str,
-        make: Callable[[Regions], AsyncIterator[Piece]],
+        make: Callable[[Regions, ServiceScope | None], AsyncIterator[Piece]],
         seconds: float | None = None,
     ) -> ApiResponse:
         """Respond with a list that all clients fetch, cached under ``name``. See ``ListCache.find`` for ``seconds``."""
@@ -207,9 +217,12 @@ class EurekaRoutes:
         any_age = options.accepts_any_age(read.level)
         media_type = self._lists(request).wire_format.media_type
         regions = read_regions(request.query, self._imports.regions)
-        imports = self._imports.of_regions(regions, options.max_stale_ms, unnamed=self._imports.in_failover())
-        key = ListKey((name, media_type), regions)
-        found = await self._views.lists.find(request, key, lambda: make(regions), any_age=any_age, seconds=seconds)
+        scope = self._discovery.read_scope(request.principal)
+        imports = self._imports.of_regions(regions, options.max_stale_ms, unnamed=self._imports.in_failover(scope))
+        key = ListKey((name, media_type), regions, scope=scope)
+        found = await self._views.lists.find(
+            request, key, lambda: make(regions, scope), any_age=any_age, seconds=seconds
+        )
         response = found.response(read.with_imports(imports), media_type)
         if request.raw_headers.get(b"x-eureka-accept", b"").lower() == b"compact":
             response.raw_headers = [*response.raw_headers, _NOT_COMPACT]

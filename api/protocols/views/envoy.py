@@ -19,6 +19,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.selection import read_rule, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
+from artemis.api.service.access.read_limits import require_reads
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint
 from artemis.api.service.json_depth import decode_json
@@ -63,6 +64,7 @@ async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> 
         raise bad_request(f"body: must be a discovery request: {exc}") from exc
     if len(names) > NAMES_MAX:
         raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
+    require_reads(deps.layer.authorizer, request.principal, names)
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
     catalog, imports = deps.layer.catalog, deps.layer.imports

@@ -39,6 +39,7 @@ LISTS = (
 async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiRequest) -> ApiResponse:
     """Serve one of ``LISTS``. Raises ``HTTPException``."""
     selection = read_selection(deps, request.query, view.default_rule)
+    scope = deps.layer.discovery.read_scope(request.principal, *selection.services or ())
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
     imports = deps.layer.imports
@@ -46,8 +47,8 @@ async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiR
         raise bad_request(f"{view.name} cannot name an imported service; set a failover policy for its ordinary name")
     with as_http_errors():
         if selection.services is None:
-            selection = selection._replace(regions=imports.require("from", selection.regions))
-            read = read.with_imports(imports.of_list(selection.regions, options.max_stale_ms))
+            selection = selection._replace(regions=imports.require("from", selection.regions), scope=scope)
+            read = read.with_imports(imports.of_list(selection.regions, options.max_stale_ms, scope))
         else:
             read = read.with_imports(imports.of_services(selection.services, options.max_stale_ms))
     found = await views.find(request, view, selection, any_age=options.accepts_any_age(read.level))

@@ -21,7 +21,7 @@ from typing import cast
 from starlette.exceptions import HTTPException
 from starlette.types import Receive, Scope, Send
 
-from artemis.api.http.auth import grant_of, while_granted
+from artemis.api.http.auth import while_granted
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number
 from artemis.api.http.responses import ApiResponse, split_headers
@@ -30,7 +30,6 @@ from artemis.api.protocols.common.long_poll import client_gone
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.watch.common import MESSAGE_CHANGES_MAX, BatchEncoder, WatchParams, subscribe
 from artemis.api.server.extensions import CONNECTION, ClientConnection
-from artemis.api.service import operations
 from artemis.api.service.discovery.feed import GRID_SECONDS, Behind, ChangeBatch, Subscription
 from artemis.api.service.validation import INT64_MAX
 from artemis.errors import InvalidInput, Unavailable
@@ -89,7 +88,7 @@ class WatchStream(ApiResponse):
         self._encoder = encoder
         self._bookmark_s = bookmark_s
         self._connection: ClientConnection = request.scope[CONNECTION]
-        self._grant = grant_of(deps.layer.guard, request.scope, operations.WATCH)
+        self._grant = request.grant
         self._is_chunked = request.scope["http_version"] != "1.0"
         self._paid_until = -inf
         """When the lines so far would have been sent at one for each ``LINE_INTERVAL_S``."""

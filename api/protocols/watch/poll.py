@@ -50,6 +50,7 @@ class WatchPoll:
         given = read_parameters(request.query, _PARAMETERS)
         params = read_query_params(given)
         request.dialect = read_naming(given.get("naming"), request.dialects)
+        request.grant.follow(params.services)
         options = self._deps.options.read(request, names_revision=True)
         most = self._deps.settings.watch_wait_ms_max
         wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")

@@ -10,7 +10,7 @@ instances. The node sends:
     {"type": "bookmark", "revision": 12}                   no further changes up to this revision
     {"type": "compacted", "oldest": 3, "revision": 12}     ``since`` is too old: read the services, subscribe again
     {"type": "resync", "oldest": 3, "revision": 12}        the client fell too far behind: as ``compacted``
-    {"type": "error", "message": "…"}                      a message that cannot be read; the node then closes (1008)
+    {"type": "error", "message": "…"}                      an invalid or forbidden message; the node then closes (1008)
 
 After ``compacted`` and ``resync`` nothing follows until the client subscribes again. The node closes with 1012 when it
 stops, and with 1013 when the client does not read or another node has fresher data or fewer clients. The client then
@@ -48,6 +48,7 @@ from artemis.api.protocols.watch.common import (
     subscribe,
 )
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
+from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.text import shown
 from artemis.errors import InvalidInput, Unavailable
 
@@ -85,12 +86,14 @@ class WatchSocket:
     async def _write(self, socket: ApiSocket, dialect: Dialect, params: WatchParams) -> None:
         """Stream one subscription until it is compacted or fails. The reading task then waits for the client."""
         try:
+            socket.verify()
+            socket.grant.follow(params.services)
             since = await self._watches.wait_for_revision(params.since, self._deps.options.default_deadline)
             with subscribe(self._deps, socket.scope, since, params) as subscription:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
             socket.connection.fail(WS_1013_TRY_AGAIN_LATER, exc.message)
-        except InvalidInput as exc:
+        except (InvalidInput, PermissionDenied) as exc:
             await _reject(socket, exc.message)
         except WebSocketDisconnect:
             # The reading task notices the disconnect too, and learns its reason.
@@ -98,6 +101,8 @@ class WatchSocket:
         except Exception:
             socket.connection.fail(WS_1011_INTERNAL_ERROR, "internal error; see the log of the node")
             raise
+        finally:
+            socket.grant.unfollow()
 
     async def _stream(self, socket: ApiSocket, dialect: Dialect, subscription: Subscription) -> None:
         feed, watches, since = self._deps.layer.feed, self._watches, subscription.revision

@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from artemis.api.protocols.common.watchers import Listener
+from artemis.auth.scopes import ServiceScope
 
 ALL_SERVICES = "*"
 """The name under which Envoy subscribes to the list of all services."""
@@ -92,12 +93,16 @@ class Update(msgspec.Struct, frozen=True, tag=True):
     revision: int
     content: list[bytes]
     """For each priority, one ``Target`` per line, in JSON. For ``ALL_SERVICES``, the ids of the services."""
+    service_id: str = ""
+    """The service that the name stands for now."""
 
 
 class Admit(msgspec.Struct, frozen=True, tag=True):
-    """The stream may be served."""
+    """The stream may be served. It is sent again when ``scope`` changes."""
 
     stream_id: int
+    scope: ServiceScope | None = None
+    """The services that the stream may read; None for all."""
 
 
 class Deny(msgspec.Struct, frozen=True, tag=True):

@@ -184,7 +184,8 @@ class Publisher:
         self._versions[name] = version
         if name == ALL_SERVICES:
             return Update(name, revision, [service_id.encode() for service_id in self._last_seen])
-        return Update(name, revision, await self._priorities(name))
+        selector = self._resolve(name)
+        return Update(name, revision, await self._priorities(selector), selector.service_id)
 
     def _resolve(self, name: str) -> Selector:
         """Return the most literal interpretation of a name whose service exists, or else the last one."""
@@ -201,8 +202,8 @@ class Publisher:
         revisions = [None if service is None else service.revision for service in services]
         return *service_ids, *revisions, self._filters and self._filters.generation
 
-    async def _priorities(self, name: str) -> list[bytes]:
-        service_id, only_primary = self._resolve(name)
+    async def _priorities(self, selector: Selector) -> list[bytes]:
+        service_id, only_primary = selector
         if not only_primary:
             tiers = (await self._views.lines_by_priority(VIEW, [service_id]))[service_id]
         else:

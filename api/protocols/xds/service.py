@@ -33,6 +33,7 @@ from artemis.api.protocols.xds.messages import (
     Update,
     XdsServerSettings,
 )
+from artemis.api.protocols.xds.resources import ENDPOINTS
 from artemis.api.protocols.xds.streams import SERVED_TYPES, Stream, StreamError, Topics, metadata_entry
 from artemis.api.service.text import shown
 
@@ -109,7 +110,7 @@ class AggregatedDiscovery:
         if isinstance(decision, Deny):
             stream.fail(decision.status, decision.message)
         else:
-            stream.wakeup.set()
+            stream.admit(decision.scope)
 
     def on_update(self, update: Update) -> None:
         """Pass the new content of a name on to its streams."""
@@ -228,6 +229,8 @@ class AggregatedDiscovery:
         if not self.state.is_current and version.isdecimal() and int(version[:20]) > self.topics.revision:
             raise StreamError("UNAVAILABLE", "this node may be out of date, and the client has a newer state")
         stream.on_request(request)
+        if request.type_url == ENDPOINTS and (name := stream.first_forbidden(request.resource_names)) is not None:
+            self._note_problem("scope", stream, f"gets no endpoints for {shown(name)}, which its token may not read")
         if (timer := self._timers.pop(stream, None)) is not None:
             timer.cancel()
         if request.response_nonce and stream.lacks_endpoints:

@@ -1,12 +1,14 @@
 """The state of xDS streams: what each subscribes to, and which responses it is owed. It does no IO.
 
 A stream has no queue, only the names that have changed since its last response. So a slow reader gets the newest state.
+
+A service that a stream may not read has no endpoints. Ending the stream instead would cost Envoy its other clusters.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
@@ -32,6 +34,7 @@ from artemis.api.protocols.xds.names import selectors_of
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
 from artemis.api.protocols.xds.service_config import parse_service_config
 from artemis.api.service.text import shown
+from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 
@@ -78,6 +81,8 @@ class Topic:
     """As in ``Update``. None until the node has sent it, and until then no stream gets a response about it."""
     encoded: dict[bool, bytes] = field(default_factory=dict)
     """The encoded content, by whether it is for Envoy."""
+    service_id: str = ""
+    """The service that the content belongs to."""
 
 
 class Topics:
@@ -119,12 +124,27 @@ class Topics:
         """Store new content, and wake the subscribers unless it is the same as before."""
         self.revision = max(self.revision, update.revision)
         topic = self._topics.get(update.name)
-        if topic is None or topic.content == update.content:
+        if topic is None or (topic.content, topic.service_id) == (update.content, update.service_id):
             return
+        is_first = topic.content is None
+        if update.name == ALL_SERVICES:
+            changed = [each.decode() for each in set(update.content).symmetric_difference(topic.content or ())]
+        else:
+            changed = [topic.service_id, update.service_id]
+        topic.service_id = update.service_id
         topic.content = update.content
         topic.encoded.clear()
         for stream, name in topic.subscribers:
-            stream.mark_changed(name)
+            # Even a response with the same content would tell a stream that a service has changed.
+            if is_first or stream.scope is None or any(map(stream.scope.covers, changed)):
+                stream.mark_changed(name)
+
+    def services_in(self, name: str) -> Iterable[str]:
+        """Return the services that the content of a subscribed name is about. Empty while it has no content."""
+        topic = self._topics[canonical(name)]
+        if topic.content is None:
+            return ()
+        return map(bytes.decode, topic.content) if name == ALL_SERVICES else (topic.service_id,)
 
     def encode(self, name: str, *, for_envoy: bool) -> bytes:
         """Return the endpoints of a name that has content, or the clusters of ``ALL_SERVICES``."""
@@ -169,6 +189,8 @@ class Stream:
         self.address = address
         self.node_id = ""
         """What the client calls itself."""
+        self.scope: ServiceScope | None = None
+        """The services that the client may read; None for all."""
         self.error: StreamError | None = None
         self.wakeup = asyncio.Event()
         """Set when there may be a response to send, or an ``error``."""
@@ -189,6 +211,27 @@ class Stream:
         """Have the stream closed. The first reason counts."""
         self.error = self.error or StreamError(status, message)
         self.wakeup.set()
+
+    def admit(self, scope: ServiceScope | None) -> None:
+        """Let the stream read these services from now on, and send again what looks different with them."""
+        names = self._names.get(ENDPOINTS, set()) | (self._names.get(CLUSTER, set()) & {ALL_SERVICES})
+        before = {name: self._readable_in(name) for name in names if self.error is None}
+        self.scope = scope
+        for name, service_ids in before.items():
+            if self._readable_in(name) != service_ids:
+                self.mark_changed(name)
+        self.wakeup.set()
+
+    def _readable_in(self, name: str) -> list[str]:
+        return [each for each in self._topics.services_in(name) if self.scope is None or self.scope.covers(each)]
+
+    def first_forbidden(self, names: Iterable[str]) -> str | None:
+        """Return the first name that cannot stand for any service which the stream may read."""
+        if self.scope is not None:
+            for name in names:
+                if not any(self.scope.covers(each.service_id) for each in selectors_of(canonical(name))):
+                    return name
+        return None
 
     def mark_changed(self, name: str) -> None:
         """Note that the topic of ``name`` has new content."""
@@ -327,7 +370,10 @@ class Stream:
             parts = []
             size = 0
             for name in self._changed[ENDPOINTS]:
-                part = self._topics.encode(name, for_envoy=self._is_envoy)
+                if self.scope is None or self._readable_in(name):
+                    part = self._topics.encode(name, for_envoy=self._is_envoy)
+                else:
+                    part = resources.assignment(name, resources.localities([], for_envoy=self._is_envoy))
                 size += len(part)
                 if parts and size > RESPONSE_BYTES_MAX // 4:
                     break  # the others follow in further responses
@@ -346,6 +392,8 @@ class Stream:
 
     def _clusters(self) -> list[bytes]:
         names = self._names[CLUSTER]
+        if ALL_SERVICES in names and self.scope is not None:
+            names = names - {ALL_SERVICES} | set(self._readable_in(ALL_SERVICES))
         if ALL_SERVICES not in names:
             return [resources.cluster(name, for_envoy=self._is_envoy) for name in names]
         others = names - {ALL_SERVICES} - (self._topics.service_ids() or set())

@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import Final
 
 from artemis.api.load.queue import Client
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX, Authorizer, ClientCredentials, Principal
 from artemis.api.service.access.rate_limits import RateLimits
+from artemis.api.service.access.read_limits import has_narrowed, require_reads
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.actor import Actor
+from artemis.auth.scopes import ServiceScope
 from artemis.errors import ArtemisError, Unavailable
 
 DENIALS: Final = (Unauthenticated, PermissionDenied, Unavailable)
@@ -32,6 +35,9 @@ SWEEP_BATCH_SIZE: Final = 128
 """Grants that are verified per event-loop iteration: a few milliseconds if each closes a socket."""
 
 RevocationHandler = Callable[[ArtemisError], None]
+ScopeHandler = Callable[[ServiceScope | None, ServiceScope | None], None]
+"""Takes the former and the new read limit."""
+NARROWED: Final = "the token's read limit has changed during this request; repeat it"
 
 
 def _authorize(
@@ -43,6 +49,8 @@ def _authorize(
     principal = authorizer.authorize(credentials, operation.permission, resource, operation.alternative)
     if operation.permission == "operate" and not operation.per_service:
         authorizer.require_all_services(principal, f"call {resource[:RESOURCE_CHARACTERS_MAX]}")
+    if operation.read_limit == "refused":
+        authorizer.require_all_reads(principal, f"call {resource[:RESOURCE_CHARACTERS_MAX]}")
     return principal
 
 
@@ -52,12 +60,16 @@ class Grant:
     __slots__ = (
         "_authorizer",
         "_credentials",
+        "_followed",
+        "_is_pinned",
         "_policy",
         "_principal",
         "_resource",
         "_valid_until_ms",
         "expires_at_ms",
+        "on_scope_change",
         "operation",
+        "read_scope",
     )
 
     def __init__(
@@ -73,6 +85,12 @@ class Grant:
         self.operation = operation
         self._credentials = credentials
         self._resource = resource
+        self._followed: Collection[str] | None = ()
+        self._is_pinned = operation.read_limit == "applied" and not (operation.waits or operation.writes)
+        self.read_scope = authorizer.read_scope(principal)
+        """The services that the caller may read, as of the last ``verify``. None: all."""
+        self.on_scope_change: ScopeHandler | None = None
+        """For a call that outlasts a change of the read limit. ``verify`` calls it, until the grant is released."""
         self._renew(principal)
 
     def _renew(self, principal: Principal | None) -> None:
@@ -90,8 +108,45 @@ class Grant:
     def verify(self) -> Principal | None:
         """Return the caller as it is now. Raises one of ``DENIALS`` if it has lost the permission."""
         if not self.is_current():
-            self._renew(_authorize(self._authorizer, self.operation, self._credentials, self._resource))
+            self._decide_again()
         return self._principal
+
+    def _decide_again(self) -> None:
+        principal = _authorize(self._authorizer, self.operation, self._credentials, self._resource)
+        before = self.read_scope
+        after = self._authorizer.read_scope(principal)
+        if after != before:
+            self._require(principal, self._followed)
+            if self._is_pinned and has_narrowed(before, after):
+                raise Unavailable(NARROWED, definite=True)
+        self._renew(principal)
+        self.read_scope = after
+        if after != before and self.on_scope_change is not None:
+            self.on_scope_change(before, after)
+
+    @property
+    def actor(self) -> Actor | None:
+        return None if self._principal is None else self._principal.actor
+
+    def follow(self, service_ids: Collection[str] | None) -> None:
+        """Require from now on that the caller may read these services; None for all. Raises ``PermissionDenied``."""
+        self._require(self._principal, service_ids)
+        self._followed = service_ids
+
+    def unfollow(self) -> None:
+        self._followed = ()
+
+    def _require(self, principal: Principal | None, service_ids: Collection[str] | None) -> None:
+        if service_ids is None:
+            # Filtering would not do: the changes cannot tell the client that its limit has gained or lost a service.
+            self._authorizer.require_all_reads(principal, "watch without naming services")
+        else:
+            require_reads(self._authorizer, principal, service_ids)
+
+    def pin_scope(self) -> ServiceScope | None:
+        """Return the read limit with which a response is built. The grant is lost if that narrows afterwards."""
+        self._is_pinned = True
+        return self.read_scope
 
 
 class Guard:
@@ -119,6 +174,11 @@ class Guard:
         Returns None if the operation is public or access control is off. Raises one of ``DENIALS``.
         """
         return _authorize(self.authorizer, operation, credentials, resource)
+
+    def has_narrowed(self, operation: Operation, before: Principal, after: Principal | None) -> bool:
+        """Whether a response that was built for ``before`` may have a service that ``after`` may not read."""
+        read_scope = self.authorizer.read_scope
+        return operation.read_limit == "applied" and has_narrowed(read_scope(before), read_scope(after))
 
     def admits(self, operation: Operation, client: Client, loop: asyncio.AbstractEventLoop | None = None) -> bool:
         """Count one call of ``client``, unless that would exceed the rate limit of ``operation``.
@@ -155,6 +215,7 @@ class Guard:
     def release(self, grant: Grant) -> None:
         """Stop monitoring ``grant``."""
         self._monitored.pop(grant, None)
+        grant.on_scope_change = None  # it refers to the call, which refers to the grant
         if not self._monitored and self._sweep is not None:
             self._sweep.cancel()
             self._sweep = None

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from artemis.api.config.addresses import Url
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.reading import Entry, Reading
 from artemis.api.service.consul.store import RegistrationStore
@@ -22,6 +23,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
 from artemis.api.service.writes.losses import dismiss_loss_of
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog import commands
 from artemis.catalog.commands import Register, Renew
 from artemis.errors import InvalidInput
@@ -82,20 +84,21 @@ class AgentService:
         names = [each.node_id for each in members if Url(each.url).address.host == host.address]
         return Node(min(names, default=host.address), host.address, is_agent=True)
 
-    def records_of(self, host: Host) -> list[Record]:
+    def records_of(self, host: Host, scope: ServiceScope | None) -> list[Record]:
         """The services that a host has registered, the least recently registered first."""
         registry = self._node.registry
-        records = filter(None, map(registry.find, registry.nodes.index.find(("agent", host.address))))
+        keys = [key for key in registry.nodes.index.find(("agent", host.address)) if may_read(scope, key.service_id)]
+        records = filter(None, map(registry.find, keys))
         return sorted(records, key=lambda record: record.lease_id)
 
-    def find_service(self, host: Host, service_id: str) -> Record | None:
+    def find_service(self, host: Host, service_id: str, scope: ServiceScope | None) -> Record | None:
         """The instance that ``host`` means by a service id."""
-        match = _resolve(self._store.reading(), host, "service", service_id)
+        match = _resolve(self._store.reading(scope), host, "service", service_id)
         return None if match is None else match.entry.record
 
-    def not_found(self, host: Host, kind: Kind, name: str) -> NotFound:
+    def not_found(self, host: Host, kind: Kind, name: str, scope: ServiceScope | None) -> NotFound:
         """The error for an id that a host does not reach. If other hosts have the id, it says how to reach it."""
-        advice = _how_to_reach(self._store.reading(), kind, name)
+        advice = _how_to_reach(self._store.reading(scope), kind, name)
         if advice is None:
             return NotFound(f"{kind} {shown(name)}: is not registered")
         return NotFound(f"{kind} {shown(name)}: is not registered by {host.address}. {advice}")
@@ -107,7 +110,7 @@ class AgentService:
         if match is None:
             if kind == "service":
                 self._store.require_writable(name)
-            raise self.not_found(host, kind, name)
+            raise self.not_found(host, kind, name, reading.read_scope)
         return match
 
     def _require_own_or_only(self, reading: Reading, host: Host, kind: Kind, name: str) -> Match:
@@ -273,7 +276,7 @@ class AgentService:
 
     async def _report(self, write: Write, host: Host, check_id: str, status: Status, note: str) -> int:
         # The usual report needs no read barrier: it names the check by an id that is valid only as long as the check.
-        entry = _own(self._store.reading(), host, "check", check_id)
+        entry = _own(self._store.reading(self._store.read_scope(write.call)), host, "check", check_id)
         if entry is not None and write.key is None and write.expected_revision is None:
             check = self._ttl_check(entry, check_id)
             output = _output(entry.registration.checks, check_id, note)
@@ -300,7 +303,7 @@ class AgentService:
             if (found := self._node_check(draft, host, check_id)) is not None:
                 _plan_node_report(draft, found, status, note)
                 return
-            is_known = self._node.registry.nodes.index.count(("check", canonical(check_id))) > 0
+            is_known = draft.is_known(("check", check_id))
             if not (is_known or check_id.startswith(CHECK_PREFIX) or _resolve(draft, host, "check", check_id)):
                 check_id = CHECK_PREFIX + check_id
         entry, check_id = self._require_own_or_only(draft, host, "check", check_id)
@@ -377,7 +380,10 @@ def merged(former: Iterable[Check], new: Iterable[Check]) -> tuple[Check, ...]:
 
 
 def _own(reading: Reading, host: Host, kind: Kind, name: str) -> Entry | None:
-    found = reading.find([(kind, name)], ("agent", host.address))
+    return _oldest(reading.find([(kind, name)], ("agent", host.address)))
+
+
+def _oldest(found: Iterable[Entry]) -> Entry | None:
     return min(found, key=lambda entry: entry.record.lease_id, default=None)
 
 
@@ -412,11 +418,11 @@ def _lost_keys(draft: Draft, host: Host, service_id: str) -> list[InstanceKey]:
 
 def _former(draft: Draft, host: Host, node: Node, service: Service) -> Entry | None:
     """The service that a new registration replaces."""
-    former = _own(draft, host, "service", service.id)
+    names: list[Name] = [("service", service.id)]
+    former = _oldest(draft.find_holders(names, ("agent", host.address)))
     if former is None:
-        names: list[Name] = [("service", service.id)]
         leased = [each for each in draft.find(names, ("agent", service.address)) if each.is_leased]
-        on_node = [each for each in draft.find(names, ("node", node.name)) if not each.is_copy]
+        on_node = [each for each in draft.find_holders(names, ("node", node.name)) if not each.is_copy]
         return next(iter(on_node + leased), None)
     stored = former.registration.service
     if host.behind_unknown_proxy and stored is not None and stored.address != service.address:
@@ -436,7 +442,7 @@ def _located(draft: Draft, node: Node, service: Service) -> Node:
 
 def _require_no_other_service(draft: Draft, host: Host, owner: Entry | None, check_ids: Sequence[str]) -> None:
     for check_id in check_ids:
-        other = _own(draft, host, "check", check_id)
+        other = _oldest(draft.find_holders([("check", check_id)], ("agent", host.address)))
         if other is None or other.registration.service is None:
             continue
         if owner is None or other.record.key != owner.record.key:

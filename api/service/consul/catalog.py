@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.agents import merged
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.reading import Entry, instances_on
@@ -158,6 +159,7 @@ class CatalogService:
             records = [each.record for each in draft.find([("service", service_id)], ("node", node))]
             if not records:  # an instance of another protocol
                 records = await instances_on(self._node.registry, node, canonical(service_id))
+                records = [each for each in records if may_read(draft.read_scope, each.service_id)]
             records = [record for each in records if (record := draft.record(each.key)) is each]
             draft.about(records[0] if records else None)
             for record in records:
@@ -197,6 +199,8 @@ class CatalogService:
         if draft.scope:
             async for some in slices(records):
                 for service_name in dict.fromkeys([record.service_id for record in some]):
+                    if not may_read(draft.read_scope, service_name):
+                        raise PermissionDenied(f"node {shown(node)}: has services that the token does not cover")
                     draft.authorize(service_name)
             if draft.node(node).has_unowned_description and draft.member(node) is not None:
                 raise PermissionDenied(f"node {shown(node)}: the token may not remove the description of a member")
@@ -217,7 +221,7 @@ async def _named_services(draft: Draft, content: CatalogWrite, check_ids: Sequen
     names += [("check", each) for each in check_ids]
     stored: dict[str, Entry] = {}
     async for some in slices(names, HEAVY_BATCH_SIZE):
-        for entry in draft.find(some, ("node", content.node.name)):
+        for entry in draft.find_holders(some, ("node", content.node.name)):
             assert entry.registration.service is not None
             if not entry.is_copy:  # its checks are Consul's, and a write must not make it permanent
                 stored[canonical(entry.registration.service.id)] = entry

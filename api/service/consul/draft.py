@@ -66,7 +66,7 @@ class Draft(Reading):
     def __init__(
         self, node: ReplicatedRegistry, services: SharedServices, settings: HttpSettings, write: Write
     ) -> None:
-        super().__init__(node)
+        super().__init__(node, services.authorizer.read_scope(write.call.principal))
         self._services = services
         self._settings = settings
         self._expected_revision = write.expected_revision

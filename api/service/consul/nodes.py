@@ -7,8 +7,10 @@ from msgspec.structs import replace
 from artemis.api.config.addresses import Url
 from artemis.api.service.discovery.feed import NodeTopic, node_revision
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.scopes import ServiceScope
+from artemis.catalog.alarms import END_OF_ID
 from artemis.model import Member, canonical
-from artemis.nodes.model import NodeEntry
+from artemis.nodes.model import NodeCheck, NodeEntry
 from artemis.nodes.registrations import Node
 
 
@@ -19,6 +21,12 @@ def member_node(member: Member) -> Node:
 def member_entry(entry: NodeEntry, member: Node) -> NodeEntry:
     """The entry of a member's node as reads show it: without the descriptions that scoped tokens have written."""
     return replace(entry, agent=member, descriptions=tuple([each for each in entry.descriptions if not each.scope]))
+
+
+def applies_within(check: NodeCheck, scope: ServiceScope) -> bool:
+    """Whether a check of a node can apply to a service in ``scope``."""
+    named = [prefix.removesuffix(END_OF_ID) for prefix in check.scope or ()]
+    return any(map(check.applies_to, (*scope.prefixes, *scope.exact))) or any(map(scope.covers, named))
 
 
 class NodeReads:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -10,8 +10,11 @@ from msgspec.structs import replace
 
 from artemis.api.service.checks.text import check_name
 from artemis.api.service.consul.presenting import describe
+from artemis.api.service.errors import StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
+from artemis.api.service.text import shown
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.commands import InstanceIs
 from artemis.health.definitions import CheckDefinition
@@ -43,22 +46,47 @@ class Entry(NamedTuple):
 class Reading:
     """Queries on the applied state. ``conditions`` hold as long as all of them would give the same answers."""
 
-    def __init__(self, node: ReplicatedRegistry) -> None:
+    def __init__(self, node: ReplicatedRegistry, read_scope: ServiceScope | None) -> None:
+        """Services outside ``read_scope`` are not found."""
         self._node = node
+        self.read_scope = read_scope
         self.conditions: dict[Precondition, None] = {}
 
     def find(self, names: Sequence[Name], within: Name, most: int = 2) -> list[Entry]:
         """Up to ``most`` services for each of ``names``, among those with the name ``within``. Each appears once."""
         index = self._node.registry.nodes.index
-        found = [list(islice(index.find(name, within), most)) for name in names]
+        found = [list(islice(self._keys(name, within), most)) for name in names]
         if names and all(len(keys) < most for keys in found):  # otherwise the caller learns only that there are many
-            self.conditions[NameCount(tuple(names), within, sum(map(len, found)))] = None
+            # The state verifies the number of all services, including those that the caller may not read.
+            counted = found if self.read_scope is None else [list(index.find(name, within)) for name in names]
+            self.conditions[NameCount(tuple(names), within, sum(map(len, counted)))] = None
         records = map(self.record, dict.fromkeys(key for keys in found for key in keys))
         return [entry for record in records if record is not None and (entry := self.entry(record)) is not None]
 
     def count(self, name: Name, within: Name) -> int:
         """The number of services with both names, for a message. This is no condition."""
-        return len(list(self._node.registry.nodes.index.find(name, within)))
+        return len(list(self._keys(name, within)))
+
+    def is_known(self, name: Name) -> bool:
+        """Whether any service has this name. This is no condition."""
+        return next(self._keys(name), None) is not None
+
+    def _keys(self, *names: Name) -> Iterator[InstanceKey]:
+        keys = self._node.registry.nodes.index.find(*names)
+        scope = self.read_scope
+        return keys if scope is None else (key for key in keys if scope.covers(key.service_id))
+
+    def find_holders(self, names: Sequence[Name], within: Name) -> list[Entry]:
+        """As ``find``, for ids that a write takes. Raises ``StateConflict`` if a service that is not found has one.
+
+        Ids are unique on a node, so the caller has to learn that much.
+        """
+        index = self._node.registry.nodes.index
+        if (scope := self.read_scope) is not None:
+            for kind, value in names:
+                if not all(scope.covers(key.service_id) for key in index.find((kind, value), within)):
+                    raise StateConflict(f"{kind} id {shown(value)} is taken on this node; choose another id")
+        return self.find(names, within)
 
     def has_departed(self, host: str, name: Name) -> bool:
         """Whether a host may have had a service or check with this id."""

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.agents import AgentService, Host
 from artemis.api.service.consul.draft import Write
 from artemis.api.service.consul.keys import EMPTY_INDEX
@@ -18,6 +19,7 @@ from artemis.api.service.coordination import limits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.api.service.writes.retries import earlier_result
+from artemis.auth.scopes import ServiceScope
 from artemis.coordination.model import CheckTie, Session, SessionTerms
 from artemis.coordination.ties import status_of
 from artemis.errors import ArtemisError, InvalidInput
@@ -67,10 +69,13 @@ class ConsulSessions:
             # Another member may have registered the node or the check a moment ago.
             await read_barrier(self._node, call.deadline)
             if earlier_result(self._node, write.key) is None:
-                terms = replace(terms, ties=await self._ties(terms.node, own_node, check_ids))
+                scope = self._services.authorizer.read_scope(call.principal)
+                terms = replace(terms, ties=await self._ties(terms.node, own_node, check_ids, scope))
         return await self._services.sessions.create(call, request.name, TTL_FACTOR * request.ttl_ms, write.key, terms)
 
-    async def _ties(self, node: str, own_node: str, check_ids: Sequence[str]) -> tuple[CheckTie, ...]:
+    async def _ties(
+        self, node: str, own_node: str, check_ids: Sequence[str], scope: ServiceScope | None
+    ) -> tuple[CheckTie, ...]:
         registry = self._node.registry
         entry, is_member = registry.nodes.get(node), canonical(node) in map(canonical, registry.members)
         has_agent = (
@@ -86,7 +91,9 @@ class ConsulSessions:
             if check_id == AGENT_CHECK and has_agent:
                 continue
             # ``agent/self`` names the member, so a client that takes its node from there means its own checks too.
-            tie = self._find_check(node, check_id) or (self._find_check(own_node, check_id) if is_member else None)
+            tie = self._find_check(node, check_id, scope)
+            if tie is None and is_member:
+                tie = self._find_check(own_node, check_id, scope)
             if tie is None:
                 raise SessionRefused(f"Missing check '{check_id}' registration")
             if status_of(tie, self._node.registry) == "critical":
@@ -94,10 +101,12 @@ class ConsulSessions:
             ties.append(tie)
         return tuple(ties)
 
-    def _find_check(self, node: str, check_id: str) -> CheckTie | None:
+    def _find_check(self, node: str, check_id: str, scope: ServiceScope | None) -> CheckTie | None:
         registry = self._node.registry
         owners = [None, *registry.nodes.index.find(("check", check_id), ("node", node))]
-        ties = (CheckTie(check_id, node, owner) for owner in owners)
+        ties = (
+            CheckTie(check_id, node, owner) for owner in owners if owner is None or may_read(scope, owner.service_id)
+        )
         return next((each for each in ties if status_of(each, registry) is not None), None)
 
     # Reads. The caller has waited for the consistency that it needs.

@@ -21,6 +21,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.traffic.sweeps import wait_for_sweep
 from artemis.api.service.writes.commit import Outdated, commit, update
 from artemis.api.service.writes.retries import earlier_result
+from artemis.auth.scopes import ServiceScope
 from artemis.health.commands import TtlVerdict
 from artemis.health.table import Check
 from artemis.nodes.model import CheckReport, DeleteNode, EditNode, ReportChecks
@@ -52,9 +53,13 @@ class RegistrationStore:
             node, lambda reports, _: ReportChecks(reports), Reported, TTL_BATCH_MAX
         )
 
-    def reading(self) -> Reading:
+    def reading(self, scope: ServiceScope | None) -> Reading:
         """Queries on the state that this node has applied."""
-        return Reading(self._node)
+        return Reading(self._node, scope)
+
+    def read_scope(self, call: CallContext) -> ServiceScope | None:
+        """The services that the caller may read."""
+        return self._services.authorizer.read_scope(call.principal)
 
     def draft(self, write: Write) -> Draft:
         """An empty attempt at ``write``, on the state that this node has applied."""

@@ -104,6 +104,8 @@ class ConsulTransactions:
             denial := self._services.authorizer.permission_denial(call.principal, "read", "use the catalog", None)
         ):
             raise PermissionDenied(denial)
+        if len(key_verbs) < len(verbs):
+            self._services.authorizer.require_all_reads(call.principal, "use the catalog in a transaction")
         findings = _Findings()
         if not writes(verbs):
             self._evaluate(self._store.draft(write), verbs, findings)

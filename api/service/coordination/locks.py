@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from operator import attrgetter
 
@@ -10,15 +11,24 @@ from artemis.api.service.access.auth import Authorizer, Principal
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.sessions import SessionService
-from artemis.api.service.coordination.views import ClaimInfo, EventActor, LockEvent, LockInfo
+from artemis.api.service.coordination.views import (
+    ClaimInfo,
+    EventActor,
+    LockEvent,
+    LockInfo,
+    is_lock_readable,
+    readable_claims,
+)
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.errors import PermissionDenied, SessionNotFound
 from artemis.api.service.history import EventFilter, Position
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import slices
+from artemis.api.service.slicing import LIGHT_BATCH_SIZE, slices
 from artemis.api.service.text import shown
+from artemis.api.service.work import pause
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
+from artemis.auth.scopes import ServiceScope
 from artemis.coordination.commands import Acquire, Detach, Release, Revoke
 from artemis.coordination.model import WAITERS_MAX, Claim, elected_service, primary_lock
 from artemis.errors import InvalidInput
@@ -53,6 +63,7 @@ class LockService:
         limits.check_name("instance.service_id", service_id)
         limits.check_name("instance.instance_id", instance_id)
         limits.check_text("instance.region_id", region_id or "")
+        self._authorizer.require_read(call.principal, service_id)  # the outcome tells whether the instance exists
         key = identity(self._region_id if region_id is None else region_id, service_id, instance_id)
         if region_id is not None or self._node.registry.find(key) is not None:
             return key
@@ -136,6 +147,8 @@ class LockService:
     def _authorize(self, principal: Principal | None, lock: str) -> None:
         if denial := self._authorizer.prefix_denial(principal, "locks", lock):
             raise PermissionDenied(denial)
+        if (service_id := elected_service(lock)) is not None:
+            self._authorizer.require_read(principal, service_id)
 
     def _claim(self, command: Acquire) -> Claim | None:
         registry = self._node.registry
@@ -149,19 +162,28 @@ class LockService:
         """A lock with all its waiters, or None if it has no claims."""
         limits.check_name("name", name)
         self._authorize(principal, name)
-        return self._describe(name, WAITERS_MAX) if name in self._node.registry.locks.by_name else None
+        scope = self._authorizer.read_scope(principal)
+        return self._describe(name, WAITERS_MAX, scope) if name in self._node.registry.locks.by_name else None
 
-    def page(self, principal: Principal | None, prefix: str, after: str, limit: int) -> tuple[list[LockInfo], bool]:
+    async def page(
+        self, principal: Principal | None, prefix: str, after: str, limit: int
+    ) -> tuple[list[LockInfo], bool]:
         """The locks with a prefix that ``principal`` may see, by name, and whether there are more."""
         limits.check_text("prefix", prefix)
         found: list[LockInfo] = []
         claim_count = 0
+        scope = self._authorizer.read_scope(principal)
+        batch_size = limit + 1 if scope is None else LIGHT_BATCH_SIZE
         for permitted in self._authorizer.visible_below(principal, "locks", prefix):
-            for name in self._node.registry.locks.names.with_prefix(permitted, after, limit + 1):
-                if len(found) == limit or claim_count >= limits.PAGE_CLAIMS_MAX:
-                    return found, True
-                found.append(self._describe(name, LISTED_WAITERS_MAX))
-                claim_count += len(found[-1].holders) + len(found[-1].waiters)
+            while names := self._node.registry.locks.names.with_prefix(permitted, after, batch_size):
+                for name in filter(partial(is_lock_readable, scope), names):
+                    if len(found) == limit or claim_count >= limits.PAGE_CLAIMS_MAX:
+                        return found, True
+                    found.append(self._describe(name, LISTED_WAITERS_MAX, scope))
+                    claim_count += len(found[-1].holders) + len(found[-1].waiters)
+                after = names[-1]
+                if len(names) == batch_size:  # the elections of other services have filled the batch
+                    await pause()
         return found, False
 
     async def history(
@@ -169,9 +191,12 @@ class LockService:
     ) -> tuple[list[LockEvent], Position | None]:
         """The last retained events of the tenures of some locks, the oldest first, and where older ones start."""
         permitted = tuple(self._authorizer.visible_below(principal, "locks", topic.name))
+        scope = self._authorizer.read_scope(principal)
         found: list[LockEvent] = []
         async for events in slices(self._node.registry.sessions.events.copy()[::-1]):
             for event in filter(attrgetter("token"), events):  # the other events concern sessions and waiters
+                if not is_lock_readable(scope, event.lock):
+                    continue
                 is_selected = topic.covers(event.lock) and event.lock.startswith(permitted)
                 if is_selected and wanted.matches((event.revision,), event.at_ms, event.actor):
                     if len(found) == limit:
@@ -181,14 +206,16 @@ class LockService:
                     found.append(LockEvent(event.revision, event.at_ms, event.lock, event.type, *tenure, actor))
         return found[::-1], None
 
-    def _describe(self, name: str, waiters_max: int) -> LockInfo:
+    def _describe(self, name: str, waiters_max: int, scope: ServiceScope | None) -> LockInfo:
         registry = self._node.registry
         lock, sessions = registry.locks.by_name[name], registry.sessions.by_id
-        waiters = enumerate(islice(lock.waiters.values(), waiters_max), 1)
+        queue = enumerate(islice(lock.waiters.values(), waiters_max), 1)
+        holders = [ClaimInfo.of(claim, sessions[claim.session_id].name) for claim in lock.holders.values()]
+        waiters = [ClaimInfo.of(claim, sessions[claim.session_id].name, position) for position, claim in queue]
         return LockInfo(
             name=name,
             limit=lock.limit,
-            holders=[ClaimInfo.of(claim, sessions[claim.session_id].name) for claim in lock.holders.values()],
-            waiters=[ClaimInfo.of(claim, sessions[claim.session_id].name, position) for position, claim in waiters],
+            holders=readable_claims(scope, holders),
+            waiters=readable_claims(scope, waiters),
             waiter_count=len(lock.waiters),
         )

@@ -9,44 +9,74 @@ from artemis.api.service.operations import Operation
 
 # Sessions
 
-LIST_SESSIONS = Operation(name="list-sessions", permission="sessions", openapi="listSessions")
+LIST_SESSIONS = Operation(name="list-sessions", permission="sessions", read_limit="applied", openapi="listSessions")
 CREATE_SESSION = Operation(
-    name="create-session", permission="sessions", writes=True, audit_subject=("session",), openapi="createSession"
+    name="create-session",
+    permission="sessions",
+    read_limit="unaffected",
+    writes=True,
+    audit_subject=("session",),
+    openapi="createSession",
 )
 RENEW_SESSION = Operation(
     name="renew-session",
     permission="sessions",
+    read_limit="unaffected",
     writes=True,
     is_heartbeat=True,
     rate_limit="heartbeat",
     openapi="renewSession",
 )
 CLOSE_SESSION = Operation(
-    name="close-session", permission="sessions", writes=True, audit_subject=("session",), openapi="closeSession"
+    name="close-session",
+    permission="sessions",
+    read_limit="unaffected",
+    writes=True,
+    audit_subject=("session",),
+    openapi="closeSession",
 )
-WATCH_SESSION = Operation(name="watch-session", permission="sessions", waits=True, openapi="watchSession")
+WATCH_SESSION = Operation(
+    name="watch-session", permission="sessions", read_limit="applied", waits=True, openapi="watchSession"
+)
 
 # Locks
 
-LIST_LOCKS = Operation(name="list-locks", permission="locks", openapi="listLocks")
+LIST_LOCKS = Operation(name="list-locks", permission="locks", read_limit="applied", openapi="listLocks")
 ACQUIRE_LOCK = Operation(
-    name="acquire-lock", permission="locks", writes=True, waits=True, audit_subject=("lock",), openapi="acquireLock"
+    name="acquire-lock",
+    permission="locks",
+    read_limit="applied",
+    writes=True,
+    waits=True,
+    audit_subject=("lock",),
+    openapi="acquireLock",
 )
 RELEASE_LOCK = Operation(
-    name="release-lock", permission="locks", writes=True, audit_subject=("lock",), openapi="releaseLock"
+    name="release-lock",
+    permission="locks",
+    read_limit="applied",
+    writes=True,
+    audit_subject=("lock",),
+    openapi="releaseLock",
 )
 DETACH_LOCK = Operation(
-    name="detach-lock", permission="locks", writes=True, audit_subject=("lock",), openapi="detachLock"
+    name="detach-lock",
+    permission="locks",
+    read_limit="applied",
+    writes=True,
+    audit_subject=("lock",),
+    openapi="detachLock",
 )
 REVOKE_LOCK = Operation(
     name="revoke-lock",
     permission="locks",
+    read_limit="applied",
     writes=True,
     rate_limit="manage",
     audit_subject=("lock",),
     openapi="revokeLock",
 )
-GET_LOCK_HISTORY = Operation(name="lock-history", permission="locks", openapi="getLockHistory")
+GET_LOCK_HISTORY = Operation(name="lock-history", permission="locks", read_limit="applied", openapi="getLockHistory")
 
 # Primaries
 
@@ -55,6 +85,7 @@ def _election_change(name: str, openapi: str) -> Operation:
     return Operation(
         name=name,
         permission="operate",
+        read_limit="applied",
         per_service=True,
         writes=True,
         rate_limit="manage",
@@ -63,7 +94,7 @@ def _election_change(name: str, openapi: str) -> Operation:
     )
 
 
-LIST_PRIMARIES = Operation(name="list-primaries", permission="read", openapi="listPrimaries")
+LIST_PRIMARIES = Operation(name="list-primaries", permission="read", read_limit="applied", openapi="listPrimaries")
 ENABLE_PRIMARY = _election_change("enable-primary", "enablePrimary")
 DISABLE_PRIMARY = _election_change("disable-primary", "disablePrimary")
 MOVE_PRIMARY = _election_change("move-primary", "movePrimary")
@@ -73,13 +104,19 @@ MOVE_PRIMARY = _election_change("move-primary", "movePrimary")
 
 def _key_write(name: str, openapi: str) -> Operation:
     subject = "keys", "deleted_keys", "deleted_prefixes"
-    return Operation(name=name, permission="write-keys", writes=True, audit_subject=subject, openapi=openapi)
+    return Operation(
+        name=name, permission="write-keys", read_limit="unaffected", writes=True, audit_subject=subject, openapi=openapi
+    )
 
 
-LIST_KEYS = Operation(name="list-keys", permission="read-keys", openapi="listKeys")
-GET_KEY = Operation(name="get-key", permission="read-keys", openapi="getKey")
-WATCH_KEYS = Operation(name="watch-keys", permission="read-keys", waits=True, openapi="watchKeys")
-GET_KEY_HISTORY = Operation(name="key-history", permission="read-keys", openapi="getKeyHistory")
+LIST_KEYS = Operation(name="list-keys", permission="read-keys", read_limit="unaffected", openapi="listKeys")
+GET_KEY = Operation(name="get-key", permission="read-keys", read_limit="unaffected", openapi="getKey")
+WATCH_KEYS = Operation(
+    name="watch-keys", permission="read-keys", read_limit="unaffected", waits=True, openapi="watchKeys"
+)
+GET_KEY_HISTORY = Operation(
+    name="key-history", permission="read-keys", read_limit="unaffected", openapi="getKeyHistory"
+)
 PUT_KEY = _key_write("put-key", "putKey")
 DELETE_KEYS = _key_write("delete-keys", "deleteKeys")
 WRITE_KEYS = _key_write("write-keys", "writeKeys")

@@ -13,6 +13,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
+from artemis.auth.scopes import ServiceScope
 from artemis.coordination.commands import MovePrimary, SetElection
 from artemis.model import InstanceKey, canonical
 from artemis.outcomes import Coordinated
@@ -63,9 +64,10 @@ class PrimaryService:
             candidates=[self._instance_id(key) for key in islice(candidates, CANDIDATES_MAX)],
         )
 
-    async def page(self, after: str, limit: int) -> tuple[list[PrimaryInfo], bool]:
+    async def page(self, after: str, limit: int, scope: ServiceScope | None) -> tuple[list[PrimaryInfo], bool]:
         """The elections by service id, and whether there are more."""
-        service_ids = nsmallest(limit + 1, filter(after.__lt__, self._node.registry.primaries.elections))
+        later = filter(after.__lt__, self._node.registry.primaries.elections)
+        service_ids = nsmallest(limit + 1, later if scope is None else filter(scope.covers, later))
         found, slicer = [], Slicer()
         for service_id in service_ids[:limit]:
             if (primary := self.get(service_id)) is not None:

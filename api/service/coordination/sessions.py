@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from uuid import uuid4
 
+from msgspec.structs import replace
+
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer, Principal
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination import limits
-from artemis.api.service.coordination.views import ClaimInfo, SessionInfo
+from artemis.api.service.coordination.views import ClaimInfo, SessionInfo, readable_claims
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.discovery.watches import Since, WatchService
 from artemis.api.service.errors import PermissionDenied, SessionNotFound
@@ -93,7 +95,7 @@ class SessionService:
         while (session := self.describe(session_id)).revision <= revision and not wait.is_over:
             await self._wakeups.wait(Topic("session", session_id), wait)
         self._watches.check_health(idle=session.revision <= revision)
-        return session
+        return self._as_seen_by(call.principal, session)
 
     def _authorize_locks(self, principal: Principal | None, session_id: str) -> None:
         """Raise unless ``principal`` may still use the locks of a session. Its token may have been replaced."""
@@ -114,11 +116,15 @@ class SessionService:
                 if self._authorizer.owns(principal, session.creator):
                     if len(found) == limit or claim_count >= limits.PAGE_CLAIMS_MAX:
                         return found, True
-                    found.append(self.describe(session.id))
+                    found.append(self._as_seen_by(principal, self.describe(session.id)))
                     claim_count += len(found[-1].claims)
             after = ids[-1]
             await pause()
         return found, False
+
+    def _as_seen_by(self, principal: Principal | None, session: SessionInfo) -> SessionInfo:
+        """Any token may use a session from before access control, whose claims may name any service."""
+        return replace(session, claims=readable_claims(self._authorizer.read_scope(principal), session.claims))
 
     # For the services of locks and keys
 

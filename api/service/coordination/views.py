@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.history import ActorInfo
-from artemis.coordination.model import Claim, ClaimState, EventType, RevocationReason
+from artemis.auth.scopes import ServiceScope
+from artemis.coordination.model import Claim, ClaimState, EventType, RevocationReason, elected_service
 from artemis.keys.model import KeyEntry, KeysChanged
 
 _INT64 = {"format": "int64"}
@@ -50,6 +53,23 @@ class ClaimInfo(Struct, gc=False):
             instance_id=None if claim.instance is None else claim.instance.instance_id,
             value=claim.value if value else None,
         )
+
+
+def is_lock_readable(scope: ServiceScope | None, lock: str) -> bool:
+    """False for the lock that elects the primary of a service outside ``scope``."""
+    service_id = None if scope is None else elected_service(lock)
+    return service_id is None or may_read(scope, service_id)
+
+
+def readable_claims(scope: ServiceScope | None, claims: list[ClaimInfo]) -> list[ClaimInfo]:
+    """``claims`` without what they say of services outside ``scope``. Several teams may share a lock."""
+    if scope is None:
+        return claims
+    return [
+        claim if scope.covers(claim.service_id) else replace(claim, service_id=None, instance_id=None)
+        for claim in claims
+        if is_lock_readable(scope, claim.lock)
+    ]
 
 
 class SessionInfo(Struct):

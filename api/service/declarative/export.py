@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.declarative.definitions import (
     GROUPS_MAX,
     Definition,
@@ -94,8 +95,12 @@ class DefinitionReads:
             rows = self._keys(registry, prefix, readable, after)
         else:
             rows = self._of_services(registry, kind, canonical(prefix), self._authorizer.scope_of(principal), after)
+        read_scope = None if kind == "key" else self._authorizer.read_scope(principal)
         try:
             async for ref, found in rows:
+                if not may_read(read_scope, ref.service_id):
+                    await slicer.spend()
+                    continue
                 hidden: list[HiddenValue] = []
                 if kind == "key" and ref.name.startswith(RECEIPTS):
                     if _RECEIPTS_SKIPPED not in page.skipped:

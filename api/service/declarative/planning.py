@@ -9,6 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.coordination.keys import KeyService
 from artemis.api.service.declarative.definitions import (
     Definition,
@@ -127,7 +128,8 @@ class ObjectPlanner:
         authorizer = self._services.authorizer
         if ref.kind == "key":
             return ref.name.startswith(authorizer.visible_prefixes(self._principal, "read-keys"))
-        return authorizer.may_read_services(self._principal)
+        scope = authorizer.read_scope(self._principal)
+        return authorizer.may_read_services(self._principal) and may_read(scope, ref.service_id)
 
     async def compare(self, definition: Definition, ref: ObjectRef) -> Comparison:
         """Compare an object with its definition. Instances must come before rules, which depend on their zones."""

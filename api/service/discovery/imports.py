@@ -8,6 +8,7 @@ from typing import NamedTuple
 from artemis.api.service.clock import WallClock
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
+from artemis.auth.scopes import ServiceScope
 from artemis.consensus.status import UNKNOWN_MS
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import canonical
@@ -102,9 +103,11 @@ class ImportReads:
                 used.update(registry.failover.regions_of(service_id))
         return self.of_regions(named, max_stale_ms, unnamed=used)
 
-    def of_list(self, regions: Collection[str], max_stale_ms: int | None = None) -> ImportStatuses:
+    def of_list(
+        self, regions: Collection[str], max_stale_ms: int | None = None, scope: ServiceScope | None = None
+    ) -> ImportStatuses:
         """The regions in a list of all services: of those imported from ``regions``, or else of the local ones."""
-        return self.of_regions(regions, max_stale_ms, unnamed=() if regions else self.in_failover())
+        return self.of_regions(regions, max_stale_ms, unnamed=() if regions else self.in_failover(scope))
 
     def of_regions(
         self, named: Collection[str], max_stale_ms: int | None = None, *, unnamed: Collection[str] = ()
@@ -122,11 +125,14 @@ class ImportReads:
                 raise Unavailable(message, definite=True)
         return statuses
 
-    def in_failover(self) -> frozenset[str]:
-        """The regions to which any service has failed over."""
+    def in_failover(self, scope: ServiceScope | None = None) -> frozenset[str]:
+        """The regions to which any service in ``scope`` has failed over."""
         registry = self._node.registry
         if not registry.failover.in_use:
             return frozenset()
+        if scope is not None:
+            in_use = registry.failover.in_use
+            return frozenset([use.region for each in filter(scope.covers, in_use) for use in in_use[each]])
         revision = registry.newest_revision(("failover",))
         if self._in_failover[0] != revision:
             regions = {use.region for uses in registry.failover.in_use.values() for use in uses}

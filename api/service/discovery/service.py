@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain
 
+from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.read_limits import readable, require_reads
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions, ReadResult
 from artemis.api.service.discovery.imports import ImportReads
 from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.placement import Placement
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.changes import IMPORTED, LOCAL, Change, Compacted
 from artemis.model import Instance, canonical
@@ -32,12 +35,28 @@ class DiscoveryService:
     """
 
     def __init__(
-        self, node: ReplicatedRegistry, consistency: ReadConsistency, placement: Placement, imports: ImportReads
+        self,
+        node: ReplicatedRegistry,
+        consistency: ReadConsistency,
+        placement: Placement,
+        imports: ImportReads,
+        authorizer: Authorizer,
     ) -> None:
         self._node = node
         self._imports = imports
         self._consistency = consistency
         self._placement = placement
+        self._authorizer = authorizer
+
+    def read_scope(self, principal: Principal | None, *named: str | None) -> ServiceScope | None:
+        """The services that a caller may read; None for all. Raises ``ReadDenied`` if it has ``named`` another."""
+        require_reads(self._authorizer, principal, filter(None, named))
+        return self._authorizer.read_scope(principal)
+
+    def denied_among(self, principal: Principal | None, service_ids: Iterable[str]) -> set[str]:
+        """The ids, as given, of the services that a caller may not read."""
+        scope = self._authorizer.read_scope(principal)
+        return set() if scope is None else {each for each in service_ids if not scope.covers(each)}
 
     def instance_filter(
         self, regions: Iterable[str] = (), zones: Iterable[str] = (), metadata: Iterable[tuple[str, str]] = ()
@@ -63,6 +82,8 @@ class DiscoveryService:
         self, options: ReadOptions, service_ids: Sequence[str], region_id: str | None, zone_id: str | None
     ) -> tuple[ReadResult, dict[str, ServiceView]]:
         """Frozen views of the services that exist, by the ids as given, without pulled-out instances."""
+        if options.principal is not None:
+            require_reads(self._authorizer, options.principal, service_ids)
         read = await self._consistency.wait(options)
         self._placement.check(region_id, zone_id)
         registry = self._node.registry
@@ -82,7 +103,9 @@ class DiscoveryService:
         registry, regions = self._node.registry, self._imports.require("from", regions)
         # The list freezes all regions now, not as the caller gets to them.
         services = chain(*[registry.services(region) for region in regions]) if regions else registry.services()
-        return read.with_imports(self._imports.of_list(regions, options.max_stale_ms)), services
+        scope = self._authorizer.read_scope(options.principal)
+        read = read.with_imports(self._imports.of_list(regions, options.max_stale_ms, scope))
+        return read, services if scope is None else await readable(scope, list(services))
 
     def check_region(self, region_id: str | None) -> None:
         """Raise ``PermissionDenied`` unless this node serves the region."""
@@ -114,9 +137,9 @@ class DiscoveryService:
         return read, changes
 
     async def services_with_pulled_out(
-        self, regions: Collection[str] = (), *, with_local: bool = False
+        self, regions: Collection[str] = (), *, scope: ServiceScope | None, with_local: bool = False
     ) -> list[ServiceView]:
-        """Frozen views of all services that have instances now, for protocols that show pulled-out instances.
+        """Frozen views of the services in ``scope`` that have instances now, including the pulled-out ones.
 
         ``with_local``: the local services precede those of ``regions``.
         """
@@ -125,6 +148,7 @@ class DiscoveryService:
         for region in regions:
             if region in registry.imports.by_name:
                 services += registry.imports.frozen_services(region)
+        services = await readable(scope, services)
         return [service async for chunk in slices(services) for service in chunk if has_instances(service)]
 
     def service_with_pulled_out(self, service_id: str) -> ServiceView | None:

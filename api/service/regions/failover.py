@@ -8,12 +8,14 @@ from itertools import chain
 from typing import NamedTuple
 
 from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
 from artemis.api.service.writes.commit import commit, existed, optimistic
 from artemis.api.service.writes.retries import idempotency_key
+from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput
 from artemis.management.model import Author
 from artemis.model import canonical
@@ -80,15 +82,17 @@ class FailoverService:
         """The regions that a service (canonical id) has failed over to."""
         return self._node.registry.failover.in_use.get(service_id, ())
 
-    def count_in_failover(self) -> int:
-        """The number of services that have failed over."""
-        return len(self._node.registry.failover.in_use)
+    def count_in_failover(self, scope: ServiceScope | None = None) -> int:
+        """The number of services in ``scope`` that have failed over."""
+        in_use = self._node.registry.failover.in_use
+        return len(in_use) if scope is None else sum(map(scope.covers, in_use))
 
-    def service_ids(self, after: str, count: int) -> list[str]:
+    def service_ids(self, after: str, count: int, scope: ServiceScope | None) -> list[str]:
         """The next ids, in order, of the services that have a policy of their own or are in failover."""
         failover = self._node.registry.failover
         in_use_only = (service_id for service_id in failover.in_use if service_id not in failover.policies)
-        return nsmallest(count, filter(after.__lt__, chain(failover.policies, in_use_only)))
+        later = filter(after.__lt__, chain(failover.policies, in_use_only))
+        return nsmallest(count, (each for each in later if each == ALL_SERVICES or may_read(scope, each)))
 
     def check_policy(self, service_id: str, regions: Sequence[str]) -> None:
         """Raise ``InvalidInput`` unless a service can fail over to these regions. All ids are canonical."""

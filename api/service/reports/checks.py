@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.checks.targets import describe_target
 from artemis.api.service.checks.text import status_text
 from artemis.api.service.registration.checks import CheckView, view_of
 from artemis.api.service.reports.sorting import Cursor, first_rows
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
+from artemis.auth.scopes import ServiceScope
 from artemis.health.table import Check
 from artemis.model import Verdict, canonical
 from artemis.registry import Registry
@@ -29,6 +31,7 @@ class CheckQuery(NamedTuple):
     worst_first: bool = False
     """Sort by verdict, service and instance, instead of in order of registration."""
     after: Cursor = ()
+    scope: ServiceScope | None = None
 
 
 class CheckPage(NamedTuple):
@@ -74,6 +77,8 @@ def _matches(registry: Registry, check: Check, query: CheckQuery) -> bool:
     """Whether a check meets all conditions except the verdict."""
     key, status = check.key, check.status
     if query.service_id not in ("", key.service_id) or query.instance_id not in ("", key.instance_id):
+        return False
+    if not may_read(query.scope, key.service_id):
         return False
     if not query.text:
         return True

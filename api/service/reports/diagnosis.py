@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple, cast
 
+from artemis.api.service.access.read_limits import machines_in, may_read, readable
 from artemis.api.service.checks.targets import describe_target
 from artemis.api.service.checks.text import status_text
 from artemis.api.service.clock import WallClock
@@ -19,6 +20,7 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.spelling import closest_name
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.service import PULL_OUT
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.copies import mark_of
 from artemis.changes import IMPORTED, OWN, InstanceChange
@@ -76,9 +78,16 @@ class Diagnosis:
     """
 
     def __init__(
-        self, registry: Registry, router: Router, clock: WallClock, region_id: str | None, zone_id: str | None
+        self,
+        registry: Registry,
+        router: Router,
+        clock: WallClock,
+        region_id: str | None,
+        zone_id: str | None,
+        scope: ServiceScope | None,
     ) -> None:
-        """``region_id`` and ``zone_id``: where the client looks, if that is known."""
+        """``region_id`` and ``zone_id``: where the client looks, if that is known. ``scope``: what to search."""
+        self._scope = scope
         self._registry = registry
         self._router = router
         self._location = canonical(region_id), canonical(zone_id)
@@ -139,21 +148,31 @@ class Diagnosis:
     async def of_machine(self, address: str) -> list[Finding]:
         """Everything that is known about the instances that are or were at an IP address."""
         ip = canonical_address(address)
-        findings = await self._of_registered(self._registry.at_machine(ip, FINDINGS_MAX + 1)) or [
+        scope = self._scope
+        findings = await self._of_registered(await self._keys_at(ip)) or [
             *await self._moved_from(ip),
-            *await self._removals(lambda _, at: canonical_address(at or "") == ip),
+            *await self._removals(
+                lambda key, at: canonical_address(at or "") == ip and may_read(scope, key.service_id)
+            ),
             *self._pending_pull_outs(lambda target: target.kind == "server" and canonical_address(target.name) == ip),
         ]
-        if not any(finding.key for finding in findings):
-            findings.insert(0, self._never_seen(f"No instance has registered with the address {address}"))
-        return findings
+        if any(finding.key for finding in findings):
+            return findings
+        if scope is not None:
+            return [self._never_seen(f"No instance that this token may read has registered with the address {address}")]
+        return [self._never_seen(f"No instance has registered with the address {address}"), *findings]
+
+    async def _keys_at(self, ip: str) -> list[InstanceKey]:
+        if self._scope is None:
+            return self._registry.at_machine(ip, FINDINGS_MAX + 1)
+        return [key async for key, machine in machines_in(self._registry, self._scope) if machine == ip]
 
     async def _unknown(self, service: str, instance: str | None) -> Finding:
         """The finding for a service or instance without any trace. Its name may be misspelled."""
         view, region = self._registry.whole_service(service), self._registry.reserved.region_of(canonical(service))
         if view is None or instance is None:
             views = self._registry.imports.frozen_services(region) if region else self._registry.frozen_services()
-            names = [each.service_id for each in views if has_instances(each)]
+            names = [each.service_id for each in await readable(self._scope, views) if has_instances(each)]
             wanted, what = service, "service"
         else:
             names = [record.instance_id for record in view.all_records]
@@ -339,7 +358,7 @@ class Diagnosis:
         findings: list[Finding] = []
         for key in moved:
             record = self._registry.find(key)
-            if record is not None:
+            if record is not None and may_read(self._scope, key.service_id):
                 text = f"It was at {ip}. Since then it has registered at {_address(record.instance)}."
                 findings.append(Finding("replaced", text, key))
         return findings

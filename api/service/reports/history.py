@@ -20,6 +20,7 @@ from typing import Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType, msgpack
 
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.checks.text import verdict_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.history import ActorInfo, EventFilter, Position
@@ -34,6 +35,7 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, weigh
 from artemis.api.service.traffic.service import PULL_OUT
 from artemis.api.service.validation import INT64_MAX
 from artemis.auth.actor import Actor
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.tombstones import Tombstone
 from artemis.changes import IMPORTED, LOCAL, Change, InstanceChange
 from artemis.machines import canonical_address, machine_of
@@ -65,9 +67,13 @@ class HistoryQuery(NamedTuple):
     collapse: bool = False
     """One event for each action of an operator, instead of one for each row and instance that it changed."""
     filter: EventFilter = EventFilter()
+    scope: ServiceScope | None = None
+    """The services that the caller may read."""
 
     def selects(self, key: InstanceKey) -> bool:
         """Whether the query selects the instance with this key."""
+        if self.scope is not None and not self.scope.covers(key.service_id):
+            return False
         return self.service_id in ("", key.service_id) and self.instance_id in ("", key.instance_id)
 
     def matches(self, service_id: str, instance_id: str) -> bool:
@@ -360,7 +366,9 @@ def _action(action: Action, query: HistoryQuery, places: _Places) -> Event | Non
         return event and event._replace(instances=instances)
     if query.instance_id and not action.instances:
         return None
-    if query.service_id not in ("", canonical(action.rule.service_id)):
+    if query.service_id not in ("", canonical(action.rule.service_id)) or not may_read(
+        query.scope, action.rule.service_id
+    ):
         return None
     by, rule, detail = action.rows[0].by, action.rule, action.weights_text() or UNSET
     author = by.operator_id, by.reason, by.address or None
@@ -385,6 +393,8 @@ def _operation(row: LogRow, query: HistoryQuery, places: _Places) -> OperatorEve
             names_one = target.kind == "instance" and canonical(target.name) not in places.configured_ids
             if not query.matches(target.service_id, target.name if names_one else query.instance_id):
                 return None
+    elif not may_read(query.scope, target.service_id):
+        return None  # a machine or a whole zone appears only in the history of a service that it concerns
     by = row.by
     event: EventName = "bring-back" if row.complete else "pull-out"
     operation = None if row.operation == PULL_OUT else row.operation
@@ -400,6 +410,8 @@ def _policy(row: LogRow, query: HistoryQuery) -> PolicyEvent | None:
         return None
     is_general = change.service_id == ALL_SERVICES
     if not is_general and query.service_id not in ("", change.service_id):
+        return None
+    if not is_general and not may_read(query.scope, change.service_id):
         return None
     detail = "failover of all services" if is_general else "failover"
     if change.regions:

@@ -14,6 +14,7 @@ from typing import Annotated, Literal, NamedTuple, TypeVar
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
+from artemis.api.service.access.read_limits import readable
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import RoutingTable, State, rule_of, warns
@@ -29,6 +30,7 @@ from artemis.api.service.slicing import (
     weight,
 )
 from artemis.api.service.text import shown
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.errors import InvalidInput
 from artemis.leases.table import NONE_HELD
@@ -111,6 +113,8 @@ class InventoryQuery(NamedTuple):
     """List the services of this imported region instead of the local ones."""
     with_warnings: bool = False
     """``unhealthy_only`` also selects what has only a warning."""
+    scope: ServiceScope | None = None
+    """The services that the caller may read. It has been permitted to read ``service_id``."""
 
 
 class ServiceCounts(Struct, frozen=True):
@@ -181,7 +185,7 @@ class InventoryService:
             service_id = canonical(view.service_id)
             return (service_id,) if query.text in service_id else None
 
-        views = self._all_services(query)
+        views = await self._all_services(query)
         if query.unhealthy_only:
             views = [view async for chunk in slices(views) for view in await self._unhealthy(chunk, query)]
         if query.wanted != NO_FILTER:
@@ -229,20 +233,20 @@ class InventoryService:
 
         registry = self._node.registry
         named = registry.whole_service(query.service_id) if query.service_id else None
-        views = self._all_services(query) if not query.service_id else [] if named is None else [named]
+        views = await self._all_services(query) if not query.service_id else [] if named is None else [named]
         if query.sort is None:
             ordered = await _sorted_by_id(views, "".join(query.after[:1]))
             return await _page((view.all_records for view in ordered), cursor_of, query)
         return await paginate_sorted((view.all_records for view in views), cursor_of, query)
 
-    def _all_services(self, query: InventoryQuery) -> list[ServiceView]:
+    async def _all_services(self, query: InventoryQuery) -> list[ServiceView]:
         """The local services, or those of one imported region. Raises ``InvalidInput`` for an unknown region."""
         registry = self._node.registry
         if not query.imported_from:
-            return registry.frozen_services()
+            return await readable(query.scope, registry.frozen_services())
         if query.imported_from not in registry.imports.by_name:
             raise InvalidInput("from", f"{shown(query.imported_from)} is not an imported region")
-        return registry.imports.frozen_services(query.imported_from)
+        return await readable(query.scope, registry.imports.frozen_services(query.imported_from))
 
     def _value(self, record: Record, column: str) -> str | int | None:
         """The value of an instance in one of ``INSTANCE_COLUMNS``."""

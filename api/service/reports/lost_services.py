@@ -10,6 +10,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -18,6 +19,7 @@ from artemis.api.service.reports.sorting import Cursor, first_rows
 from artemis.api.service.text import counted, shown
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
+from artemis.auth.scopes import ServiceScope
 from artemis.losses import RETENTION_MS, DismissLosses, LossCause, ServiceLoss
 from artemis.model import DEADLINE_MS_MAX, canonical
 from artemis.outcomes import Reported
@@ -54,9 +56,11 @@ def featured(losses: Sequence[ServiceLoss]) -> list[ServiceLoss]:
     return established + latest[:LOST_SERVICES_MAX]
 
 
-def service_findings(registry: Registry, now_ms: int) -> Iterator[HealthFinding]:
+def service_findings(registry: Registry, now_ms: int, scope: ServiceScope | None = None) -> Iterator[HealthFinding]:
     """Yield a finding for each of the ``featured`` losses, and others that say what is missing."""
     losses = registry.losses.current(now_ms, registry)
+    if scope is not None:
+        losses = [loss for loss in losses if scope.covers(loss.key.service_id)]
     listed = featured(losses)
     for loss in listed:
         service_id = loss.key.service_id
@@ -87,11 +91,13 @@ class LossService:
         registry = self._node.registry
         return registry.losses.current(self._clock.now_ms(), registry)
 
-    async def page(self, text: str, after: Cursor, limit: int) -> tuple[list[LostService], Cursor | None]:
+    async def page(
+        self, text: str, after: Cursor, limit: int, scope: ServiceScope | None
+    ) -> tuple[list[LostService], Cursor | None]:
         """One page of the lost services whose id contains ``text``, by rank, and the cursor of the next."""
 
         def cursor_of(loss: ServiceLoss) -> Cursor | None:
-            if text not in loss.key.service_id:
+            if text not in loss.key.service_id or not may_read(scope, loss.key.service_id):
                 return None
             # Cursors compare as text, so the numbers must be positive and equally long.
             return *[f"{number + DEADLINE_MS_MAX:020}" for number in loss.rank()], loss.key.service_id

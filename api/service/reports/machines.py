@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.api.service.access.read_limits import readable
 from artemis.api.service.discovery.routing import RoutingTable, State
 from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted
@@ -43,7 +44,8 @@ class MachineCounts(Struct):
 async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
     """One page of the machines whose address or name contains ``query.text``, and the cursor of the next page.
 
-    A machine without instances is listed while it is pulled out. The caller has waited for its consistency.
+    A machine without instances is listed while it is pulled out, except for a caller with a read limit.
+    The caller has waited for its consistency.
     """
     machines: dict[Cursor, MachineCounts] = {}
     management = registry.management
@@ -58,10 +60,10 @@ async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list
 
     async for targets in slices(list(management.operations)):
         for target in targets:
-            if target.kind == "server":
+            if target.kind == "server" and query.scope is None:
                 machine(target.name, target.region_id)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
-    for frozen in filter(has_instances, registry.frozen_services()):
+    for frozen in filter(has_instances, await readable(query.scope, registry.frozen_services())):
         view = (registry.whole_service(frozen.service_id) or frozen).frozen()  # with its held leases
         for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
             for record in chunk:

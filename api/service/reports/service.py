@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import Router
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -22,6 +23,7 @@ from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
 from artemis.api.service.text import region_warnings
 from artemis.api.service.validation import is_legacy
+from artemis.auth.scopes import ServiceScope
 from artemis.leases.protection import ProtectedScope
 from artemis.leases.table import LeaseTerm
 from artemis.model import Instance
@@ -91,8 +93,34 @@ class ReportService:
         for code, text in region_warnings(state.stale_imports or (), state.failover_count, state.failover_services):
             yield HealthFinding(code, "warning", text)
 
+    async def status_within(self, scope: ServiceScope) -> tuple[StateSummary, list[HealthFinding]]:
+        """The summary and the findings for a caller that may read only some services.
+
+        It gets the findings about members and about those services. The text of any other may name a service.
+        """
+        registry = self._node.registry
+        service_count = instance_count = 0
+        slicer = Slicer()
+        for view in await readable(scope, registry.frozen_services()):
+            if own := sum(record.source == "own" for record in view.all_records):
+                service_count += 1
+                instance_count += own
+            await slicer.spend(1 + len(view))
+        in_failover = list(filter(scope.covers, registry.failover.in_use))
+        state = self.summary()._replace(
+            service_count=service_count,
+            instance_count=instance_count,
+            failover_count=len(in_failover),
+            failover_services=in_failover[:FAILOVER_SERVICES_MAX],
+        )
+        findings = list(member_findings(self._node.status(), self._node.members()))
+        findings += service_findings(registry, self._clock.now_ms(), scope)
+        for code, text in region_warnings(state.stale_imports or (), state.failover_count, state.failover_services):
+            findings.append(HealthFinding(code, "warning", text))
+        return state, findings
+
     async def leases(
-        self, service_ids: Iterable[str], *, legacy: bool
+        self, service_ids: Iterable[str], scope: ServiceScope | None, *, legacy: bool
     ) -> AsyncIterator[tuple[str, Instance, LeaseTerm]]:
         """Yield the leases of ``service_ids``, or of all services if there are none, each with its service id.
 
@@ -102,7 +130,7 @@ class ReportService:
         registry, slicer = self._node.registry, Slicer(MEDIUM_BATCH_SIZE)
         views = [registry.whole_service(service_id) for service_id in service_ids]
         named = {view.service_id: view.frozen() for view in views if view is not None}
-        for view in named.values() if views else registry.frozen_services():
+        for view in await readable(scope, list(named.values()) if views else registry.frozen_services()):
             for record in view.all_records:
                 term = None if record.permanent or view.is_pulled_out(record) else registry.lease(record.lease_id)
                 if term is not None and is_legacy((instance := record.instance).metadata) == legacy:
@@ -119,9 +147,11 @@ class ReportService:
     async def history(self, query: HistoryQuery) -> History:
         return await read_history(self._node.registry, self._clock, query)
 
-    def diagnosis(self, region_id: str | None = None, zone_id: str | None = None) -> Diagnosis:
-        """Start one search. The arguments tell where the client looks, if that is known."""
-        return Diagnosis(self._node.registry, self._router, self._clock, region_id, zone_id)
+    def diagnosis(
+        self, region_id: str | None = None, zone_id: str | None = None, scope: ServiceScope | None = None
+    ) -> Diagnosis:
+        """Start one search of ``scope``. The ids tell where the client looks, if that is known."""
+        return Diagnosis(self._node.registry, self._router, self._clock, region_id, zone_id, scope)
 
     def region_findings(self, service: str) -> list[Finding]:
         """What the failover of a service and the links to other regions explain."""

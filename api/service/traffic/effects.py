@@ -14,6 +14,7 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.availability import Availability, AvailableCount, availability_batches, describe
 from artemis.api.service.traffic.unmatched import explain_unmatched
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.part import Catalog
 from artemis.coordination.primaries import Primaries
 from artemis.management.model import Target
@@ -165,7 +166,13 @@ class _CoveredServices:
 
 
 async def measure(
-    registry: Registry, filters: DiscoveryFilters | None, target: Target, *, was_out: bool, is_out: bool
+    registry: Registry,
+    filters: DiscoveryFilters | None,
+    target: Target,
+    scope: ServiceScope | None,
+    *,
+    was_out: bool,
+    is_out: bool,
 ) -> Effect:
     """Compare what clients get with ``target`` in its old and its new state, and all else as it is now."""
     key = target.canonical
@@ -192,7 +199,7 @@ async def measure(
             others += tally.unchanged
         del urgent[WARNINGS_MAX + 1 :], others[WARNINGS_MAX + 1 :]
     if not services.count and (is_out or not was_out):
-        urgent.append(TrafficWarning("no-match", await explain_unmatched(registry, target, pulling_out=is_out)))
+        urgent.append(TrafficWarning("no-match", await explain_unmatched(registry, target, scope, pulling_out=is_out)))
     elif was_out and is_out:
         urgent.append(TrafficWarning("already-out", f"The {describe(target)} was already pulled out."))
     elif not was_out and not is_out:

@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.errors import Rejected
@@ -25,6 +26,7 @@ from artemis.api.service.traffic.shares import RuleShares, group_of, shares_of
 from artemis.api.service.traffic.unmatched import unknown_service
 from artemis.api.service.work import memory_scope
 from artemis.api.service.writes.commit import update
+from artemis.auth.scopes import ServiceScope
 from artemis.management.edits import (
     Begin,
     DeleteLink,
@@ -74,10 +76,11 @@ class RuleService:
         self._filters = filters
         self._region_id = region_id
 
-    def rules(self, service_id: str) -> list[RouteRule]:
-        """The route rules of a canonical ``service_id``, or all if it is empty."""
+    def rules(self, service_id: str, scope: ServiceScope | None = None) -> list[RouteRule]:
+        """The route rules of a canonical ``service_id``, or all in ``scope`` if it is empty."""
         rules = self._node.registry.management.routing.rules
-        return [rule for rule in (rules.of_service(service_id) if service_id else rules.values()) if not rule.deleted]
+        found = rules.of_service(service_id) if service_id else rules.values()
+        return [rule for rule in found if not rule.deleted and may_read(scope, rule.service_id)]
 
     async def shares(self, rules: Sequence[RouteRule]) -> list[RuleShares]:
         """How each rule divides requests now."""
@@ -111,7 +114,7 @@ class RuleService:
             if stage and rule is None:
                 raise Rejected("stage: a new rule has no weights to keep until the release; create it first")
             names = [wanted.group_id] if isinstance(wanted, CanaryShare) else [each.group_id for each in wanted]
-            planner = await self._planner(service_id, name, rule)
+            planner = await self._planner(call, service_id, name, rule)
             weights = planner.for_canary(wanted) if isinstance(wanted, CanaryShare) else planner.for_groups(wanted)
             warnings = await self._unknown_groups(service_id, planner, names)
             if canonical(name) == CANARY and not isinstance(wanted, CanaryShare):
@@ -125,7 +128,7 @@ class RuleService:
         """Activate the staged weights of a rule. In a dry run, ``rule`` in the result is the unchanged rule."""
 
         async def attempt(expected: RoutesAre) -> RuleEffect:
-            rule = await self._require(service_id, name)
+            rule = await self._require(call, service_id, name)
             staged = [link for link in rule.links if link.weight != link.unreleased_weight]
             edits: list[Edit] = [ReleaseLink(rule.name, link.group) for link in staged]
             edits += self._end_rollbacks(link.group for link in staged if link.unreleased_weight)
@@ -141,7 +144,7 @@ class RuleService:
         """Withdraw a canary group: give it no weight and pull it out. Without a group, restore the previous weights."""
 
         async def attempt(expected: RoutesAre) -> RuleEffect:
-            rule = await self._require(service_id, name)
+            rule = await self._require(call, service_id, name)
             management = self._node.registry.management
             if group_id is None:
                 group_ids = {management.routing.groups[link.group].id: link.group for link in rule.links}
@@ -151,7 +154,7 @@ class RuleService:
                 return await self._change(
                     call, service_id, name, _Plan(self.weight_edits(service_id, name, weights)), intent, expected
                 )
-            planner = await self._planner(service_id, name, rule)
+            planner = await self._planner(call, service_id, name, rule)
             if not (groups := planner.groups_named(group_id)):
                 similar = await suggestion(group_id, (key.name for key in (*planner.current, *planner.registered)))
                 raise Rejected(f"group_id: {shown(service_id)} has no group {shown(group_id)}.{similar}")
@@ -166,7 +169,7 @@ class RuleService:
 
         async def attempt(expected: RoutesAre) -> RuleEffect:
             rule = self._find(service_id, name, deleted=self._traffic.is_retry(call, intent))
-            rule = rule or await self._require(service_id, name)
+            rule = rule or await self._require(call, service_id, name)
             return await self._change(
                 call, service_id, name, _Plan([DeleteRule(rule.service_id, rule.name)]), intent, expected
             )
@@ -275,7 +278,7 @@ class RuleService:
             self._node.registry, self._filters, service_id, assumed or {}, may_refuse=may_refuse
         )
 
-    async def _planner(self, service_id: str, name: str, rule: RouteRule | None) -> Planner:
+    async def _planner(self, call: CallContext, service_id: str, name: str, rule: RouteRule | None) -> Planner:
         """Plan as if no group had been rolled back: a new weight ends that pull-out."""
         ended = self._end_rollbacks(link.group for link in (() if rule is None else rule.links))
         planner = Planner(service_id, self._region_id, name, rule)
@@ -286,8 +289,11 @@ class RuleService:
             if instances:
                 text = "has only instances of other regions now, and a new rule needs one of its own"
                 raise Rejected(f"service_id: {shown(service_id)} {text}")
-            raise Rejected(f"service_id: {await unknown_service(self._node.registry, service_id)}")
+            raise Rejected(f"service_id: {await self._unknown_service(call, service_id)}")
         return planner
+
+    async def _unknown_service(self, call: CallContext, service_id: str) -> str:
+        return await unknown_service(self._node.registry, service_id, self._traffic.read_scope(call))
 
     async def _unknown_groups(self, service_id: str, planner: Planner, names: Sequence[str]) -> list[TrafficWarning]:
         known = {key.name for key in (*planner.registered, *planner.current)}
@@ -304,14 +310,14 @@ class RuleService:
         rule = self._node.registry.management.routing.rules.get(ScopedName(canonical(service_id), canonical(name)))
         return None if rule is None or (rule.deleted and not deleted) else rule
 
-    async def _require(self, service_id: str, name: str) -> RouteRule:
+    async def _require(self, call: CallContext, service_id: str, name: str) -> RouteRule:
         rule = self._find(service_id, name)
         if rule is not None:
             return rule
         if names := [each.name for each in self.rules(canonical(service_id))]:
             similar = await suggestion(name, names)
         elif self._node.registry.whole_service(service_id) is None:
-            similar = f" {await unknown_service(self._node.registry, service_id)}"
+            similar = f" {await self._unknown_service(call, service_id)}"
         else:
             similar = ""
         raise Rejected(f"rule: {shown(service_id)} has no route rule named {shown(name)}.{similar}")

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from artemis import formats
 from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.read_limits import machines_in
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
@@ -24,6 +25,7 @@ from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.history import actor_suffix
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import slices
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import describe
 from artemis.api.service.traffic.edit_audit import audit_details
@@ -33,6 +35,7 @@ from artemis.api.service.traffic.sweeps import wait_for_sweep
 from artemis.api.service.validation import WriteValidator
 from artemis.api.service.writes.commit import commit, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput, Unavailable
 from artemis.machines import canonical_address
 from artemis.management.edits import Begin, Edit, End, Manage, PutGroup, PutLogical, RoutesAre
@@ -145,10 +148,10 @@ class TrafficService:
         async def effect() -> Effect:
             state = self._node.registry  # a snapshot may have replaced it
             if keeps_maintenance:
-                measured = await measure(state, self._filters, target, was_out=True, is_out=True)
+                measured = await measure(state, self._filters, target, self.read_scope(call), was_out=True, is_out=True)
                 text = f"The {describe(target)} is still out: it is in Consul's maintenance mode."
                 return replace(measured, warnings=[TrafficWarning("still-out", text)])
-            measured = await measure(state, self._filters, target, was_out=was_out, is_out=out)
+            measured = await measure(state, self._filters, target, self.read_scope(call), was_out=was_out, is_out=out)
             return replace(measured, warnings=bounded([*replaced, *measured.warnings]))
 
         if intent.dry_run or intent.strict:
@@ -287,13 +290,27 @@ class TrafficService:
         check_cost(command, self._node.registry.management)
         return await self._commit(call, command, request, expected)
 
-    def pull_outs(self, service_id: str) -> list[Operations]:
+    async def pull_outs(self, service_id: str, scope: ServiceScope | None) -> list[Operations]:
         """Targets out of traffic, oldest first. A canonical ``service_id`` selects those that can affect it."""
         registry = self._node.registry
         policy = registry.failover.policy_of(service_id)
         wanted = {"", service_id, *(f"{service_id}@{region}" for region in (policy.regions if policy else ()))}
         found = registry.management.out_of_traffic()
-        return [each for each in found if not service_id or canonical(each.target.service_id) in wanted]
+        selected = [each for each in found if not service_id or canonical(each.target.service_id) in wanted]
+        if scope is None or not selected:
+            return selected
+        machines = {machine async for _, machine in machines_in(registry, scope)}
+
+        def concerns_scope(target: Target) -> bool:
+            if target.kind == "server":
+                return canonical_address(target.name) in machines
+            return target.is_whole_zone or scope.covers(target.service_id)
+
+        return [each async for some in slices(selected) for each in some if concerns_scope(each.target)]
+
+    def read_scope(self, call: CallContext) -> ServiceScope | None:
+        """The services that a warning or an error may suggest to the caller."""
+        return self._authorizer.read_scope(call.principal)
 
     def home_regions(self) -> tuple[str, ...]:
         """The regions that a missing region matches."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 
+from artemis.api.service.access.read_limits import may_read, readable
 from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, total_weight
 from artemis.api.service.spelling import closest_name, suggestion
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import describe
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.machines import machine_of
 from artemis.management.model import Target, targets_of
@@ -16,23 +18,25 @@ from artemis.model import Instance, Record, canonical
 from artemis.registry import Registry
 
 
-async def explain_unmatched(registry: Registry, target: Target, *, pulling_out: bool) -> str:
-    """Say which part of ``target`` matches nothing, and name the nearest match."""
-    if not pulling_out and (similar := await _similar_pull_out(registry, target)):
+async def explain_unmatched(
+    registry: Registry, target: Target, scope: ServiceScope | None, *, pulling_out: bool
+) -> str:
+    """Say which part of ``target`` matches nothing, and name the nearest match in ``scope``."""
+    if not pulling_out and (similar := await _similar_pull_out(registry, target, scope)):
         return f"The {describe(target)} is neither registered nor pulled out. Did you mean {similar}?"
     if not target.service_id:
-        return await _explain(target, registry.frozen_services())
+        return await _explain(target, await readable(scope, registry.frozen_services()))
     view = registry.frozen_service(target.service_id)
     if view is None or not len(view):
-        return await unknown_service(registry, target.service_id)
+        return await unknown_service(registry, target.service_id, scope)
     return await _explain(target, [view])
 
 
-async def unknown_service(registry: Registry, service_id: str) -> str:
-    """Say that a service has no instances, and name the nearest match."""
+async def unknown_service(registry: Registry, service_id: str, scope: ServiceScope | None) -> str:
+    """Say that a service has no instances, and name the nearest match in ``scope``."""
     region = registry.reserved.region_of(canonical(service_id))
     views = registry.imports.frozen_services(region) if region else registry.frozen_services()
-    others = [each.service_id for each in views if has_instances(each)]
+    others = [each.service_id for each in await readable(scope, views) if has_instances(each)]
     return f"No service named {shown(service_id)} has instances.{await suggestion(service_id, others)}"
 
 
@@ -91,13 +95,17 @@ async def _records(views: Iterable[ServiceView]) -> AsyncIterator[Record]:
             await slicer.spend(2 * total_weight(chunk))
 
 
-async def _similar_pull_out(registry: Registry, target: Target) -> str | None:
+async def _similar_pull_out(registry: Registry, target: Target, scope: ServiceScope | None) -> str | None:
     """Describe the pull-out of the same kind that is spelled most like ``target``."""
 
     def path(each: Target) -> str:
         return "/".join(filter(None, (each.service_id, each.zone_id, each.name)))
 
-    standing = {path(each): each for each in registry.management.operations if each.kind == target.kind}
+    standing = {
+        path(each): each
+        for each in registry.management.operations
+        if each.kind == target.kind and may_read(scope, each.service_id)
+    }
     similar = await closest_name(path(target), standing)
     if similar is None:
         return None

@@ -19,13 +19,14 @@ from artemis.api.http.streaming import collect
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.selection import read_rule
+from artemis.api.protocols.common.warnings import warning_header
 from artemis.api.protocols.dialects import DataMap, Dialect
 from artemis.api.protocols.dialects.bodies import read_lookup, read_query, read_service, read_single_lookup
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.service.discovery.consistency import ReadResult
 from artemis.api.service.discovery.routing import NO_RULE
 from artemis.api.service.slicing import BATCH_BYTES, LIGHT_BATCH_SIZE, Slicer, slices
-from artemis.api.service.text import is_blank
+from artemis.api.service.text import is_blank, shown
 from artemis.api.service.work import HOLD_STEP_BYTES, hold
 from artemis.changes import Change, Compacted, wire_instance
 from artemis.model import canonical
@@ -63,7 +64,13 @@ class DiscoveryRoutes:
         if not body.service_ids:
             raise Refusal("bad-request", NO_CONFIGS)
         names = [name for name in body.service_ids if name is not None and not is_blank(name)]
-        read, found = await self._discovery.lookup(options, names, body.region_id, body.zone_id)
+        permitted = names
+        warnings: Sequence[tuple[bytes, bytes]] = ()
+        if len(names) > 1 and (denied := self._discovery.denied_among(options.principal, names)):
+            # Java clients refresh all their services in one lookup, so it fails only if they may read none of them.
+            permitted = [name for name in names if name not in denied] or names
+            warnings = [warning_header(f"{shown(min(denied))}: is shown as empty, because the token may not read it.")]
+        read, found = await self._discovery.lookup(options, permitted, body.region_id, body.zone_id)
         encoder = dialect.revised_service if options.instance_revisions else dialect.service
         if len(names) == 1 and found:  # the usual case; the general one would add a tenth to its cost
             service = found[names[0]]
@@ -87,8 +94,8 @@ class DiscoveryRoutes:
                 raise Refusal("bad-request", REPEATED)
         pieces = dialect.encode_services(fragments)
         if sum(map(len, fragments)) < BATCH_BYTES:
-            return read_response(read, b"".join(pieces))
-        return read_response(read, *pieces)
+            return read_response(read, b"".join(pieces), headers=warnings)
+        return read_response(read, *pieces, headers=warnings)
 
     async def service(self, request: DialectRequest) -> ApiResponse:
         """Look up the service that is named in the body or, with GET, by ``?serviceId=…``."""

@@ -129,7 +129,7 @@ class ManagementRoutes:
 
     async def _services(self, body: JsonObject, catalog: CatalogReads) -> Row:
         first, last = _range(body)
-        views = (await self._deps.layer.discovery.services_with_pulled_out())[first:last]
+        views = (await self._deps.layer.discovery.services_with_pulled_out(scope=None))[first:last]
         found = await join_batches(encoded_services(catalog, views, self._deps.layer.clock.offset_ms()))
         return {"services": EncodedRows(found), "version": self._deps.layer.clock.now_ms()}
 

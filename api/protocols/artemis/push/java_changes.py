@@ -4,6 +4,9 @@ Every node pushes each committed change to its own sessions, once and in order.
 
 A client that subscribes gets a reload, because its last lookup was earlier and maybe at another node. The new lookup
 contains all changes so far, and later ones are pushed.
+
+The protocol cannot refuse one subscription, and closing the socket would cost the client its others. So a service that
+the client may not read stays subscribed, and nothing is sent about it until the token permits it.
 """
 
 from __future__ import annotations
@@ -21,7 +24,10 @@ from artemis.api.load.limits import LimitReached
 from artemis.api.protocols.artemis.push.java_messages import change_message, read_subscription, reload_message
 from artemis.api.protocols.artemis.push.reloads import ReloadCause, ReloadQueue
 from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, PushSession, PushSessions, SessionEnd
+from artemis.api.service.access.guard import Grant
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.discovery.feed import Behind, Subscription
+from artemis.auth.scopes import ServiceScope
 from artemis.changes import Change, InstanceChange
 
 
@@ -84,10 +90,13 @@ class ServiceChangesSocket:
         reloads = ReloadQueue(self._deps.layer.catalog, self._messages.reload)
         with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "discovery") as session:
-                reading = session.read(partial(self._subscribe, subscription, reloads))
+                socket.grant.on_scope_change = partial(_reload_newly_permitted, subscription, reloads)
+                reading = session.read(partial(self._subscribe, socket.grant, subscription, reloads))
                 await session.run(reading, self._push(session, subscription, reloads), reloads.send_all(session))
 
-    async def _subscribe(self, subscription: Subscription, reloads: ReloadQueue, message: Message) -> SessionEnd | None:
+    async def _subscribe(
+        self, grant: Grant, subscription: Subscription, reloads: ReloadQueue, message: Message
+    ) -> SessionEnd | None:
         service_id = read_subscription(message["text"])
         if service_id is None:
             return None
@@ -99,7 +108,7 @@ class ServiceChangesSocket:
                 subscription.add((service_id,))
             except LimitReached as reached:  # another node may have room
                 return SessionEnd("subscriptions", WS_1013_TRY_AGAIN_LATER, reached.message)
-        if self._settings.reload_on_subscribe:
+        if self._settings.reload_on_subscribe and may_read(grant.read_scope, service_id):
             reloads.add(service_id, "subscribed")
         return None
 
@@ -112,14 +121,26 @@ class ServiceChangesSocket:
                 for service_id in subscription.services or ():
                     reloads.add(service_id, "behind")
             else:
-                for change in filter(self._messages.is_pushed, found.changes):
+                changes = found.changes
+                if (scope := session.socket.grant.read_scope) is not None:
+                    changes = tuple([change for change in changes if scope.covers(change.service_id)])
+                for change in filter(self._messages.is_pushed, changes):
                     message = self._messages.of(change)
                     if message:
-                        await session.send(message)
+                        await session.send(message, change.service_id)
                     else:
                         reloads.add(change.service_id, "too-large")
-                for service_id in self._messages.outdated_routes(found.changes):
+                for service_id in self._messages.outdated_routes(changes):
                     reloads.add(service_id, "canary")
+
+
+def _reload_newly_permitted(
+    subscription: Subscription, reloads: ReloadQueue, before: ServiceScope | None, after: ServiceScope | None
+) -> None:
+    """The client has missed the changes of these services, as if it had only just subscribed."""
+    for service_id in subscription.services or ():
+        if may_read(after, service_id) and not may_read(before, service_id):
+            reloads.add(service_id, "subscribed")
 
 
 class AllChangesSocket:

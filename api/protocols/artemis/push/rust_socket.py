@@ -9,9 +9,11 @@ from __future__ import annotations
 from itertools import groupby
 from typing import NoReturn
 
+from starlette.types import Message
+
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.sockets import ApiSocket
+from artemis.api.http.sockets import ApiSocket, text_frame
 from artemis.api.load.limits import LimitReached
 from artemis.api.protocols.artemis.push.rust_messages import (
     PONG,
@@ -23,8 +25,11 @@ from artemis.api.protocols.artemis.push.rust_messages import (
     service_change,
 )
 from artemis.api.protocols.artemis.push.sessions import PushSession, PushSessions
+from artemis.api.service.access.read_limits import may_read, require_reads
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
-from artemis.api.service.text import is_blank
+from artemis.api.service.errors import ReadDenied
+from artemis.api.service.text import is_blank, shown
+from artemis.auth.scopes import ServiceScope
 from artemis.changes import Change
 from artemis.model import canonical
 
@@ -45,12 +50,14 @@ class RustSocket:
         """Services of this session: canonical id -> as subscribed."""
         with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "rust") as session:
-                await session.run(
-                    session.read(lambda message: session.send(self._reply_to(message["text"], subscription, spelled))),
-                    self._push(session, subscription, spelled),
-                )
 
-    def _reply_to(self, text: str, subscription: Subscription, spelled: dict[str, str]) -> bytes:
+                async def reply(message: Message) -> None:
+                    await session.send(self._reply_to(socket, message["text"], subscription, spelled))
+
+                socket.grant.on_scope_change = lambda _, scope: _drop_forbidden(socket, subscription, spelled, scope)
+                await session.run(session.read(reply), self._push(session, subscription, spelled))
+
+    def _reply_to(self, socket: ApiSocket, text: str, subscription: Subscription, spelled: dict[str, str]) -> bytes:
         request = read_request(text)
         if isinstance(request, str):
             return error(request)
@@ -68,9 +75,10 @@ class RustSocket:
         if service_id not in spelled and len(spelled) >= self._subscriptions_max:
             return error(f"service_id: a connection can subscribe to at most {self._subscriptions_max} services")
         try:
+            require_reads(self._deps.layer.authorizer, socket.verify(), (service_id,))
             subscription.add((service_id,))
-        except LimitReached as reached:
-            return error(reached.message)
+        except (LimitReached, ReadDenied) as refusal:
+            return error(refusal.message)
         spelled[service_id] = request.service_id
         return acknowledgement("subscribed", request.service_id, subscription.revision)
 
@@ -89,7 +97,7 @@ class RustSocket:
         for service_id, as_subscribed in sorted(spelled.items()):
             self._sessions.reloads["behind"] += 1
             fragment = reload_fragment(service_id, self._deps.layer.clock.now_ms(), revision)
-            await session.send(service_change(as_subscribed, (fragment,)))
+            await session.send(service_change(as_subscribed, (fragment,)), service_id)
 
     async def _changes(self, session: PushSession, batch: ChangeBatch, spelled: dict[str, str]) -> None:
         one = self._deps.change_cache.one
@@ -101,7 +109,19 @@ class RustSocket:
                 if as_subscribed is None:
                     break  # unsubscribed since the batch was taken
                 part = changes[start : start + CHANGES_PER_MESSAGE]
-                await session.send(service_change(as_subscribed, [one(self._encoder, change) for change in part]))
+                fragments = [one(self._encoder, change) for change in part]
+                await session.send(service_change(as_subscribed, fragments), service_id)
 
     def _encode(self, change: Change) -> bytes:
         return change_fragment(change, self._deps.layer.clock.offset_ms())
+
+
+def _drop_forbidden(
+    socket: ApiSocket, subscription: Subscription, spelled: dict[str, str], scope: ServiceScope | None
+) -> None:
+    """End the subscriptions that the client's token no longer permits, and tell the client."""
+    forbidden = [service_id for service_id in spelled if not may_read(scope, service_id)]
+    subscription.remove(forbidden)
+    for service_id in forbidden:
+        text = f"unsubscribed from {shown(spelled.pop(service_id))}, which the token may no longer read"
+        socket.connection.push_frame(text_frame(error(text)))

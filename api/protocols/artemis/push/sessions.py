@@ -102,13 +102,13 @@ class PushSession:
             del message  # an idle session must not keep its last message in memory
         return end
 
-    async def send(self, text: bytes) -> None:
-        """Send a text message, subject to the work queue and to backpressure from the client."""
+    async def send(self, text: bytes, service_id: str | None = None) -> None:
+        """Send a text message, subject to the work queue and to backpressure. ``service_id``: what it is about."""
         self._messages += 1
         if self._messages % ITEMS_PER_STEP == 0 and self.kind in PUSHED_KINDS:
             await self._account.turn()
         await self.socket.wait_writable()
-        self.socket.write_frame(text_frame(text))
+        self.socket.write_frame(text_frame(text), service_id)
         self._sent[self.kind] += 1
 
     async def caught_up(self) -> None:

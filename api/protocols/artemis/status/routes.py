@@ -93,11 +93,12 @@ class StatusRoutes:
         """List the leases of instances without the ``java_registry`` mark or, if ``legacy``, of those with it."""
         body = await self._which_leases(request)
         dialect = select_dialect(request, body.naming)
+        scope = self._deps.layer.discovery.read_scope(request.principal, *body.service_ids)
         async with self._listing:
             reports = self._deps.layer.reports
             status, state = self._deps.node.status(), reports.summary()
             offset_ms = self._deps.layer.clock.offset_ms()
-            leases = await report(reports.leases(body.service_ids, legacy=legacy), dialect, offset_ms)
+            leases = await report(reports.leases(body.service_ids, scope, legacy=legacy), dialect, offset_ms)
             # The two client families use different names for the list.
             name = "leasesStatus" if dialect.strict else "leases"
             fields = {**safety(state), "leaseCount": leases.total, name: DataMap()}

@@ -1,0 +1,60 @@
+"""Applies the read limit of a token (``--read-service``).
+
+A request that names another service is refused before the state is read, so the response is the same whether or not
+that service exists. A list leaves other services out. Functions take the limit as a ``ServiceScope``, or None.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+
+from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.errors import PermissionDenied, ReadDenied
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, weight
+from artemis.auth.scopes import ServiceScope
+from artemis.catalog.services import ServiceView
+from artemis.machines import machine_of
+from artemis.model import InstanceKey
+from artemis.registry import Registry
+
+
+def may_read(scope: ServiceScope | None, service_id: str | None) -> bool:
+    """Whether a caller with this limit may read a service."""
+    return scope is None or scope.covers(service_id)
+
+
+async def readable(scope: ServiceScope | None, services: list[ServiceView]) -> list[ServiceView]:
+    """The frozen ``services`` that a caller with this limit may read."""
+    if scope is None:
+        return services
+    return [service async for some in slices(services) for service in some if scope.covers(service.service_id)]
+
+
+async def machines_in(registry: Registry, scope: ServiceScope) -> AsyncIterator[tuple[InstanceKey, str]]:
+    """Yield each instance of the local services in ``scope``, with the address of its machine."""
+    slicer = Slicer(MEDIUM_BATCH_SIZE)
+    for service in await readable(scope, registry.frozen_services()):
+        for record in service.all_records:
+            yield record.key, machine_of(record.instance)
+            await slicer.spend(weight(record))
+
+
+def require_reads(authorizer: Authorizer, principal: Principal | None, service_ids: Iterable[str]) -> None:
+    """Raise ``ReadDenied`` for the first service that ``principal`` may not read."""
+    if principal is None:
+        return
+    for service_id in service_ids:
+        try:
+            authorizer.require_read(principal, service_id)
+        except PermissionDenied as denial:
+            raise ReadDenied(denial.message, service_id) from None
+
+
+def has_narrowed(before: ServiceScope | None, after: ServiceScope | None) -> bool:
+    """Whether the limit ``after`` excludes a prefix or a service that ``before`` has."""
+    if after is None:
+        return False
+    if before is None:
+        return True
+    keeps_prefixes = all(prefix.startswith(after.prefixes) for prefix in before.prefixes)
+    return not (keeps_prefixes and all(map(after.covers, before.exact)))
