@@ -151,6 +151,14 @@ class Refused(ArtemisError):
         self.code = code
 
 
+class ServiceDenied(Refused):
+    """The token may not read ``service_id``. It may still read other services."""
+
+    def __init__(self, code: str, message: str, *, service_id: str) -> None:
+        super().__init__(code, message)
+        self.service_id = service_id
+
+
 class ConditionFailed(Refused):
     """The condition of a registration or of a key's write did not hold, and nothing was changed.
 

@@ -6,13 +6,14 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
+from urllib.parse import unquote
 
 import msgspec
 
 from artemis.client.connection import wire
 from artemis.client.connection.actions import HttpResponse
 from artemis.client.connection.wire import BaseResponse, RegistryResponse, WireFailedInstance, from_wire
-from artemis.client.errors import ConditionFailed, Refused
+from artemis.client.errors import ConditionFailed, Refused, ServiceDenied
 from artemis.client.results import (
     ImportStatus,
     InstanceVersion,
@@ -33,6 +34,7 @@ R = TypeVar("R", bound=BaseResponse | wire.SnakeResponse)
 
 RETRYABLE_CODES = frozenset({"service-unavailable", "rate-limited", "internal-service-error", "unknown"})
 """Error codes that are specific to one node. For any other code, every node would respond the same way."""
+DENIED_SERVICE = "x-artemis-denied-service"
 RETRYABLE_HTTP = frozenset({408, 425, 429})
 """HTTP status codes below 500 that are specific to one node."""
 AGE_UNKNOWN_MS = 9_007_199_254_740
@@ -149,6 +151,8 @@ def make_parser(
             status = response.response_status
             code = status.error_code or "unknown"
             if status.status == "fail" and not (empty_on_not_found and code == "data-not-found"):
+                if denied := raw.headers.get(DENIED_SERVICE):
+                    return ServiceDenied(code, status.message or "", service_id=unquote(denied))
                 return _classify_error_code(code, status.message or "")
             provenance = parse_provenance(raw, node)
             if status.status == "partial_fail":
@@ -251,6 +255,8 @@ def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
         return Retryable(f"HTTP {raw.status} {text}".rstrip())
     if raw.status in (400, 422):
         return _invalid_input(text or "not understood (HTTP 400)")
+    if denied := raw.headers.get(DENIED_SERVICE):
+        return ServiceDenied(f"http-{raw.status}", text, service_id=unquote(denied))
     return Refused(f"http-{raw.status}", text)
 
 

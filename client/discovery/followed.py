@@ -98,7 +98,7 @@ class FollowedServices:
                 await runtime.run_file_io(partial(self._disk_cache.load, cached, runtime.clock()))
             if self._cache.last_error is None:
                 await self._read(self._cache.read_request([cached]))
-            if cached.revision is None:
+            if cached.revision is None and cached.denial is None:
                 await self._read(self._cache.read_request([cached], "stale"))
             cached.is_initialized = True
         finally:

@@ -6,6 +6,8 @@ new, after an outage, and when the missed changes have been compacted.
 
 Another cluster id, or a revision below the cached one, means that the registry was rebuilt or restored. Cached
 instances are then kept for a grace period, in which their owners register again.
+
+A service that the token may not read is left out of the shared requests, which it would fail, and is retried alone.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from artemis.client.connection.responses import Compacted, WatchResult
 from artemis.client.discovery.balancer import Balancer, RouteBalancer
 from artemis.client.discovery.calls import ServiceCalls
 from artemis.client.discovery.outliers import FailureTracker
-from artemis.client.errors import Refused
+from artemis.client.errors import Refused, ServiceDenied
 from artemis.client.results import Consistency, RoutedGroup, Service, Services, WatchChanges, WatchedChange
 from artemis.client.runtime.base import Event
 from artemis.errors import InvalidInput
@@ -34,6 +36,8 @@ FOLLOWED_SERVICES_MAX = 1_000
 """Matches the number of services that nodes accept in one watch."""
 REBUILD_GRACE_S = 60.0
 """How long cached instances outlive a registry's data loss: three default TTLs."""
+DENIED_RETRY_S = 30.0
+"""Interval of the reads of a service that the token may not read. An operator may permit it at any time."""
 FIRST_WAIT_S = 1.0
 """Duration of the first long poll. Each further poll doubles it, up to ``WAIT_S``."""
 
@@ -61,6 +65,8 @@ class CachedService:
         """When the next full read is due."""
         self.rechecked_at = -math.inf
         """When it was last read because calls to all its instances had failed."""
+        self.denial: str | None = None
+        """Why the token may not read the service, until a read succeeds."""
         self.failures = FailureTracker()
         self.is_initialized = False
         """True after the first attempt to read the service, even if it failed."""
@@ -121,6 +127,7 @@ class CachedService:
             # An idle child's cache and the rebuild may both be days old, so its instances are only a last resort.
             if not self._is_inherited or not found:
                 self._grace_ends_at = now + REBUILD_GRACE_S
+        self.denial = None
         self._is_inherited = False
         self.note_cluster(cluster_id)
         self.read_at = math.inf
@@ -227,22 +234,32 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
 
     def is_served_by(self, request: CacheRequest, now: float) -> bool:
         """Whether the stream that ``request`` has opened is all it takes to keep every service current."""
-        has_all = len(request.services) == len(self._services)
-        return has_all and not request.call.has_moved and all(cached.read_at > now for cached in request.services)
+        for cached in self._services.values():
+            if cached.read_at <= now or (cached not in request.services and cached.denial is None):
+                return False
+        return not request.call.has_moved
+
+    def _permitted(self) -> list[CachedService]:
+        return [cached for cached in self._services.values() if cached.denial is None]
 
     def _invalidate_all(self, now: float) -> None:
-        """Schedule a full read of every service."""
-        for cached in self._services.values():
+        """Schedule a full read of every service that the token may read."""
+        for cached in self._permitted():
             cached.read_at = min(cached.read_at, now)
 
     def next_request(self, now: float) -> CacheRequest:
         self.postpone(now, REQUEST_INTERVAL_S_MIN)
-        services = tuple(self._services.values())
+        services = self._permitted()
         unread = [cached for cached in services if cached.read_at <= now]
         if unread:
             unknown = [cached for cached in unread if cached.revision is None]
             self._last_read_was_stale = self.last_error is not None and bool(unknown) and not self._last_read_was_stale
             return self.read_request(unknown, "stale") if self._last_read_was_stale else self.read_request(unread)
+        if denied := [cached for cached in self._services.values() if cached.denial is not None]:
+            first = min(denied, key=lambda cached: cached.read_at)
+            if first.read_at <= now or not services:
+                first.read_at = now + DENIED_RETRY_S
+                return self.read_request([first])
         since = min(cached.revision or 0 for cached in services)
         wait_ms = max(1, int(self._wait_s * 1000))
         call = self._calls.poll([cached.name for cached in services], since, wait_ms, reloads=True)
@@ -317,6 +334,16 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         return self.on_response(request, result, now)
 
     def on_error(self, request: CacheRequest, error: Exception, now: float) -> bool:
+        if isinstance(error, ServiceDenied) and (cached := self._services.get(canonical(error.service_id))):
+            if cached.denial is None:
+                logger.warning("service %r is not kept up to date: %s", cached.service_id, error)
+            cached.denial = str(error)
+            cached.read_at = now + DENIED_RETRY_S
+            if self._permitted():
+                return False
+            self.last_error = None  # a node has responded, so the next service that is followed is read at once
+            self.postpone(now, self._calls.factory.pause_s())
+            return True
         # Nodes before 0.5.0 send no cluster id, and may have lost their data and reached the cached revision again.
         self._invalidate_all(now)
         if request.is_poll and isinstance(error, Refused | InvalidInput):

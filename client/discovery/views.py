@@ -81,7 +81,7 @@ class ServiceView:
     @property
     def stale(self) -> bool:
         """True while the instances cannot be updated, as in an outage, and are the last known ones."""
-        return self._follower.is_stale(self.age_s)
+        return self._follower.is_stale(self.age_s) or self._service.denial is not None
 
     def pick(
         self, *, prefer_zone: str | None = None, strategy: Strategy = "round-robin", rule: str | None = CANARY
@@ -138,6 +138,8 @@ class ServiceView:
 
     def _explain_no_instance(self) -> str:
         service = self._service
+        if service.denial is not None:
+            return f"service {service.service_id!r} cannot be read: {service.denial}"
         if service.revision is None:
             why = self._cache.last_error or "no node has responded yet"
             return f"nothing is known of service {service.service_id!r}: {why}"
