@@ -282,6 +282,7 @@ def _parts(
             reloader.deployment.children.append(dns.child)
             metrics.register(CallbackCollector(dns_metrics, dns))
             tasks.append(asyncio.ensure_future(dns.run()))
+        reloader.deployment.member_queries = node.queries
         app = create_app(
             node,
             config.http,

@@ -121,3 +121,5 @@ REVISION_IN_TOMBSTONE: Final = 9
 """A tombstone has the revision of its removal."""
 PINGS: Final = 9
 """Members send ``Ping``, ``Pong`` and ``Chosen``. Older versions close a connection that carries one of them."""
+QUERIES: Final = 9
+"""Members send ``Query`` and ``QueryReply``. Older versions close a connection that carries one of them."""

@@ -6,6 +6,7 @@ others it is checked here.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from artemis.consensus.bootstrap import Bootstrap
@@ -37,6 +38,8 @@ from artemis.consensus.messages import (
     Pong,
     PreVoteGranted,
     PreVoteRequest,
+    Query,
+    QueryReply,
     ReadIndexReply,
     ReadIndexRequest,
     ReadProbe,
@@ -95,6 +98,7 @@ class MessageDispatcher:
     joins: Joins
     reachability: Reachability
     response_times: ResponseTimes
+    on_query: Callable[[str, Query | QueryReply], None] | None = None
 
     def receive(self, peer: str, message: Message) -> None:
         """Handle one message from an authenticated peer.
@@ -174,6 +178,8 @@ class MessageDispatcher:
                 self.bootstrap.on_rejoin_index(peer, message)
             case StateDigest():
                 self._report(peer, message)
+            case Query() | QueryReply() if self.on_query is not None:
+                self.on_query(peer, message)
 
     def _report(self, peer: str, report: StateDigest) -> None:
         self.digests.on_report(peer, report)

@@ -28,7 +28,7 @@ from artemis.consensus.joins import Joins
 from artemis.consensus.leadership import Leadership
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.membership import Membership
-from artemis.consensus.messages import Message
+from artemis.consensus.messages import Message, Query, QueryReply
 from artemis.consensus.pace import Pace
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft import syncobj
@@ -573,6 +573,10 @@ class Engine:
     def on_message(self, peer: str, message: Message) -> None:
         """Dispatch a message. ``on_read_finished`` does the work that it leaves."""
         self._guarded(self._dispatcher.receive, peer, message)
+
+    def on_query(self, listener: Callable[[str, Query | QueryReply], None]) -> None:
+        """Pass the messages of ``queries`` to ``listener``, which must not raise or block."""
+        self._dispatcher.on_query = listener
 
     def on_read_finished(self) -> None:
         """Act on the messages of one read, and then do the periodic work that would soon wake this process."""

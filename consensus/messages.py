@@ -328,6 +328,20 @@ class Missed(msgspec.Struct, frozen=True, array_like=True, tag=34):
     evidence: Evidence
 
 
+class Query(msgspec.Struct, frozen=True, array_like=True, tag=35):
+    """A request to the receiver's API layer (``queries``). Sent only to members that support log format 9."""
+
+    number: int
+    payload: bytes
+
+
+class QueryReply(msgspec.Struct, frozen=True, array_like=True, tag=36):
+    """The reply to the ``Query`` with this ``number``. ``payload`` is None if the sender could not serve it."""
+
+    number: int
+    payload: bytes | None
+
+
 Message = (
     AppendEntries
     | AppendReply
@@ -360,6 +374,8 @@ Message = (
     | Pong
     | Chosen
     | Missed
+    | Query
+    | QueryReply
 )
 
 DEPTH_MAX = 64

@@ -14,6 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from artemis.auth.actor import Actor
+from artemis import formats
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
 from artemis.consensus.engine import Engine
@@ -21,6 +22,7 @@ from artemis.consensus.environment import Environment
 from artemis.consensus.leadership import TRANSFER_TIMEOUT_MS
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.messages import MemberLoad
+from artemis.consensus.queries import MemberQueries
 from artemis.consensus.settings import Limits, StartPolicy, Timing
 from artemis.consensus.status import DurationHistogram, MemberList, NodeStatus, ServingStatus
 from artemis.consensus.storage.disk import FileDisk, ThreadDiskQueue
@@ -239,6 +241,11 @@ class Node(RegistryNode):
         self._verifying: asyncio.TimerHandle | None = None
         self._unannounced: dict[type[ClusterSetting], ClusterSetting] = {}
         """Cluster-wide settings that the ``_announcing`` task is storing."""
+        self.queries = MemberQueries(engine.outbox.send, self._can_query)
+        engine.on_query(self.queries.on_message)
+
+    def _can_query(self, peer: str) -> bool:
+        return peer in self._engine.outbox.links_up and self._engine.digests.supports(peer, formats.QUERIES)
 
     @classmethod
     async def start(cls, config: NodeConfig, *, on_fatal: Callable[[str], None]) -> Node:
@@ -350,6 +357,7 @@ class Node(RegistryNode):
 
     async def close(self) -> None:
         """Transfer leadership, fail pending requests, and close files and connections."""
+        self.queries.close()
         if self._announcing is not None:
             self._announcing.cancel()
         transferred: asyncio.Future[None] = self._loop.create_future()

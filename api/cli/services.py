@@ -231,19 +231,28 @@ def _fields(row: Row) -> Iterator[str]:
 
 @click.command(cls=CliCommand, short_help="List the clients that watch for changes.")
 @click.argument("service", default="", shell_complete=service_names)
-def listeners(service: str) -> None:
+@click.option("--all-members", is_flag=True, help="List the clients of all members. Requires version 0.6.0.")
+def listeners(service: str, all_members: bool) -> None:
     """List the clients that watch SERVICE, or any service, on each node in --server.
 
     BEHIND is the number of changes that a client has not received yet. Each xDS stream counts as a client.
+    Clients that only make lookups are not counted.
 
     Example: artemis listeners orders --server http://10.0.0.2:8080
     """
     header = ["ADDRESS", "SERVICES", "BEHIND"]
-    if len(servers()) == 1:
+    if all_members:
+        result = read("status/listeners", service=service or None, members="all")
+        header.append("NODE")
+    elif len(servers()) == 1:
         result = read("status/listeners", service=service or None)
     else:
         result = _listeners_of_all_servers(service)
         header.append("NODE")
+    for field in ("token", "subject"):
+        # Only on request: scripts read the columns of the list without the flag.
+        if all_members and any(field in each for each in result["listeners"]):
+            header.append(field.upper())
     if any("client_id" in each for each in result["listeners"]):
         header.append("XDS CLIENT")
     rows = []
@@ -252,7 +261,9 @@ def listeners(service: str) -> None:
             "ADDRESS": each.get("address"),
             "SERVICES": _watched(each),
             "BEHIND": each["behind"],
-            "NODE": each.get("url"),
+            "NODE": each.get("node_id") or each.get("url"),
+            "TOKEN": each.get("token"),
+            "SUBJECT": each.get("subject"),
         }
         if "client_id" in each:
             cells["XDS CLIENT"] = f"{each['client_id']} ({each['user_agent']})"
@@ -260,6 +271,8 @@ def listeners(service: str) -> None:
     show(result, table(header, *rows))
     if result["truncated"]:
         hint(f"These are {len(rows)} of {result['count']} clients.")
+    if missing := result.get("missing_members"):
+        hint(printable(f"The clients of {', '.join(missing)} are missing: no response, or a version before 0.6.0."))
 
 
 def _listeners_of_all_servers(service: str) -> dict[str, Any]:

@@ -232,11 +232,11 @@ async def members(_api: ApiClient, _: QueryParams) -> PageContent:
 
 
 async def listeners(api: ApiClient, query: QueryParams) -> PageContent:
-    """The clients that watch for changes."""
+    """The clients that watch for changes, at all members."""
     service = query.get("service", "").strip() or None
-    found = await api.read("status/listeners", service=service)
-    command = command_line("listeners", service or "")
-    return PageContent({"found": found}, command, build_url("status/listeners", service=service))
+    found = await api.read("status/listeners", service=service, members="all")
+    command = command_line("listeners", service or "", options=["--all-members"])
+    return PageContent({"found": found}, command, build_url("status/listeners", service=service, members="all"))
 
 
 PAGES: Mapping[str, Page] = {

@@ -107,6 +107,10 @@ class Listeners(Struct):
     count: int
     listeners: list[Listener]
     truncated: Truncated
+    missing_members: Annotated[
+        list[str] | None,
+        Meta(description="With `members=all`: those that did not respond, or run a version before 0.6.0."),
+    ] = None
 
 
 class ClusterMember(Struct, kw_only=True):

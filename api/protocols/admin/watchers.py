@@ -1,13 +1,21 @@
-"""``GET …/api/status/listeners``: who watches which services, and how far behind they are."""
+"""``GET …/api/status/listeners``: who watches which services, and how far behind they are.
+
+It lists the watchers of the responding node or, with ``members=all``, those of every member that responds.
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from ipaddress import IPv6Address, IPv6Network, ip_address
-from itertools import islice
+from itertools import chain, islice, zip_longest
+
+import msgspec
 
 from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.options import read_parameters
 from artemis.api.http.responses import ApiResponse
+from artemis.api.load.processes import CALL_SECONDS
 from artemis.api.load.queue import Client
 from artemis.api.protocols.admin.schemas import Listeners
 from artemis.api.protocols.common.bodies import to_fields
@@ -15,24 +23,84 @@ from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.common.watchers import ROWS_MAX, SERVICES_SHOWN, Listener
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.text import shown
+from artemis.consensus.queries import PAYLOAD_BYTES_MAX, TIMEOUT_SECONDS
+from artemis.errors import Unavailable
 from artemis.model import canonical
+
+ROWS_BYTES_MAX = PAYLOAD_BYTES_MAX - 1024
+
+
+class ListWatchers(msgspec.Struct, tag=True):
+    """The query to another member. Its reply is ``Listeners``."""
+
+    service_id: str
 
 
 class WatcherList:
-    """Lists the watchers of all processes of a node."""
+    """Lists the watchers of all processes of a node, or of all members."""
 
     def __init__(self, deps: Dependencies, deployment: Deployment) -> None:
         self._deployment = deployment
         self._deps = deps
         self._list_all = deps.processes.in_all("watchers", self._list)
         self._list_xds = deps.processes.in_consensus("xds-watchers", self._ask_xds_process)
+        timeout_s = CALL_SECONDS + 2 * TIMEOUT_SECONDS
+        self._list_cluster = deps.processes.in_consensus("cluster-watchers", self._of_all_members, timeout_s)
+        if deployment.member_queries is not None:
+            deployment.member_queries.handler = self._reply_to_member
 
     async def get(self, request: DialectRequest) -> ApiResponse:
         """List the first watchers of ``service``, or of any. Raises ``HTTPException`` for unknown parameters."""
-        wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
+        given = read_parameters(request.query, ("service", "members", "consistency"))
+        wanted = canonical(given.get("service"))
+        if "members" not in given:
+            found = await self._of_node(wanted)
+        elif given["members"] == "all":
+            found = await self._list_cluster(wanted)
+        else:
+            raise bad_request(f"members: must be all, not {shown(given['members'])}")
+        return respond(self._deps.node, request, to_fields(found))
+
+    async def _of_node(self, wanted: str) -> Listeners:
         found = [*await self._list_all(wanted), await self._list_xds(wanted)]
         count, rows = sum(count for count, _ in found), [row for _, rows in found for row in rows][:ROWS_MAX]
-        return respond(self._deps.node, request, to_fields(Listeners(count, rows, truncated=count > len(rows))))
+        return Listeners(count, rows, truncated=count > len(rows))
+
+    async def _of_all_members(self, wanted: str) -> Listeners:
+        status = self._deps.node.status()
+        peers = sorted(peer.node_id for peer in status.peers)
+        by_member: dict[str, Listeners] = {}
+        if peers and (queries := self._deployment.member_queries) is not None:
+            replies = await queries.ask(peers, msgspec.msgpack.encode(ListWatchers(wanted)))
+            for peer, reply in replies.items():
+                with suppress(msgspec.DecodeError):  # the member is then reported as missing
+                    by_member[peer] = msgspec.msgpack.decode(reply, type=Listeners)
+        by_member[status.node_id] = await self._of_node(wanted)
+
+        for node_id, found in by_member.items():
+            for row in found.listeners:
+                row.node_id = node_id
+        # Take rows from the members in turn, so that a truncated list has some of each.
+        in_turn = chain.from_iterable(zip_longest(*[found.listeners for found in by_member.values()]))
+        rows = sorted(islice(filter(None, in_turn), ROWS_MAX), key=lambda row: (row.token or "", row.node_id))
+        count = sum(found.count for found in by_member.values())
+        return Listeners(count, rows, count > len(rows), [peer for peer in peers if peer not in by_member])
+
+    async def _reply_to_member(self, payload: bytes) -> bytes:
+        try:
+            query = msgspec.msgpack.decode(payload, type=ListWatchers)
+        except msgspec.DecodeError:
+            raise Unavailable("this version does not know the query", definite=True) from None
+        found = await self._of_node(query.service_id)
+        rows: list[Listener] = []
+        size = 0
+        for row in found.listeners:
+            size += len(msgspec.msgpack.encode(row))
+            if size > ROWS_BYTES_MAX:
+                break
+            rows.append(row)
+        return msgspec.msgpack.encode(Listeners(found.count, rows, truncated=found.count > len(rows)))
 
     async def _ask_xds_process(self, wanted: str) -> tuple[int, list[Listener]]:
         if self._deployment.xds_watchers is None:
@@ -57,6 +125,7 @@ class WatcherList:
                         behind=max(0, revision - watcher.revision),
                     )
                 )
+                rows[-1].set_actor(watcher.actor)
         return count, rows
 
 

@@ -20,6 +20,7 @@ from artemis.api.service.checks.targets import CheckTarget
 from artemis.api.service.identity.findings import issuer_findings, token_findings
 from artemis.api.service.regions.links import Links
 from artemis.api.service.reports.health import HealthFinding
+from artemis.consensus.queries import MemberQueries
 
 XDS_HEADER = "x-artemis-xds"
 """In the responses of ``/readyz``: ``on`` if the node has an xDS process, otherwise ``off``."""
@@ -52,6 +53,8 @@ class Deployment:
     """The job that follows other regions."""
     xds_watchers: Callable[[str], Awaitable[tuple[int, list[Listener]]]] | None = None
     """Counts and lists the xDS streams that follow a service."""
+    member_queries: MemberQueries | None = None
+    """Reaches the other members. Only the consensus process has it."""
 
     def findings(self, deps: Dependencies, *, services: bool = True) -> list[HealthFinding]:
         """Return everything that needs an operator, as far as this node knows. ``services``: include lost ones."""

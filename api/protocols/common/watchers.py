@@ -6,6 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from artemis.auth.actor import Actor
+
 ROWS_MAX = 1_000
 SERVICES_SHOWN = 20
 
@@ -20,3 +22,11 @@ class Listener(Struct, kw_only=True):
     protocol: Annotated[str | None, Meta(description="`xds` for an xDS stream. Absent for HTTP.")] = None
     client_id: Annotated[str | None, Meta(description="The node id that an xDS client has sent.")] = None
     user_agent: Annotated[str | None, Meta(description="The library and version of an xDS client.")] = None
+    token: Annotated[str | None, Meta(description="The name of its token.")] = None
+    subject: Annotated[str | None, Meta(description="The subject of its JWT.")] = None
+    node_id: Annotated[str | None, Meta(description="Its member. Only with `members=all`.")] = None
+
+    def set_actor(self, actor: Actor | None) -> None:
+        if actor is not None:
+            self.token = actor.token
+            self.subject = actor.subject

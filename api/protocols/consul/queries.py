@@ -258,7 +258,9 @@ class Queries:
         """
         regions = () if region is None else (region,)
         client = self._deps.resources.client_of(request.scope)
-        with self._deps.layer.feed.subscribe(None, services, client, hidden=True, regions=regions) as subscription:
+        with self._deps.layer.feed.subscribe(
+            None, services, client, hidden=True, regions=regions, actor=request.grant.actor
+        ) as subscription:
             if nodes is not None:
                 subscription.interrupt_on_nodes(nodes)
             return bool(getattr(await next_changes(subscription, request, wait_ms), "changes", True))

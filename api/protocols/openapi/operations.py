@@ -626,10 +626,11 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "listListeners",
             "List watchers",
-            "Watches, long polls and WebSockets at the responding node: those of `service`, or all.",
+            "Watches, long polls and WebSockets at the responding node: those of `service`, or all. "
+            "Clients that only make lookups are not counted.",
             response_of(admin.Listeners),
             {"count": 0, "listeners": [], "truncated": False},
-            ("service",),
+            ("service", "members"),
         ),
         DocumentedOperation(
             "listTokens",

@@ -14,6 +14,7 @@ from artemis.api.http.sockets import text_frame
 from artemis.api.protocols.common.selection import FROM_WITH_SERVICES
 from artemis.api.protocols.dialects import Dialect, DialectPolicy, in_pieces
 from artemis.api.protocols.dialects.snake import SNAKE
+from artemis.api.service.access.guard import Grant
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
 from artemis.api.service.discovery.watches import NOW, Since
@@ -106,7 +107,7 @@ def read_naming(value: object, dialects: DialectPolicy) -> Dialect:
 
 
 def subscribe(
-    deps: Dependencies, scope: Scope, since: int, params: WatchParams
+    deps: Dependencies, scope: Scope, grant: Grant, since: int, params: WatchParams
 ) -> AbstractContextManager[Subscription]:
     """Open the watch of a request or WebSocket. Raises ``InvalidInput`` for a region that is not imported.
 
@@ -114,7 +115,9 @@ def subscribe(
     """
     client, reloads = deps.resources.client_of(scope), RELOADS in scope["headers"]
     regions = deps.layer.imports.require("from", params.regions) if params.regions else ()
-    return deps.layer.watches.subscribe(since, params.services, client, reloads=reloads, regions=regions)
+    return deps.layer.watches.subscribe(
+        since, params.services, client, reloads=reloads, regions=regions, actor=grant.actor
+    )
 
 
 class BatchEncoder:

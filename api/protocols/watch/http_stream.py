@@ -124,7 +124,9 @@ class WatchStream(ApiResponse):
                 gone.add_done_callback(interrupt)
                 await _send_line(send, self._first_line)
                 self._first_line = b""
-                with subscribe(self._deps, self._request.scope, self.revision, self._params) as subscription:
+                with subscribe(
+                    self._deps, self._request.scope, self._grant, self.revision, self._params
+                ) as subscription:
                     return await self._send_changes(subscription, send) + b"\n"
         except TimeoutError:
             return b""

@@ -59,7 +59,7 @@ class WatchPoll:
             bookmark_s = None  # the lines of a stream have no headers, which would tell the age of imports
         level: Consistency = "linearizable" if params.since == NOW else "session"
         since = await self._watches.wait_for_revision(params.since, options.deadline)
-        with subscribe(self._deps, request.scope, since, params) as subscription:
+        with subscribe(self._deps, request.scope, request.grant, since, params) as subscription:
             batch = await next_changes(subscription, request, wait_ms if bookmark_s is None else 0)
         if isinstance(batch, Behind):
             return self._compacted(request.dialect, batch, level)

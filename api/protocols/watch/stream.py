@@ -89,7 +89,7 @@ class WatchSocket:
             socket.verify()
             socket.grant.follow(params.services)
             since = await self._watches.wait_for_revision(params.since, self._deps.options.default_deadline)
-            with subscribe(self._deps, socket.scope, since, params) as subscription:
+            with subscribe(self._deps, socket.scope, socket.grant, since, params) as subscription:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
             socket.connection.fail(WS_1013_TRY_AGAIN_LATER, exc.message)

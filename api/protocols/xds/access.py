@@ -40,8 +40,9 @@ class StreamGrants:
         grant = self._grants[stream.stream_id] = Grant(self._guard.authorizer, XDS, credentials, XDS.name, principal)
         self._guard.monitor(grant, partial(self._deny, stream.stream_id))
         stream_id = stream.stream_id
-        grant.on_scope_change = lambda _, scope: self._send(Admit(stream_id, scope))
-        self._send(Admit(stream_id, grant.read_scope))
+        actor = grant.actor
+        grant.on_scope_change = lambda _, scope: self._send(Admit(stream_id, scope, actor))
+        self._send(Admit(stream_id, grant.read_scope, actor))
 
     def close(self, stream_id: int) -> None:
         if (grant := self._grants.pop(stream_id, None)) is not None:

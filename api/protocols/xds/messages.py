@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from artemis.api.protocols.common.watchers import Listener
+from artemis.auth.actor import Actor
 from artemis.auth.scopes import ServiceScope
 
 ALL_SERVICES = "*"
@@ -103,6 +104,7 @@ class Admit(msgspec.Struct, frozen=True, tag=True):
     stream_id: int
     scope: ServiceScope | None = None
     """The services that the stream may read; None for all."""
+    actor: Actor | None = None
 
 
 class Deny(msgspec.Struct, frozen=True, tag=True):

@@ -110,6 +110,7 @@ class AggregatedDiscovery:
         if isinstance(decision, Deny):
             stream.fail(decision.status, decision.message)
         else:
+            stream.actor = decision.actor
             stream.admit(decision.scope)
 
     def on_update(self, update: Update) -> None:

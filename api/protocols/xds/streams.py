@@ -34,6 +34,7 @@ from artemis.api.protocols.xds.names import selectors_of
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
 from artemis.api.protocols.xds.service_config import parse_service_config
 from artemis.api.service.text import shown
+from artemis.auth.actor import Actor
 from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput
 from artemis.model import canonical
@@ -189,6 +190,7 @@ class Stream:
         self.address = address
         self.node_id = ""
         """What the client calls itself."""
+        self.actor: Actor | None = None
         self.scope: ServiceScope | None = None
         """The services that the client may read; None for all."""
         self.error: StreamError | None = None
@@ -262,6 +264,7 @@ class Stream:
             names = self._names.get(ENDPOINTS, ())
             row.services = sorted(map(canonical, islice(names, SERVICES_SHOWN)))
             row.service_count = len(names)
+        row.set_actor(self.actor)
         return row
 
     def on_request(self, request: DiscoveryRequest) -> None:

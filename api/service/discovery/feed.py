@@ -27,6 +27,7 @@ from artemis.api.load.queue import Account, Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
 from artemis.api.service.waiters import TIMER_SECONDS, SharedTimers, WaiterIndex
+from artemis.auth.actor import Actor
 from artemis.changes import ALL_SOURCES, IMPORTED, LOCAL, Change, Compacted, Sources
 from artemis.model import Source
 from artemis.region_ids import suffix_of
@@ -170,6 +171,7 @@ class ChangeFeed:
         hidden: bool = False,
         sources: Sources = LOCAL,
         regions: Sequence[str] = (),
+        actor: Actor | None = None,
     ) -> Subscription:
         """Subscribe to the changes of ``services`` (canonical ids; None: all) after revision ``since`` (None: now).
 
@@ -183,6 +185,7 @@ class ChangeFeed:
         subscription = Subscription(
             self, position, selected, client, reloads=reloads, hidden=hidden, sources=sources, regions=regions
         )
+        subscription.actor = actor
         self.subscribers[subscription] = None
         if hidden:
             self._with_hidden += 1
@@ -346,6 +349,7 @@ class Subscription:
         "_timer_at",
         "_wait_s",
         "_waiter",
+        "actor",
         "client",
         "hidden",
         "is_internal",
@@ -367,6 +371,8 @@ class Subscription:
     ) -> None:
         feed._memory.acquire(client, _size_of(services))
         self.client = client
+        self.actor: Actor | None = None
+        """Who has subscribed, for the list of watchers."""
         self._feed = feed
         self._position = position
         self._reloads = reloads

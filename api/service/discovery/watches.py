@@ -16,6 +16,7 @@ from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.consistency import require_ready
 from artemis.api.service.discovery.feed import ChangeBatch, ChangeFeed, Subscription
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.actor import Actor
 from artemis.errors import Unavailable
 
 NOW: Literal["now"] = "now"
@@ -68,10 +69,19 @@ class WatchService:
 
     @contextmanager
     def subscribe(
-        self, since: int, services: frozenset[str] | None, client: Client, *, reloads: bool, regions: Sequence[str] = ()
+        self,
+        since: int,
+        services: frozenset[str] | None,
+        client: Client,
+        *,
+        reloads: bool,
+        regions: Sequence[str] = (),
+        actor: Actor | None = None,
     ) -> Iterator[Subscription]:
         """Open a watch. The arguments and errors are those of ``ChangeFeed.subscribe``."""
-        with self._feed.subscribe(since, services, client, reloads=reloads, regions=regions) as subscription:
+        with self._feed.subscribe(
+            since, services, client, reloads=reloads, regions=regions, actor=actor
+        ) as subscription:
             self._open.add(subscription)
             try:
                 yield subscription

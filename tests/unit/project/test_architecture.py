@@ -106,7 +106,7 @@ LAYERS = {
     ),
     CONSENSUS: (
         "node",
-        "engine",
+        "engine queries",
         "readiness",
         "dispatch applier",
         "member_changes joins",

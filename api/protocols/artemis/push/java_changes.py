@@ -88,7 +88,9 @@ class ServiceChangesSocket:
 
     async def __call__(self, socket: ApiSocket) -> None:
         reloads = ReloadQueue(self._deps.layer.catalog, self._messages.reload)
-        with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
+        with self._deps.layer.feed.subscribe(
+            services=(), client=socket.client_key, actor=socket.grant.actor
+        ) as subscription:
             async with self._sessions.accept(socket, "discovery") as session:
                 socket.grant.on_scope_change = partial(_reload_newly_permitted, subscription, reloads)
                 reading = session.read(partial(self._subscribe, socket.grant, subscription, reloads))
@@ -155,7 +157,7 @@ class AllChangesSocket:
         self._messages = messages
 
     async def __call__(self, socket: ApiSocket) -> None:
-        with self._deps.layer.feed.subscribe() as subscription:
+        with self._deps.layer.feed.subscribe(actor=socket.grant.actor) as subscription:
             async with self._sessions.accept(socket, "discoveries") as session:
                 await session.run(session.read(self._ignore), self._push(session, subscription))
 

@@ -48,7 +48,9 @@ class RustSocket:
     async def __call__(self, socket: ApiSocket) -> None:
         spelled: dict[str, str] = {}
         """Services of this session: canonical id -> as subscribed."""
-        with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
+        with self._deps.layer.feed.subscribe(
+            services=(), client=socket.client_key, actor=socket.grant.actor
+        ) as subscription:
             async with self._sessions.accept(socket, "rust") as session:
 
                 async def reply(message: Message) -> None:
