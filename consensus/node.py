@@ -13,8 +13,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from artemis.auth.actor import Actor
 from artemis import formats
+from artemis.auth.actor import Actor
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
 from artemis.consensus.engine import Engine

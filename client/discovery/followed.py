@@ -65,6 +65,8 @@ class FollowedServices:
         """Read all services now, through the ``connection`` of another client."""
         calls = ServiceCalls(connection.factory, None, None)
         for cached in self._cache.services():
+            if cached.denial is not None:
+                continue
             read = await connection.call(calls.lookup(cached.service_id, "linearizable", None))
             with self._runtime.lock:
                 cached.apply_read(read, read.revision or 0, None, self._runtime.clock())

@@ -225,6 +225,28 @@ def test_watchers_of_all_workers_get_changes_and_share_one_limit(
             each.read_until(b"watched")
 
 
+def test_each_member_lists_the_watchers_of_all_and_names_a_silent_one(cluster: Cluster, service: str) -> None:
+    path = f"/api/watch?services={service}&since=now"
+    listing = f"/api/status/listeners?service={service}"
+
+    def listed(node: str) -> tuple[list[tuple[str, str | None]], list[str]]:
+        found = orjson.loads(cluster.text(node, f"{listing}&members=all", SETTLE_S))
+        return sorted((row["node_id"], row.get("token")) for row in found["listeners"]), found["missing_members"]
+
+    with closing(Connection(cluster)) as first, closing(Connection(cluster, "n2")) as second:
+        assert status_of(first.ask(get(path, admin(cluster), *UPGRADE))) == 101
+        assert status_of(second.ask(get(path, *UPGRADE))) == 101
+        watchers = [("n1", "n1:admin-token"), ("n2", None)]
+        for node in cluster.ids:
+            until(lambda node=node: listed(node) == (watchers, []))
+        assert orjson.loads(cluster.text("n1", listing, SETTLE_S))["count"] == 1
+        with frozen(cluster.nodes["n3"].pid):
+            page = cluster.text("n1", f"/ui/listeners?service={service}", SETTLE_S)
+        for text in ("n1:admin-token", "The watchers of n3 are missing", "Plain lookups are not counted"):
+            assert text in page
+    cluster.wait_ready()
+
+
 def test_connections_share_one_limit(cluster: Cluster, both: list[Connection]) -> None:
     until(lambda: b"\nartemis_reader_connections 2.0" in both[0].ask(get("/metrics")))
     with ExitStack() as stack:

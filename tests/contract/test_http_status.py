@@ -255,7 +255,7 @@ def test_many_leases_are_encoded_in_turns_and_what_ends_meanwhile_is_left_out() 
     reports = ServiceLayer(node, HttpSettings(), lambda: 0).reports
 
     async def run() -> tuple[int, int]:
-        listing = asyncio.ensure_future(report(reports.leases((), legacy=False), RUST, 0))
+        listing = asyncio.ensure_future(report(reports.leases((), None, legacy=False), RUST, 0))
         await asyncio.sleep(0)
         await node.propose(last, timeout_ms=100)
         turns = 0

@@ -7,6 +7,7 @@ that service exists. A list leaves other services out. Functions take the limit 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
+from itertools import filterfalse
 
 from artemis.api.service.access.auth import Authorizer, Principal
 from artemis.api.service.errors import PermissionDenied, ReadDenied
@@ -43,6 +44,12 @@ def require_reads(authorizer: Authorizer, principal: Principal | None, service_i
     """Raise ``ReadDenied`` for the first service that ``principal`` may not read."""
     if principal is None:
         return
+    if authorizer.mode == "enforce":
+        # The limit is computed once, because a request may name thousands. The mode ``warn`` has none, but logs.
+        scope = authorizer.read_scope(principal)
+        if scope is None:
+            return
+        service_ids = filterfalse(scope.covers, service_ids)
     for service_id in service_ids:
         try:
             authorizer.require_read(principal, service_id)

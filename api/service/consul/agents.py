@@ -149,6 +149,8 @@ class AgentService:
         """Register a service, or replace the host's own. Former checks stay unless ``replace_checks``."""
 
         async def plan(draft: Draft) -> None:
+            if not may_read(draft.read_scope, service.name):
+                draft.authorize(service.name)  # first, because other errors would tell whether it exists
             node = self.node_of(host)
             former = _former(draft, host, node, service)
             draft.about(None if former is None else former.record)

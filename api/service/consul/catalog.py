@@ -56,6 +56,8 @@ class CatalogService:
 
     async def register(self, write: Write, content: CatalogWrite) -> int:
         async def plan(draft: Draft) -> None:
+            if content.service is not None and not may_read(draft.read_scope, content.service.name):
+                draft.authorize(content.service.name)  # first, because other errors would tell whether it exists
             # Of several checks with one id, the last counts.
             checks = {canonical(check.id): (canonical(owner), check) for owner, check in content.checks}
             stored = await _named_services(draft, content, list(checks))

@@ -10,7 +10,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer, Principal
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination import limits
-from artemis.api.service.coordination.views import ClaimInfo, SessionInfo, readable_claims
+from artemis.api.service.coordination.views import ClaimInfo, SessionInfo, is_lock_readable, readable_claims
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.discovery.watches import Since, WatchService
 from artemis.api.service.errors import PermissionDenied, SessionNotFound
@@ -101,6 +101,8 @@ class SessionService:
         """Raise unless ``principal`` may still use the locks of a session. Its token may have been replaced."""
         registry = self._node.registry
         for claim in registry.locks.claims_of(session_id):
+            if not is_lock_readable(self._authorizer.read_scope(principal), claim.lock):
+                raise PermissionDenied("session: takes part in the election of a service that the token may not read")
             self.authorize_claim(principal, claim.lock)
         for key in registry.keys.of_session.get(session_id, ()):
             is_consul_lock = registry.keys.by_name[key].locked

@@ -25,6 +25,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import whole_number
 from artemis.api.service.waiters import TIMER_SECONDS
+from artemis.auth.actor import Actor
 from artemis.auth.tokens import Token
 from artemis.catalog.services import ServiceView
 from artemis.changes import OWN, Change, Compacted, InstanceChange
@@ -180,7 +181,7 @@ class ExportService:
                 return "history"
             if cursor.scope != current.scope:
                 return "scope"
-        found = await self._next_changes(cursor.revision, token.services, started + wait_ms / 1000)
+        found = await self._next_changes(cursor.revision, token, started + wait_ms / 1000)
         current = self._cursor(self._renewed(token))
         if cursor.scope != current.scope:
             return "scope"
@@ -227,9 +228,7 @@ class ExportService:
             export.services += [each for each in chunk if _covers(token.services, canonical(each.service_id))]
         return export
 
-    async def _next_changes(
-        self, revision: int, prefixes: tuple[str, ...], deadline: float
-    ) -> list[InstanceChange] | None:
+    async def _next_changes(self, revision: int, token: Token, deadline: float) -> list[InstanceChange] | None:
         """All exported changes from ``revision`` to the applied state, once there are any. None: compacted."""
         loop = asyncio.get_running_loop()
         while True:
@@ -237,10 +236,10 @@ class ExportService:
             changes = registry.changes_since(revision, sources=OWN)
             if isinstance(changes, Compacted):
                 return None
-            found, revision = _exported(changes, prefixes), registry.revision
+            found, revision = _exported(changes, token.services), registry.revision
             if found or self._feed.draining or deadline - loop.time() < TIMER_SECONDS:
                 return found
-            with self._feed.subscribe(revision, reloads=False) as subscription:
+            with self._feed.subscribe(revision, reloads=False, actor=Actor(token.id)) as subscription:
                 await subscription.next(deadline - loop.time())
 
     def _cursor(self, token: Token) -> Cursor:

@@ -43,11 +43,9 @@ def export_what_is_left_after_a_compaction(patch: pytest.MonkeyPatch) -> None:
     guarded = RegistryState.changes_since
     guarded_export = ExportService._next_changes
 
-    async def careless(self, revision, prefixes, deadline):
+    async def careless(self, revision, token, deadline):
         found = guarded(self._node.registry, revision, sources=OWN)
-        return await guarded_export(
-            self, found.oldest if isinstance(found, Compacted) else revision, prefixes, deadline
-        )
+        return await guarded_export(self, found.oldest if isinstance(found, Compacted) else revision, token, deadline)
 
     patch.setattr(ExportService, "_next_changes", careless)
 

@@ -129,7 +129,7 @@ class ServiceChangesSocket:
                 for change in filter(self._messages.is_pushed, changes):
                     message = self._messages.of(change)
                     if message:
-                        await session.send(message, change.service_id)
+                        await session.send(message, service_id=change.service_id)
                     else:
                         reloads.add(change.service_id, "too-large")
                 for service_id in self._messages.outdated_routes(changes):

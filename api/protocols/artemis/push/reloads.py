@@ -52,7 +52,7 @@ class ReloadQueue:
             await self._due.wait()
             for _ in range(min(RELOAD_BATCH_SIZE, len(self._order))):
                 _, service_id = heapq.heappop(self._order)
-                await session.send(self._message(service_id, self._causes.pop(service_id)), service_id)
+                await session.send(self._message(service_id, self._causes.pop(service_id)), service_id=service_id)
             if not self._order:
                 self._due.clear()
             await session.caught_up()

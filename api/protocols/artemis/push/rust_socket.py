@@ -99,7 +99,7 @@ class RustSocket:
         for service_id, as_subscribed in sorted(spelled.items()):
             self._sessions.reloads["behind"] += 1
             fragment = reload_fragment(service_id, self._deps.layer.clock.now_ms(), revision)
-            await session.send(service_change(as_subscribed, (fragment,)), service_id)
+            await session.send(service_change(as_subscribed, (fragment,)), service_id=service_id)
 
     async def _changes(self, session: PushSession, batch: ChangeBatch, spelled: dict[str, str]) -> None:
         one = self._deps.change_cache.one
@@ -112,7 +112,7 @@ class RustSocket:
                     break  # unsubscribed since the batch was taken
                 part = changes[start : start + CHANGES_PER_MESSAGE]
                 fragments = [one(self._encoder, change) for change in part]
-                await session.send(service_change(as_subscribed, fragments), service_id)
+                await session.send(service_change(as_subscribed, fragments), service_id=service_id)
 
     def _encode(self, change: Change) -> bytes:
         return change_fragment(change, self._deps.layer.clock.offset_ms())

@@ -102,7 +102,7 @@ class PushSession:
             del message  # an idle session must not keep its last message in memory
         return end
 
-    async def send(self, text: bytes, service_id: str | None = None) -> None:
+    async def send(self, text: bytes, *, service_id: str | None = None) -> None:
         """Send a text message, subject to the work queue and to backpressure. ``service_id``: what it is about."""
         self._messages += 1
         if self._messages % ITEMS_PER_STEP == 0 and self.kind in PUSHED_KINDS:

@@ -240,7 +240,7 @@ def test_pushes_share_each_turn_of_the_loop_with_everything_else() -> None:
         async def wait_writable(self):
             pass
 
-        def write_frame(self, frame):
+        def write_frame(self, frame, service_id):
             pass
 
     async def story() -> list[int]:

@@ -23,7 +23,7 @@ class Slow:
         self.told: list[str] = []
         self.may_go_on = asyncio.Event()
 
-    async def send(self, text: bytes) -> None:
+    async def send(self, text: bytes, *, service_id: str) -> None:
         self.told.append(text.decode())
 
     async def caught_up(self) -> None:

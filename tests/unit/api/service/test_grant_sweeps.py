@@ -25,6 +25,9 @@ class CountingAuthorizer:
     def now_ms(self):
         return round(asyncio.get_running_loop().time() * 1000)
 
+    def read_scope(self, principal):
+        return None
+
     def checks(self, permission):
         return False
 

@@ -231,6 +231,6 @@ def test_the_slices_of_a_zone_preview_do_not_grow_with_the_registry(instances_pe
     def longest_with(count):
         lab = Lab(*(member(f"i{number}", f"s{number // instances_per_service}") for number in range(count)))
         zone = Target("zone", "lab", "", "a")
-        return longest_slice(effects.measure(lab.cluster["n1"].registry, None, zone, was_out=False, is_out=True))
+        return longest_slice(effects.measure(lab.cluster["n1"].registry, None, zone, None, was_out=False, is_out=True))
 
     assert longest_with(1_000) < 1.5 * longest_with(100)
