@@ -246,7 +246,7 @@ def test_a_token_is_created_shown_once_and_revoked(refused: Page, cluster: Clust
     page.goto(f"{url}/ui/new-token")
     page.get_by_label("Token").fill((cluster.data_dir("n1") / "admin-token").read_text().strip())
     page.keyboard.press("Enter")
-    page.get_by_role("textbox", name="Name").fill(service)
+    page.get_by_role("textbox", name="Name", exact=True).fill(service)
     page.get_by_label("Permission").select_option("admin")
     page.get_by_role("button", name="Create").click()
     secret = page.locator("#secret").inner_text()
