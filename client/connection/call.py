@@ -189,8 +189,9 @@ class Call(Generic[T_co]):
         token: AccessToken | None = None,
     ) -> None:
         self._token = token
-        self._replaced_token_status: int | None = None
-        """The HTTP status that refused the first token, once the call has changed to that of the file."""
+        self._has_replaced_token = False
+        self._invalid_token: dict[str, str] | None = None
+        """The header with the first token, if that got HTTP 401 and the call has changed to another."""
         self._operation = operation
         self._policy = policy
         self._nodes = nodes
@@ -328,8 +329,8 @@ class Call(Generic[T_co]):
                 self._session.succeeded(self._operation.what, provenance.consistency, now)
                 self._session.log_warnings(decode_warnings(response))
                 # A token that only lacks one permission may still be the right one for all other calls.
-                if self._token is not None and self._replaced_token_status == 401:
-                    self._token.keep(self.token_headers)
+                if self._token is not None and self._invalid_token is not None:
+                    self._token.replace_kept(self._invalid_token, self.token_headers)
                 return Done(result.value)
             case Refused() if result.code in REFUSAL_CODES and self._replace_token(response):
                 return self._send(now)
@@ -350,13 +351,15 @@ class Call(Generic[T_co]):
 
     def _replace_token(self, refusal: HttpResponse) -> bool:
         """Change to another token, usually the one that the file has now. Return False if there is none."""
-        if self._token is None or self._replaced_token_status is not None:
+        if self._token is None or self._has_replaced_token:
             return False
         current = self._token.alternative_to(self.token_headers, refusal.status)
         if current is None or refusal.headers.get("x-artemis-outcome") == "unknown":
             return False
+        if refusal.status == 401:
+            self._invalid_token = self.token_headers
         self._operation = replace(self._operation, headers={**self._operation.headers, **current})
-        self._replaced_token_status = refusal.status
+        self._has_replaced_token = True
         self._token_rejections.clear()
         return True
 

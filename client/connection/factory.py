@@ -156,7 +156,7 @@ class CallFactory:
             retries=retries or self._retries,
             session=self.session,
             rng=self.rng,
-            token=None if "authorization" in headers else self.token,  # a session chooses its token itself
+            token=self.token,
         )
 
 

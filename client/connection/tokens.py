@@ -75,8 +75,7 @@ class AccessToken:
         if (is_ongoing or self.is_kept_for_all_calls) and not _prefers_file.get():
             kept = _headers_of(self._kept)
             renewed = self.renewed(kept)
-            if renewed != kept:
-                self.keep(renewed)
+            self.replace_kept(kept, renewed)
             return renewed
         return self.file_headers()
 
@@ -112,6 +111,11 @@ class AccessToken:
         """Keep the token in ``headers`` from now on."""
         if headers:
             self._kept = _token_in(headers)
+
+    def replace_kept(self, former: Mapping[str, str], headers: Mapping[str, str]) -> None:
+        """Keep the token in ``headers`` if the kept one is that in ``former``. A session may have had its own."""
+        if former != headers and self._kept == _token_in(former):
+            self.keep(headers)
 
     def file_headers(self) -> dict[str, str]:
         """Return the header with the current token. While the file is unusable, the previous token stays in use."""
