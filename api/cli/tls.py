@@ -35,7 +35,7 @@ access = "enforce"
 
 # The audit log has a JSON line for each change and each refusal. "-" is standard output, which systemd sends to the
 # journal. For a file that the node rotates, give a path: under the systemd unit, /var/log/artemis/audit.log.
-audit_file = "-"
+{audit}
 
 # The networks that HTTP, TCP and gRPC health checks may probe. Without any, such checks are refused.
 {check_networks}
@@ -80,6 +80,7 @@ def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, .
     require_extra("server", "tls init")
     from artemis.api.cli.authority import CertificateAuthority
     from artemis.api.config.addresses import NAME, NAME_RULE, RAFT_PORT_OFFSET, Address
+    from artemis.api.config.sources import DEFAULT_AUDIT_LINE
 
     clients: dict[str, Address] = {}
     links: dict[str, Address] = {}
@@ -102,7 +103,12 @@ def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, .
     peers = "\n".join(f'peers."{node_id}" = "{address}"' for node_id, address in links.items())
     for position, (node_id, listen) in enumerate(clients.items()):
         settings = MEMBER.format(
-            node_id=node_id, listen=listen, raft=links[node_id], peers=peers, check_networks=networks_line
+            audit=DEFAULT_AUDIT_LINE,
+            node_id=node_id,
+            listen=listen,
+            raft=links[node_id],
+            peers=peers,
+            check_networks=networks_line,
         )
         _issue(directory, node_id, (listen.host,), days=365 + position * STAGGER_DAYS)
         _write(directory / node_id / "member.toml", settings.encode())

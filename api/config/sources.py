@@ -90,6 +90,7 @@ def _parse(source: str, key: str, value: object, text: str, *, is_text: bool) ->
         raise ConfigError(f"{source} = {text}: {exc}") from exc
 
 
+DEFAULT_AUDIT_LINE = 'audit_file = "-"  # unless another line sets it'
 _NON_SETTINGS = frozenset(
     f"{ENV_PREFIX}{name}" for name in ("CONFIG", "SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
 )
@@ -119,7 +120,7 @@ def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, Explici
 def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
     try:
         content = decode_text(path.read_bytes())
-        document = tomllib.loads(content)
+        document = tomllib.loads(_without_overridden_default(content))
     except OSError as exc:
         raise ConfigError(f"{path}: {read_failure(path, exc)}") from exc
     except tomllib.TOMLDecodeError as exc:
@@ -133,6 +134,15 @@ def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
         if key not in settings():
             raise ConfigError(f"{source} = {text}: unknown setting{_suggestion(key, list(settings()))}")
         yield key, _parse(source, key, value, text, is_text=False)._replace(warnings=warnings.get(key, ()))
+
+
+def _without_overridden_default(content: str) -> str:
+    """Blank ``DEFAULT_AUDIT_LINE`` if the file sets ``audit_file`` again.
+
+    Before 0.6.0, ``artemis tls init`` did not write that setting, so scripts append it. TOML refuses a repeated key.
+    """
+    rest = "\n".join("" if line == DEFAULT_AUDIT_LINE else line for line in content.split("\n"))
+    return rest if re.search(r"(?m)^[ \t]*audit_file[ \t]*=", rest) else content
 
 
 def _duplicate_advice(error: tomllib.TOMLDecodeError) -> str:

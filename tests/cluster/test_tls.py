@@ -135,10 +135,11 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
     addresses = {node_id: f"{HOST}:{port}" for node_id, port in zip(ids, free_ports(3), strict=True)}
     assert tools.main(["tls", "init", str(home), *(f"{node_id}={at}" for node_id, at in addresses.items())]) == 0
     reaper, probes, audit = Reaper(), f"{HOST}:{free_ports(1)[0]}", home / "audit"
+    with (home / "n1" / "member.toml").open("a") as file:  # as scripts for earlier versions do
+        file.write(f'audit_file = "{audit}"\n')
     more = {
         "n1": {
             "ARTEMIS_PROBE_LISTEN": probes,
-            "ARTEMIS_AUDIT_FILE": str(audit),
             "ARTEMIS_TLS_CLIENT_CERTIFICATES": "accepted",
         }
     }
