@@ -198,13 +198,14 @@ def rotate(name: str, overlap: float, days: int | None) -> None:
 
 
 @token.command("list")
-def list_tokens() -> None:
+@click.option("--creators", is_flag=True, help="Also show who created each token, and when.")
+def list_tokens(creators: bool) -> None:
     """List all tokens.
 
     Example: artemis token list
     """
     result = read("tokens")
-    show(result, _token_table(result["tokens"]))
+    show(result, _token_table(result["tokens"], creators=creators))
 
 
 @token.command()
@@ -262,10 +263,12 @@ def _warn_of_patterns(fields: Row) -> None:
             warn(f"The claim {claim['name']} must be exactly {claim['value']!r}; * is not a wildcard.")
 
 
-def _token_table(tokens: Sequence[Row]) -> Iterator[str]:
+def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[str]:
     """Scripts rely on the first six columns. The others appear if any token has a value for them."""
     details = list(map(_details, tokens))
     columns = [name for name in _details({}) if any(each[name] for each in details)]
+    if not creators:  # every token has these, so they would change what existing scripts read
+        columns = [name for name in columns if name not in ("CREATED", "CREATED_BY")]
     rows = []
     for each, detail in zip(tokens, details, strict=True):
         kind = "certificate" if each["certificate"] else "secret"
@@ -294,6 +297,7 @@ def _details(token: Row) -> dict[str, object]:
         "ISSUER": token.get("issuer"),
         "CLAIMS": [f"{claim['name']}={claim['value']}" for claim in token.get("claims", ())],
         "OVERLAP_ENDS": time_of(token.get("overlap_ends_at")),
+        "CREATED": _day(token.get("created_at")),
         "CREATED_BY": creator.get("subject") or creator.get("token"),
     }
 

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any
 
 from artemis.api.console.values import preview
-from artemis.api.service.access.auth import DAY_MS
+from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.text import percent
 from artemis.model import Instance
 from artemis.worker_ids import configured_id

@@ -21,9 +21,9 @@ from starlette.exceptions import HTTPException
 from artemis.api.http.errors import denied_service_header
 from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.server.request_age import CERTIFICATE
-from artemis.api.service.access.auth import ClientCredentials, Principal
 from artemis.api.service.access.authenticator import Authenticator
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
+from artemis.api.service.access.principal import ClientCredentials, Principal
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry

@@ -20,8 +20,8 @@ from artemis.api.http.json_bounds import VALUES_PER_ITEM, BoundedJson, bounded
 from artemis.api.http.origins import BROWSER_HEADERS
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.server.header_cache import CachedHeaders
-from artemis.api.service.access.auth import Principal
 from artemis.api.service.access.guard import Grant
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
 from artemis.api.service.text import shown
 from artemis.api.service.work import HOLD_STEP_BYTES, hold, pause

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
-from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.auth.actor import Actor
 from artemis.errors import Unavailable

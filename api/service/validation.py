@@ -12,7 +12,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.checks.specs import CheckRules, CheckSpec
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.errors import PermissionDenied

@@ -26,7 +26,9 @@ TTL_MS = 12_000
 GRANTS = "--right register --read-service db --locks jobs/ --read-keys config/"
 
 
-@pytest.fixture(scope="module", params=[0, 2], ids=["one process", "workers"])
+@pytest.fixture(
+    scope="module", params=[pytest.param(0, marks=pytest.mark.repetition), 2], ids=["one process", "workers"]
+)
 def cluster(request, tmp_path_factory):
     arguments = ["--access=enforce", f"--readers={request.param}"]
     with checked(Cluster(tmp_path_factory.mktemp("cluster"), arguments=arguments)) as cluster:
@@ -183,7 +185,8 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
     artemis("token update team --unset days --unset service")
     caller, _, row = artemis(f"whoami --token-file {team}").out.splitlines()
     assert caller.startswith("token team, until ")
-    assert row.split()[:5] + row.split()[-1:] == ["team", "secret", "operate", "pay", "-", "root"]
+    assert row.split()[:5] == ["team", "secret", "operate", "pay", "-"]
+    assert artemis("token list --creators").out.split()[-1] == "root"
     assert "warning: No access was revoked" in artemis("token delete Team").err
 
     for key in ("team/a", "other/a"):

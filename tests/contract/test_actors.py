@@ -10,7 +10,7 @@ import pytest
 from artemis import snapshot
 from artemis.api.cli import tools
 from artemis.api.config.settings import AccessSettings
-from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.reports import history
 from artemis.auth.actor import Actor
 from artemis.commands import decode_entry

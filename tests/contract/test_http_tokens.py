@@ -17,7 +17,8 @@ from artemis.api.http.auth import authorize
 from artemis.api.server.request_age import ELAPSED
 from artemis.api.service import operations
 from artemis.api.service.access import authenticator, guard
-from artemis.api.service.access.auth import DAY_MS, OWN_FILE, own_token
+from artemis.api.service.access.auth import OWN_FILE, own_token
+from artemis.api.service.access.authenticator import DAY_MS
 from artemis.auth.tokens import DeleteToken
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
 from tests.support.http import ADMIN, NOW_MS, Api, camel_instance

@@ -13,7 +13,7 @@ from artemis.api.cli import tools
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS
-from artemis.api.service.access.auth import digest_of
+from artemis.api.service.access.authenticator import digest_of
 from artemis.auth.tokens import PutToken, Token
 from artemis.client import AsyncArtemisClient, NoInstance, Refused
 from artemis.client.discovery import service_cache

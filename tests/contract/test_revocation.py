@@ -19,7 +19,7 @@ from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.service import operations
 from artemis.api.service.access import guard
-from artemis.api.service.access.auth import digest_of
+from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.coordination import operations as coordination
 from artemis.api.service.regions.service import EXPORT_PREFIX
 from artemis.auth.tokens import DeleteToken, PrefixToken, PutPrefixToken, PutToken, Token

@@ -12,7 +12,7 @@ import pytest
 
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.protocols.watch import http_stream
-from artemis.api.service.access.auth import digest_of
+from artemis.api.service.access.authenticator import digest_of
 from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.catalog.commands import Register, Registration
 from artemis.model import Instance

@@ -16,7 +16,8 @@ from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.server.extensions import SOCKET
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.audit import AuditLog
-from artemis.api.service.access.auth import DAY_MS, Authorizer
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.authenticator import DAY_MS
 from artemis.auth.tokens import Permission, PutToken, Token
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster

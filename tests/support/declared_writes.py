@@ -19,7 +19,8 @@ from artemis.api.http.routing import ApiRoute, walk
 from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.protocols.consul import coordination as consul_coordination
 from artemis.api.service import operations
-from artemis.api.service.access.auth import Authorizer, digest_of
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.coordination import sessions
 from artemis.auth.tokens import Token
 from tests.support.http import ADMIN, NOW_MS

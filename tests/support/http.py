@@ -12,7 +12,8 @@ import orjson
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.common.deployment import Deployment
-from artemis.api.service.access.auth import Authorizer, digest_of
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.auth.tokens import Token
 

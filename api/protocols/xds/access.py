@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 
@@ -9,6 +10,7 @@ from artemis.api.http.auth import credentials_of
 from artemis.api.protocols.xds.messages import Admit, Deny, Opened, StatusName
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
+from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import XDS
 from artemis.errors import ArtemisError
@@ -23,11 +25,26 @@ class StreamGrants:
         self._guard = guard
         self._send = send
         self._grants: dict[int, Grant] = {}
+        self._waiting: dict[int, asyncio.Future[object]] = {}
+        """The streams whose JWT cannot be judged yet."""
 
     def open(self, stream: Opened) -> None:
         """Admit or deny a stream. An admitted one is denied as soon as it loses its permission."""
         scope = {"headers": stream.headers, "client": (stream.address, 0), CERTIFICATE: stream.certificate_names}
         credentials = credentials_of(scope)
+        pending = self._guard.authorizer.authenticator.pending(credentials)
+        if pending is None:
+            self._decide(stream, credentials)
+            return
+
+        def resume(_waited: object) -> None:
+            if self._waiting.pop(stream.stream_id, None) is not None:  # otherwise it has closed meanwhile
+                self._decide(stream, credentials)
+
+        self._waiting[stream.stream_id] = asyncio.ensure_future(pending)
+        self._waiting[stream.stream_id].add_done_callback(resume)
+
+    def _decide(self, stream: Opened, credentials: ClientCredentials) -> None:
         try:
             principal = self._guard.authorize(XDS, credentials, XDS.name)
         except DENIALS as denial:
@@ -45,11 +62,13 @@ class StreamGrants:
         self._send(Admit(stream_id, grant.read_scope, actor))
 
     def close(self, stream_id: int) -> None:
+        if (waiting := self._waiting.pop(stream_id, None)) is not None:
+            waiting.cancel()
         if (grant := self._grants.pop(stream_id, None)) is not None:
             self._guard.release(grant)
 
     def close_all(self) -> None:
-        for stream_id in list(self._grants):
+        for stream_id in [*self._grants, *self._waiting]:
             self.close(stream_id)
 
     def _deny(self, stream_id: int, denial: ArtemisError) -> None:

@@ -47,6 +47,9 @@ STOP_SECONDS = 0.5
 OPTIONS = {
     "grpc.so_reuseport": 1,  # a server binds its port while its predecessor still has it
     "grpc.max_receive_message_length": REQUEST_BYTES_MAX,
+    # Room for the largest JWT. From 8 KiB on, grpcio would refuse streams at random.
+    "grpc.max_metadata_size": 20 * 1024,
+    "grpc.absolute_max_metadata_size": 20 * 1024,
     "grpc.max_allowed_incoming_connections": STREAMS_MAX + 1_000,  # room to tell further clients why they are refused
     # When a member dies, all its clients arrive at once. By default, grpcio cancels some once 1,000 are waiting.
     "grpc.server.max_pending_requests": STREAMS_MAX,

@@ -21,13 +21,9 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.access.audit import Audit
-from artemis.api.service.access.authenticator import DAY_MS as DAY_MS
-from artemis.api.service.access.authenticator import Authenticator
-from artemis.api.service.access.authenticator import digest_of as digest_of
+from artemis.api.service.access.authenticator import Authenticator, digest_of
 from artemis.api.service.access.jwts import is_jwt
-from artemis.api.service.access.principal import RANKS as RANKS
-from artemis.api.service.access.principal import ClientCredentials as ClientCredentials
-from artemis.api.service.access.principal import Principal as Principal
+from artemis.api.service.access.principal import RANKS, ClientCredentials, Principal
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown

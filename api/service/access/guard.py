@@ -14,7 +14,8 @@ from math import inf
 from typing import Final
 
 from artemis.api.load.queue import Client
-from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX, Authorizer, ClientCredentials, Principal
+from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX, Authorizer
+from artemis.api.service.access.principal import ClientCredentials, Principal
 from artemis.api.service.access.rate_limits import RateLimits
 from artemis.api.service.access.read_limits import has_narrowed, require_reads
 from artemis.api.service.errors import PermissionDenied, Unauthenticated

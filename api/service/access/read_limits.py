@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from itertools import filterfalse
 
-from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.errors import PermissionDenied, ReadDenied
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, weight
 from artemis.auth.scopes import ServiceScope

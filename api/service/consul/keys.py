@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.consul.draft import Write
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.context import CallContext

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.agents import AgentService, Host
 from artemis.api.service.consul.draft import Write

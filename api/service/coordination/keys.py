@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.sessions import SessionService

@@ -7,7 +7,8 @@ from itertools import islice
 from operator import attrgetter
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.sessions import SessionService

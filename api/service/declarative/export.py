@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.declarative.definitions import (
     GROUPS_MAX,

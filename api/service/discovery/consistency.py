@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from artemis.api.config.settings import Consistency
-from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.imports import ImportStatuses
 from artemis.api.service.replicated_registry import ReplicatedRegistry

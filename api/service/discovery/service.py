@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain
 
-from artemis.api.service.access.auth import Authorizer, Principal
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import readable, require_reads
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions, ReadResult
 from artemis.api.service.discovery.imports import ImportReads

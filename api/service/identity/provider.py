@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from codecs import BOM_UTF8
+from functools import lru_cache
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -15,7 +16,7 @@ import orjson
 
 from artemis.api.config.addresses import Url
 from artemis.api.service.identity.jwks import parse_jwks
-from artemis.auth.issuers import KeySource, SigningKey
+from artemis.auth.issuers import ISSUERS_MAX, KeySource, SigningKey
 
 if TYPE_CHECKING:
     import httpx
@@ -56,6 +57,7 @@ async def fetch_keys(url: str, source: KeySource, timeout_s: float) -> FetchedKe
         raise FetchError(f"{target} {exc}") from None
 
 
+@lru_cache(maxsize=ISSUERS_MAX)
 def tls_context(ca: str | None) -> ssl.SSLContext:
     """A context that trusts the PEM certificates ``ca``, or those of the system. Raises ``ValueError``."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

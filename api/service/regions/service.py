@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from artemis.api.config.addresses import Url
 from artemis.api.config.settings import HttpSettings
-from artemis.api.service.access.auth import digest_of, new_secret
+from artemis.api.service.access.auth import new_secret
+from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.context import CallContext, Deadline, read_barrier
 from artemis.api.service.errors import NotFound, StateConflict
 from artemis.api.service.regions.export import URLS_MAX, member_urls

@@ -282,7 +282,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
         scenario.artemis("token create pods --issuer k8s --claim sub=pod --right read")
         scenario.environment["GRPC_EXPERIMENTAL_XDS_BOOTSTRAP_CALL_CREDS"] = "true"
         provider.publish("k2")
-        (folder / "jwt").write_text(provider.issue(key="k2", exp=int(time.time()) + 600, padding="x" * 4_000))
+        (folder / "jwt").write_text(provider.issue(key="k2", exp=int(time.time()) + 600, padding="x" * 11_000))
         with_jwt = scenario.artemis(f"xds-bootstrap --ca-file {folder / 'ca.pem'} --jwt-file {folder / 'jwt'}")
         pods = scenario.start_grpc_callers(with_jwt, suffix="-jwt", languages=["python", "go"])
         scenario.expect(a=1)

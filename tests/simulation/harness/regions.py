@@ -20,7 +20,7 @@ from artemis import backup
 from artemis.api.config.settings import HttpSettings
 from artemis.api.jobs.imports import changes, follower
 from artemis.api.jobs.imports.job import ImportJob
-from artemis.api.service.access.auth import digest_of
+from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.regions import export
 from artemis.auth.tokens import PutToken, Token
 from artemis.consensus import engine

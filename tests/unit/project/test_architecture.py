@@ -206,6 +206,7 @@ CACHES = {
     "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
     "api/service/access/authenticator.py:__init__": "4,096 addresses",
     "api/service/access/jwts.py:public_key": "1,024 keys of at most 2 kB",
+    "api/service/identity/provider.py:tls_context": "100 CA files of at most 64 KiB",
     "api/jobs/checks/connections.py:__init__": "50,000 addresses",
     "api/load/limits.py:__init__": "4,096 addresses",
     "api/http/cache.py:cached_header_test": "does not keep long headers",

@@ -28,7 +28,7 @@ from artemis.api.protocols.dialects.bodies import read_write
 from artemis.api.protocols.dialects.java import JAVA
 from artemis.api.server.request_age import ELAPSED
 from artemis.api.service import operations
-from artemis.api.service.access.auth import Principal
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.rate_limits import LIMITED
 from artemis.api.service.context import CallContext, Deadline
 from artemis.errors import ArtemisError

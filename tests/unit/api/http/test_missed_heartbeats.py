@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
-from artemis.api.service.access.auth import digest_of
+from artemis.api.service.access.authenticator import digest_of
 from artemis.auth.tokens import PutToken, Token
 from tests.support import eureka
 from tests.support.open_connections import IDLE_S, LOOKUP, Server, heartbeat

@@ -17,7 +17,7 @@ from tests.support.sample_site import HEADERS, Site
 from tests.support.sample_writes import HOLDER, WRITES, Write
 
 READS = [
-    *("/", "/metrics", "/openapi.json", "/api/export", "/api/mirror/instances"),
+    *("/", "/metrics", "/openapi.json", "/api/export", "/api/mirror/instances", "/api/issuers", "/api/whoami"),
     "/api/replication/registry/services.json?regionId=local",
     f"/api/sessions/watch?id={HOLDER}&since=0&wait_ms=0",
     *("/eureka/apps/SHOP/a", "/eureka/instances/a"),

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
 from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account
-from artemis.api.service.access.auth import digest_of
+from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.identity.jwks import parse_jwks
 from artemis.api.service.pacing import PATIENCE_S_MAX
 from artemis.auth.issuers import Issuer, PutIssuer

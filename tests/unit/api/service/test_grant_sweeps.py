@@ -3,8 +3,8 @@
 import asyncio
 
 from artemis.api.service import operations
-from artemis.api.service.access.auth import ClientCredentials
 from artemis.api.service.access.guard import GRANT_MS, SWEEP_MS, Grant, Guard
+from artemis.api.service.access.principal import ClientCredentials
 from tests.support.loopback import LoopbackCluster
 from tests.support.virtual_time import run
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service import slicing
-from artemis.api.service.access.auth import ClientCredentials
+from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.reports.history import HistoryQuery, read_history
