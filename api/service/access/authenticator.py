@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import codecs
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from hashlib import sha256
+from importlib import import_module
 from ipaddress import ip_network
 from math import inf
 from typing import Final
@@ -69,6 +71,7 @@ class Authenticator:
         """By the id of a token without a secret."""
         self._by_claims = ClaimIndex()
         self._jwts = JwtVerifier()
+        self._has_library = "jwt" in sys.modules
         self.refresh_keys: Callable[[str], asyncio.Future[None] | None] = lambda _url: None
         """Starts to fetch the keys of the issuers with a URL, or joins the fetch that is under way."""
         self.used = set[str]()
@@ -123,6 +126,8 @@ class Authenticator:
         for secret in (credentials.secret, credentials.other_secret):
             if secret is None or secret in self._jwts.verified or not is_jwt(text := _bare(secret)):
                 continue
+            if not self._has_library and self._issuers:
+                return self._import_library(credentials)
             try:
                 self._jwts.verify(text, credentials.address, self._now_ms())
             except Throttled as exc:
@@ -133,6 +138,13 @@ class Authenticator:
             except Unauthenticated:
                 continue
         return None
+
+    async def _import_library(self, credentials: ClientCredentials) -> None:
+        """Import PyJWT, which would block the event loop for 100 ms. Then wait for whatever else is ``pending``."""
+        await asyncio.to_thread(import_module, "jwt")
+        self._has_library = True
+        if (waiting := self.pending(credentials)) is not None:
+            await waiting
 
     def require_ready(self) -> None:
         """A node that is catching up may lack a valid token, and a client that is denied would try no other node."""

@@ -25,7 +25,8 @@ func loadCredentials(caFile, token string) *credentials {
 	var config *tls.Config
 	if caFile != "" {
 		pem, err := os.ReadFile(caFile)
-		config = &tls.Config{RootCAs: x509.NewCertPool(), ServerName: "127.0.0.1"}
+		// Like Python's OpenSSL, send a request as one record. Go would split the first ones after 1,200 bytes.
+		config = &tls.Config{RootCAs: x509.NewCertPool(), ServerName: "127.0.0.1", DynamicRecordSizingDisabled: true}
 		if err != nil || !config.RootCAs.AppendCertsFromPEM(pem) {
 			log.Fatalf("-ca: cannot read a certificate from %s: %v", caFile, err)
 		}
