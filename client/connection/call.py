@@ -189,7 +189,7 @@ class Call(Generic[T_co]):
         token: AccessToken | None = None,
     ) -> None:
         self._token = token
-        self._has_replaced_token = False
+        self._refused_tokens: list[dict[str, str]] = []
         self._invalid_token: dict[str, str] | None = None
         """The header with the first token, if that got HTTP 401 and the call has changed to another."""
         self._operation = operation
@@ -351,15 +351,20 @@ class Call(Generic[T_co]):
 
     def _replace_token(self, refusal: HttpResponse) -> bool:
         """Change to another token, usually the one that the file has now. Return False if there is none."""
-        if self._token is None or self._has_replaced_token:
+        if self._token is None:
             return False
         current = self._token.alternative_to(self.token_headers, refusal.status)
-        if current is None or refusal.headers.get("x-artemis-outcome") == "unknown":
+        if current is None or current in self._refused_tokens:
             return False
-        if refusal.status == 401:
+        if refusal.headers.get("x-artemis-outcome") == "unknown":
+            return False
+        if refusal.status == 401 and not self._refused_tokens:
             self._invalid_token = self.token_headers
+        self._refused_tokens.append(self.token_headers)
         self._operation = replace(self._operation, headers={**self._operation.headers, **current})
-        self._has_replaced_token = True
+        if self._operation.wait_ms:
+            # The token may have expired late in a long poll, whose deadline has no room for a second whole wait.
+            self._operation = replace(self._operation, wait_ms=1)
         self._token_rejections.clear()
         return True
 

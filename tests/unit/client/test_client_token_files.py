@@ -88,3 +88,17 @@ def test_a_jwt_gives_way_to_its_successor_before_it_expires(tmp_path, left_s, su
         path.write_text(texts["new"])
         client.request("/api/keys/put", body={"key": "k"})
     assert sent == [texts[name] for name in expected]
+
+
+def test_a_call_follows_its_file_through_several_expiries(tmp_path):
+    path, sent = tmp_path / "token", []
+    path.write_text("0")
+
+    def handle(request):
+        sent.append(request.headers["authorization"].removeprefix("Bearer "))
+        path.write_text(str(len(sent)))
+        return httpx.Response(401 if len(sent) < 4 else 200, stream=httpx.ByteStream(b"{}"))
+
+    with ArtemisClient(["n1"], token_file=path, transport=httpx.MockTransport(handle)) as client:
+        client.request("/api/keys")
+    assert sent == ["0", "1", "2", "3"]
