@@ -66,6 +66,7 @@ from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import OWN_FILE, Authorizer, own_token
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, installed
 from artemis.api.service.endpoints import address_of
+from artemis.api.service.identity.findings import issuer_findings
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.workers.pool import WorkerPool
 from artemis.auth.tokens import Token
@@ -303,7 +304,9 @@ def _parts(
             reloader.deployment.xds_watchers = xds.list_watchers
             metrics.register(CallbackCollector(xds_metrics, xds))
             tasks.append(asyncio.ensure_future(xds.run()))
-        tasks.append(asyncio.ensure_future(app.state.deps.layer.key_refresher.run()))
+        refresher = app.state.deps.layer.key_refresher
+        reloader.deployment.job_findings.append(lambda: issuer_findings(refresher.failures(), config.node_id))
+        tasks.append(asyncio.ensure_future(refresher.run()))
         tasks.append(_start_capacity_job(node, app.resources, reloader, metrics))
         if workers is not None:
             workers.start(node, token, skipped)

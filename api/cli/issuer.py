@@ -63,7 +63,8 @@ def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, 
     result = write("issuers/add", body).content
     added = result["issuer"]
     verb = "replaced" if result["existed"] else "added"
-    show(result, [f"{verb} issuer {added['name']}; signing keys: {len(added['key_ids'])}"])
+    options = f"audience: {', '.join(added['audiences'])}; name claim: {added['name_claim']}"
+    show(result, [f"{verb} issuer {added['name']}; {options}; signing keys: {len(added['key_ids'])}"])
     if result["tokens"]:
         hint(f"Its JWTs can match these tokens: {', '.join(result['tokens'])}")
     else:

@@ -35,6 +35,8 @@ _CODES = {
     EXIT_UNKNOWN: "unknown-outcome",
 }
 _FORBIDDEN = ("http-401", "http-403", "no-permission")
+_FROM_OLDER_NODE = re.compile(r"not found; the API is under|^body: object contains unknown field|^'\w+': is unknown")
+"""How released nodes refuse a route, a field or a parameter that they lack. They have no error code for that."""
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000))
 
 
@@ -63,6 +65,8 @@ def to_command_error(error: ArtemisError) -> CommandError:
     advice = ". Pass a token with --token-file or ARTEMIS_TOKEN." if code == "http-401" else ""
     # The node explains these refusals itself. Other HTTP statuses may come from a proxy, and say little without a code.
     message = re.sub(r"^(http-40[139]|request): (?=.)", "", error.message)
+    if _FROM_OLDER_NODE.search(message):
+        advice = ". The node may run an older version than this command; see artemis status."
     return CommandError(message + advice, exit_code, code if exit_code == EXIT_NO else None)
 
 

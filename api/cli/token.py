@@ -53,6 +53,13 @@ def _read_service(text: str) -> str:
     return service_prefix(text)
 
 
+def _overlap(text: str) -> float:
+    overlap_s = seconds_or_zero(text)
+    if overlap_s and text[-1].isdigit():  # 24 seconds in place of 24 hours would be an outage
+        raise click.BadParameter(f"needs a unit, such as {text}h")
+    return overlap_s
+
+
 def _claim(text: str) -> dict[str, str]:
     name, _, value = text.partition("=")
     if not name or not value:
@@ -170,13 +177,16 @@ def update(name: str, unset: tuple[str, ...], **options: Any) -> None:
         dropped = [each for each in before.get(field, ()) if each not in after.get(field, ())]
         if dropped and option not in unset:
             warn(f"The token no longer has --{option} {', '.join(each or '*' for each in dropped)}.")
+    had_limit, has_limit = (each["services"] or "exact_services" in each for each in (before, after))
+    if had_limit and not has_limit and after["right"] not in ("none", "read"):
+        warn("The token may now change all services.")
 
 
 @token.command()
 @click.argument("name")
 @click.option(
     "--overlap",
-    type=seconds_or_zero,
+    type=_overlap,
     default="24h",
     metavar="TIME",
     help="How long earlier secrets still work; 0 if one has leaked. [default: 24h]",
@@ -198,7 +208,7 @@ def rotate(name: str, overlap: float, days: int | None) -> None:
 
 
 @token.command("list")
-@click.option("--creators", is_flag=True, help="Also show who created each token, and when.")
+@click.option("--creators", is_flag=True, help="Also show who created each token, and last updated or rotated it.")
 def list_tokens(creators: bool) -> None:
     """List all tokens.
 
@@ -261,6 +271,8 @@ def _warn_of_patterns(fields: Row) -> None:
     for claim in fields.get("claims", ()):
         if "*" in claim["value"]:
             warn(f"The claim {claim['name']} must be exactly {claim['value']!r}; * is not a wildcard.")
+        elif "," in claim["value"]:
+            warn(f"{claim['value']!r} is one value. To accept any of several, create a token for each.")
 
 
 def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[str]:
@@ -268,7 +280,7 @@ def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[s
     details = list(map(_details, tokens))
     columns = [name for name in _details({}) if any(each[name] for each in details)]
     if not creators:  # every token has these, so they would change what existing scripts read
-        columns = [name for name in columns if name not in ("CREATED", "CREATED_BY")]
+        columns = [name for name in columns if name not in ("CREATED", "CREATED_BY", "UPDATED_BY", "ROTATED_BY")]
     rows = []
     for each, detail in zip(tokens, details, strict=True):
         kind = "certificate" if each["certificate"] else "secret"
@@ -288,7 +300,6 @@ def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[s
 
 
 def _details(token: Row) -> dict[str, object]:
-    creator = token.get("created_by", {})
     return {
         "READ_KEYS": _starred(token.get("read_keys", ())),
         "WRITE_KEYS": _starred(token.get("write_keys", ())),
@@ -298,8 +309,14 @@ def _details(token: Row) -> dict[str, object]:
         "CLAIMS": [f"{claim['name']}={claim['value']}" for claim in token.get("claims", ())],
         "OVERLAP_ENDS": time_of(token.get("overlap_ends_at")),
         "CREATED": _day(token.get("created_at")),
-        "CREATED_BY": creator.get("subject") or creator.get("token"),
+        "CREATED_BY": _actor(token.get("created_by")),
+        "UPDATED_BY": _actor(token.get("updated_by")),
+        "ROTATED_BY": _actor(token.get("rotated_by")),
     }
+
+
+def _actor(actor: Mapping[str, str] | None) -> str | None:
+    return None if actor is None else actor.get("subject") or actor["token"]
 
 
 def _starred(prefixes: Sequence[str]) -> list[str]:

@@ -94,3 +94,4 @@ def configure(level: str, style: str) -> None:
     logging.getLogger("uvicorn.error").setLevel(max(logging.ERROR, root.level))
     logging.getLogger("uvicorn.error").addFilter(_is_not_cancellation)
     logging.getLogger("asyncio").setLevel(max(logging.WARNING, root.level))
+    logging.getLogger("httpx").setLevel(max(logging.WARNING, root.level))  # it would log each fetch of signing keys

@@ -112,6 +112,9 @@ class ExtendedToken(PrefixToken, frozen=True):
     claims: tuple[tuple[str, str], ...] = ()
     created_by: Actor | None = None
     created_at_ms: int = 0
+    updated_by: Actor | None = None
+    rotated_by: Actor | None = None
+    """Who has received the current secret, if that was not the creator."""
 
     @property
     def is_for_certificate(self) -> bool:

@@ -150,6 +150,12 @@ def test_applications_lose_nothing(cluster, artemis):
         cluster.heal()
         assert statuses(cluster, provider.issue(key="k2")) == {200}
 
+        def reports_outage():
+            assert statuses(cluster, pod.tokens[-1]) == {401}
+            return '"issuer-keys"' in cluster.text("n1", "/api/status/report", 30)
+
+        until(reports_outage)
+
         # A lease that is not renewed shows that a whole TTL has passed since the last change.
         unrenewed = {"service_id": "clock", "instance_id": "1", "url": "http://127.0.0.1:1", "lease_ttl_ms": TTL_MS}
         place = {"region_id": "r", "zone_id": "z", "ip": "127.0.0.1", "port": 1, "status": "up"}
@@ -181,12 +187,14 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
     team, keys = tmp_path / "team", tmp_path / "keys.json"
     team.write_text(artemis("token create team --right operate --service a --write-keys team/ --days 30").out)
     assert "no longer has --service a." in artemis("token update team --service b --exact-service pay").err
+    assert "needs a unit" in artemis("token rotate team --overlap 24", 2).err
     assert "still expires" in artemis("token rotate team").err
     artemis("token update team --unset days --unset service")
     caller, _, row = artemis(f"whoami --token-file {team}").out.splitlines()
     assert caller.startswith("token team, until ")
     assert row.split()[:5] == ["team", "secret", "operate", "pay", "-"]
-    assert artemis("token list --creators").out.split()[-1] == "root"
+    assert artemis("token list --creators").out.split()[-3:] == ["root"] * 3
+    assert "may now change all services" in artemis("token update team --unset exact-service").err
     assert "warning: No access was revoked" in artemis("token delete Team").err
 
     for key in ("team/a", "other/a"):

@@ -10,7 +10,7 @@ from artemis import snapshot
 from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.identity.tokens import FORMER_SECRETS_MAX
-from artemis.auth.tokens import UseTokens
+from artemis.auth.tokens import ExtendedToken, PutExtendedToken, UseTokens
 from tests.support.http import ADMIN, Api
 from tests.support.identity import Company
 from tests.support.loopback import LoopbackCluster
@@ -41,7 +41,7 @@ def test_an_update_changes_only_what_it_names(shared, field, values):
     before = shared.listed("shop")
     response = shared.admin("tokens/update", {"id": "shop", field: values}).json()
     assert (response["before"], response["after"]) == (before, shared.listed("shop"))
-    assert {field: []} | response["after"] == before | {field: values}
+    assert {field: []} | response["after"] == before | {field: values, "updated_by": {"token": "admin"}}
     assert shared.call(secret, "whoami").json()["tokens"] == [response["after"]]
     assert before["created_by"] == {"token": "admin"}
 
@@ -197,7 +197,8 @@ def test_only_a_token_in_use_that_expires_soon_is_a_finding(site):
 
 def test_a_snapshot_keeps_tokens_and_issuers(site):
     site.token("read")
-    site.admin("tokens/update", {"id": "read", "locks": ["x"]})  # has no field of the newest format
+    older = ExtendedToken("older", b"x", "read", locks=("x",))  # has no field of the newest format
+    asyncio.run(site.node.propose(PutExtendedToken(older), timeout_ms=1_000))
     site.create("shop", "register", exact_services=["pay"], read_services=["db"])
     site.grant("people")
     rotate(site)

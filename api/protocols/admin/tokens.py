@@ -21,6 +21,7 @@ from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import NO_PERMISSION
 from artemis.api.service.context import CallContext
+from artemis.api.service.history import ActorInfo
 from artemis.api.service.identity.tokens import TokenFields
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.auth.tokens import PERMISSIONS, Token, TokenPermission
@@ -88,11 +89,6 @@ class TokenRotation(TokenName, frozen=True, forbid_unknown_fields=True):
     days: Days | UnsetType = UNSET
 
 
-class TokenCreator(Struct):
-    token: str
-    subject: str | None = None
-
-
 class AccessToken(Struct, kw_only=True):
     id: str
     right: TokenPermission
@@ -115,7 +111,9 @@ class AccessToken(Struct, kw_only=True):
     issuer: Annotated[str | UnsetType, Meta(description="Clients present a JWT of this issuer.")] = UNSET
     claims: list[RequiredClaim] | UnsetType = UNSET
     overlap_ends_at: Annotated[int | UnsetType, Meta(description="Until when an earlier secret works.")] = UNSET
-    created_by: TokenCreator | UnsetType = UNSET
+    created_by: ActorInfo | UnsetType = UNSET
+    updated_by: ActorInfo | UnsetType = UNSET
+    rotated_by: ActorInfo | UnsetType = UNSET
     created_at: Millis | UnsetType = UNSET
 
 
@@ -247,14 +245,15 @@ class TokenRoutes:
             read_services=list(token.read_services) or UNSET,
             issuer=token.issuer or UNSET,
             claims=[RequiredClaim(*each) for each in token.claims] or UNSET,
+            created_by=ActorInfo.of(token.created_by),
+            updated_by=ActorInfo.of(token.updated_by),
+            rotated_by=ActorInfo.of(token.rotated_by),
             created_at=token.created_at_ms or UNSET,
         )
         if token.read_keys or token.write_keys or token.locks:
             row.read_keys = list(token.read_keys)
             row.write_keys = list(token.write_keys)
             row.locks = list(token.locks)
-        if token.created_by is not None:
-            row.created_by = TokenCreator(token.created_by.token, token.created_by.subject)
         overlap_ends_ms = max((each.ends_at_ms for each in token.former_secrets), default=0)
         if overlap_ends_ms > self._deps.layer.clock.now_ms():
             row.overlap_ends_at = min(overlap_ends_ms, token.ends_at_ms or overlap_ends_ms)

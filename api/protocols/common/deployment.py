@@ -17,7 +17,7 @@ from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.common.watchers import Listener
 from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
-from artemis.api.service.identity.findings import issuer_findings, token_findings
+from artemis.api.service.identity.findings import token_findings
 from artemis.api.service.regions.links import Links
 from artemis.api.service.reports.health import HealthFinding
 from artemis.consensus.queries import MemberQueries
@@ -64,7 +64,6 @@ class Deployment:
             for text in filter(None, (child.warning, child.recent_failure())):
                 found.append(HealthFinding("child-process", "warning", text, node_id))
         found += token_findings(deps.layer.tokens.expiries(), deps.layer.clock.now_ms())
-        found += issuer_findings(deps.layer.key_refresher.failures(), node_id)
         found += self.collect_job_findings()
         found += [HealthFinding("insecure", "warning", f"insecure: {each}", node_id) for each in self.weaknesses]
         return found

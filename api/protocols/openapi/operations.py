@@ -654,7 +654,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "Change a token",
             "Replaces the given fields, and keeps the secret. An empty list clears a field, as null does for `days`.",
             response_of(tokens.UpdatedToken),
-            {"before": _TOKEN, "after": {**_TOKEN, "services": ["orders", "cart"]}},
+            {"before": _TOKEN, "after": {**_TOKEN, "services": ["orders", "cart"], "updated_by": _TOKEN["created_by"]}},
             ("x-artemis-timeout-ms",),
             tokens.TokenUpdate,
             {"id": "ci", "services": ["orders", "cart"]},

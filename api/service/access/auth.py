@@ -132,7 +132,7 @@ class Authorizer:
             self.authenticator.require_ready()
         message = f"{principal.name} may not do this: it requires {_requirement(permission)}"
         logged = f"{message} ({resource[:RESOURCE_CHARACTERS_MAX]})"
-        self._log_denial(principal.address, "right", logged, refused=enforced)
+        self._log_denial(principal.address, "right", logged, principal, refused=enforced)
         if not enforced:
             return principal
         if principal.is_anonymous:
@@ -297,6 +297,8 @@ class Authorizer:
                     principal.note_use(policy)
                 return None
         text = f"{principal.name} may not use {shown(name)}: that requires {_requirement(permission)} that covers it"
+        if granted := _granted(principal, permission):
+            text += f"; it has {_some_of(granted)}"
         return self._deny(principal, text)
 
     def visible_prefixes(self, principal: Principal | None, permission: PrefixPermission) -> tuple[str, ...]:
@@ -340,10 +342,12 @@ class Authorizer:
     def _deny(self, principal: Principal, text: str, reason: DenialReason = "right") -> str | None:
         """Log a denial, and return it unless the mode only warns."""
         enforced = self.mode == "enforce"
-        self._log_denial(principal.address, reason, text, refused=enforced)
+        self._log_denial(principal.address, reason, text, principal, refused=enforced)
         return text if enforced else None
 
-    def _log_denial(self, address: str, reason: DenialReason, text: str, *, refused: bool) -> None:
+    def _log_denial(
+        self, address: str, reason: DenialReason, text: str, principal: Principal | None = None, *, refused: bool
+    ) -> None:
         """Count a denial, and log it if it is new. Unauthenticated clients must not be able to fill the disk."""
         self.refused[reason] += 1
         now_ms = self.now_ms()
@@ -359,7 +363,10 @@ class Authorizer:
             self._lines += 1
             logger.warning("%s %s: %s", "refused" if refused else "would refuse", address, text)
             if self.audit is not None:
-                self.audit.write("access", "refused" if refused else "warned", {"address": address, "message": text})
+                fields = {"address": address, "message": text}
+                if principal is not None and principal.subject is not None:
+                    fields["subject"] = principal.subject.name
+                self.audit.write("access", "refused" if refused else "warned", fields)
 
 
 def _some_of(names: Sequence[str]) -> str:

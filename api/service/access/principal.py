@@ -122,7 +122,7 @@ class Principal(Struct, frozen=True, gc=False):
             return "a client without a token" if self.token is None else f"token {self.token.id}"
         names = [each.token.id for each in self.policies[:ACTOR_TOKENS_MAX] if each.token is not None]
         tokens = f"token {', '.join(names)}" if names else f"whose claims match no token of {self.subject.issuer}"
-        return f"{self.subject.name} ({tokens})"
+        return f"subject {self.subject.name} ({tokens})"
 
     @property
     def owner(self) -> str | None:

@@ -113,7 +113,9 @@ async def _get_json(client: httpx.AsyncClient, url: str, *, allows_plain: bool) 
                 if len(body) > DOCUMENT_BYTES_MAX:
                     raise ValueError(f"has more than {DOCUMENT_BYTES_MAX} bytes")
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as exc:
-        raise ValueError(f"cannot be reached: {str(exc)[:200] or type(exc).__name__}") from None
+        cause = str(exc)[:200] or type(exc).__name__
+        advice = "; for a private CA, use --ca-file" if "CERTIFICATE_VERIFY_FAILED" in cause else ""
+        raise ValueError(f"cannot be reached: {cause}{advice}") from None
     try:
         return orjson.loads(body.removeprefix(BOM_UTF8))
     except ValueError:

@@ -16,6 +16,7 @@ from artemis.api.service.errors import NotFound, StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.auth.actor import Actor
 from artemis.auth.tokens import (
     DeleteToken,
     ExtendedToken,
@@ -105,8 +106,7 @@ class TokenService:
             self._require_issuer(token)
             stored = token
             if self._node.registry.log_format >= PutExtendedToken.since_format:
-                creator = None if call.principal is None else call.principal.actor
-                stored = replace(token, created_by=creator, created_at_ms=self._clock.now_ms())
+                stored = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
             return await commit(self._node, call, optimistic([_put(stored.simplified())]), Transacted)
 
         return IssuedToken(secret, existed(await update(self._node, call, plan)))
@@ -123,7 +123,7 @@ class TokenService:
             changed = self._with_fields(token, fields)
             if "issuer" in fields:
                 self._require_issuer(changed)
-            return changed
+            return replace(changed, updated_by=_actor_of(call))
 
         key = idempotency_key(call.request_id, ("update-token", token_id, dict(fields)))
         return await self._change(call, token_id, change, key)
@@ -160,7 +160,9 @@ class TokenService:
                 )
             if days is not None:
                 token = replace(token, ends_at_ms=now_ms + days * DAY_MS)
-            return replace(token, digest=digest_of(secret.encode()), former_secrets=tuple(former))
+            return replace(
+                token, digest=digest_of(secret.encode()), former_secrets=tuple(former), rotated_by=_actor_of(call)
+            )
 
         return secret, (await self._change(call, token_id, change)).after
 
@@ -215,12 +217,17 @@ class TokenService:
             raise NotFound(f"there is no issuer {token.issuer}; see artemis issuer list")
 
 
+def _actor_of(call: CallContext) -> Actor | None:
+    return None if call.principal is None else call.principal.actor
+
+
 def _validate(token: ExtendedToken) -> None:
     """Refuse every limit that would have no effect."""
     may_write = token.right in ("register", "operate")
     for field in ("services", "exact_services"):
         if getattr(token, field) and not may_write:
-            raise InvalidInput(field, "only the register and operate permissions can be limited to services")
+            advice = "unset it, and use --read-service to limit reads"
+            raise InvalidInput(field, f"only the register and operate permissions can be limited to services; {advice}")
     if token.read_services and token.right in ("none", "admin"):
         raise InvalidInput("read_services", "requires the read, register or operate permission")
     if token.read_services and may_write and not (token.services or token.exact_services):
