@@ -124,7 +124,8 @@ _TOKEN_FIELDS = combine(
 def create(name: str, certificate: bool, **options: Any) -> None:
     """Create a token and print it. It cannot be shown again, and replaces any token with this NAME.
 
-    It needs --right, or a prefix of keys or locks. By default it covers all services, and does not expire.
+    It needs --right, or a prefix of keys or locks. By default it covers all services, and does not expire. To
+    change a token that is in use, see update and rotate.
 
     Example: artemis token create orders --right register --service orders
     """

@@ -1,10 +1,12 @@
 """Tokens can be updated and rotated without their clients noticing."""
 
 import asyncio
+from functools import partial
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from artemis import snapshot
 from artemis.api.service.access.authenticator import DAY_MS
@@ -71,6 +73,17 @@ def test_a_contradictory_update_changes_nothing(shared, change, status, cause):
     response = shared.admin("tokens/update", {"id": "shop", **change})
     assert (response.status_code, shared.listed("shop")) == (status, before)
     assert cause in response.json()["message"]
+
+
+@pytest.mark.parametrize("path", ["keys/get?key=a", "keys?partial=true", "keys/history?prefix=a", "locks"])
+@pytest.mark.parametrize(("prefixes", "status"), [(("b",), 503), (("a", "b"), 200)])
+def test_a_read_that_learns_of_an_update_while_it_waits_does_not_use_the_former_prefixes(
+    shared, monkeypatch, path, prefixes, status
+):
+    secret = shared.create("shop", read_keys=["a"], locks=["a"])
+    updated = replace(shared.node.registry.tokens.get("shop"), read_keys=prefixes, locks=prefixes)
+    monkeypatch.setattr(shared.node, "barrier", partial(shared.node.propose, PutExtendedToken(updated)))
+    assert shared.call(secret, path).status_code == status
 
 
 def test_concurrent_changes_are_all_kept(site, monkeypatch):

@@ -23,6 +23,7 @@ from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.auth.actor import Actor
 from artemis.auth.scopes import ServiceScope
+from artemis.auth.tokens import PREFIX_PERMISSIONS
 from artemis.errors import ArtemisError, Unavailable
 
 DENIALS: Final = (Unauthenticated, PermissionDenied, Unavailable)
@@ -38,7 +39,7 @@ SWEEP_BATCH_SIZE: Final = 128
 RevocationHandler = Callable[[ArtemisError], None]
 ScopeHandler = Callable[[ServiceScope | None, ServiceScope | None], None]
 """Takes the former and the new read limit."""
-NARROWED: Final = "the token's read limit has changed during this request; repeat it"
+NARROWED: Final = "the token's limits have changed during this request; repeat it"
 
 
 def _authorize(
@@ -177,7 +178,12 @@ class Guard:
         return _authorize(self.authorizer, operation, credentials, resource)
 
     def has_narrowed(self, operation: Operation, before: Principal, after: Principal | None) -> bool:
-        """Whether a response that was built for ``before`` may have a service that ``after`` may not read."""
+        """Whether a response for ``before`` may have a service, key or lock that ``after`` may not read."""
+        if operation.permission in PREFIX_PERMISSIONS:
+            granted = self.authorizer.visible_prefixes(after, operation.permission)
+            for prefix in self.authorizer.visible_prefixes(before, operation.permission):
+                if not prefix.startswith(granted):
+                    return True
         read_scope = self.authorizer.read_scope
         return operation.read_limit == "applied" and has_narrowed(read_scope(before), read_scope(after))
 
