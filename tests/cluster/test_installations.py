@@ -73,8 +73,14 @@ SCRIPT = """
 0 snapshot save saved.backup
 0 snapshot inspect saved.backup
 0 token create orders --right register --service orders
+0 token update orders --days 30
+0 token rotate orders
 0 token list
 0 token delete orders
+2 issuer add corp --url http://127.0.0.1:1 --audience artemis
+0 issuer list
+0 issuer remove corp
+0 whoami
 0 debug debug.tar.gz
 0 config print
 1 xds-bootstrap

@@ -43,6 +43,7 @@ def registry_reads(service):
     yield "traffic", None
     yield f"traffic?service={service}", None
     yield "tokens", None
+    yield "issuers", None
     yield "failover", None
     yield f"discovery/service?service_id={service}-elected", None
     yield f"checks?service={service}-checked", None
@@ -99,6 +100,7 @@ def status_reads(service):
         yield f"status/{path}", {}
     for path in ("listeners", "report", "debug", "websocket/connection", "message/connections"):
         yield f"status/{path}", None
+    yield "whoami", None
     for path in ("up-registry-nodes", "up-discovery-nodes"):
         yield f"cluster/{path}", None
         yield f"cluster/{path}", {"region_id": "local", "zone_id": "z1"}

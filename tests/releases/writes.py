@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from tests.releases.installation import CONTEXT
+from tests.support.sample_writes import issuer
 from tools.local_cluster import free_ports
 
 DAY_MS = 86_400_000
@@ -106,6 +107,8 @@ class Writer:
         self.routing(service)
         self.rules(service)
         self.tokens(service)
+        if self.node.installation.has_command("issuer add"):
+            self.identities(service)
         self.members(number)
         if self.node.installation.has_command("checks"):
             self.checks(service)
@@ -457,6 +460,17 @@ class Writer:
         self.send("POST", "/api/tokens/delete", {"id": f"{service}-gone"})
         if created := self.send("POST", "/api/tokens/create", {"id": service, "right": "register"}):
             self.send("GET", "/api/services", headers={"authorization": f"Bearer {created.json()['token']}"})
+
+    def identities(self, service):
+        changed = {"id": f"{service}-changed"}
+        self.send("POST", "/api/tokens/create", changed | {"right": "register"}, variant="changed")
+        self.send("POST", "/api/tokens/update", changed | {"exact_services": [service], "read_services": ["db"]})
+        self.send("POST", "/api/tokens/rotate", changed)
+        for name in (service, f"{service}-gone"):
+            self.send("POST", "/api/issuers/add", issuer(name))
+        self.send("POST", "/api/issuers/remove", {"name": f"{service}-gone"})
+        people = {"id": f"{service}-people", "issuer": service, "claims": [{"name": "groups", "value": service}]}
+        self.send("POST", "/api/tokens/create", people | {"right": "read"}, variant="jwt")
 
     def members(self, number):
         (port,) = free_ports(1)  # the learner never starts
