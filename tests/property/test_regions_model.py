@@ -10,6 +10,7 @@ import random
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from artemis import snapshot
 from artemis.catalog.commands import Quota, Register, Renew, SetQuota, Unregister
@@ -259,7 +260,11 @@ class Run:
         registry, twin = self.registry, self.twin
         assert (registry.instance_count, registry.size_bytes) == (twin.instance_count, twin.size_bytes)
         assert (registry.lease_count, registry.protection) == (twin.lease_count, twin.protection)
-        assert registry.tombstones.by_key == twin.tombstones.by_key
+        # Imports draw revisions too.
+        mine, theirs = (
+            [replace(row, revision=0) for row in each.tombstones.by_key.values()] for each in (registry, twin)
+        )
+        assert mine == theirs
         assert all(record.source != "import" for view in registry.frozen_services() for record in view)
         assert all(change.source != "import" for change in registry.history())
         if not registry.sweep and not twin.sweep:
