@@ -69,7 +69,9 @@ def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
     site = site_of(LOG_FORMAT)
     first = site.reset().send(write, "unanswered", request_id="r1")
     retry = site.send(write, request_id="r1")
-    assert (retry.reported, changed_parts(retry, first.state)) == ("applied", []), retry.response.text
+    # Only the hash of the lost secret is stored, so a retry has to rotate again. Earlier secrets keep their overlap.
+    changed = ["auth"] if write.path == "/api/tokens/rotate" else []
+    assert (retry.reported, changed_parts(retry, first.state)) == ("applied", changed), retry.response.text
 
 
 @pytest.mark.sample(20)
