@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import click
 import orjson
 
 from artemis.api.cli.api_client import allow_long_requests, read, write
+from artemis.api.cli.option_files import read_option_file
 from artemis.api.cli.options import FILE, CliGroup, not_blank
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
-from artemis.text_files import decode_text, parse_token
-
-FILE_BYTES_MAX = 256 * 1024
-
-T = TypeVar("T")
+from artemis.text_files import parse_token
 
 
 @click.group("issuer", cls=CliGroup, short_help="Accept JWTs: company login, pods and CI jobs.")
@@ -55,10 +50,12 @@ def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, 
 
     if jwks_file is not None and (ca_file or bearer_file or body["jwks_url"]):
         raise CommandError("--jwks-file cannot be combined with --jwks-url, --ca-file or --bearer-file", EXIT_USAGE)
-    bearer = _read_file("--bearer-file", bearer_file, parse_token)
+    bearer = None if bearer_file is None else read_option_file("--bearer-file", bearer_file, parse_token)
     body["bearer"] = bearer
-    body["ca"] = _read_file("--ca-file", ca_file, str)
-    body["jwks"] = _read_file("--jwks-file", jwks_file, _parse_jwks)
+    if ca_file is not None:
+        body["ca"] = read_option_file("--ca-file", ca_file, str)
+    if jwks_file is not None:
+        body["jwks"] = read_option_file("--jwks-file", jwks_file, _parse_jwks)
     allow_long_requests()  # the node waits for the provider
     result = write("issuers/add", body).content
     added = result["issuer"]
@@ -110,22 +107,6 @@ def remove(name: str) -> None:
         warn(f"There is no issuer {name}, so nothing was removed. See artemis issuer list.")
     elif result["tokens"]:
         warn(f"These tokens stay, and work again if an issuer {name} is added: {', '.join(result['tokens'])}")
-
-
-def _read_file(option: str, path: Path | None, parse: Callable[[str], T]) -> T | None:
-    """Read and parse the file of an option, if it is given. Raises ``CommandError``."""
-    if path is None:
-        return None
-    try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            raise ValueError(f"has more than {FILE_BYTES_MAX} bytes")
-        return parse(decode_text(data))
-    except OSError as exc:
-        raise CommandError(f"{option} = {path}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
-    except ValueError as exc:
-        raise CommandError(f"{option} = {path}: {exc}", EXIT_USAGE) from None
 
 
 def _parse_jwks(text: str) -> object:

@@ -25,26 +25,26 @@ class Viewer(NamedTuple):
     """The sender of a request to the console."""
 
     credentials: Headers
-    """The headers with which the console calls the API for it."""
+    """The headers with which the console calls the API for the viewer."""
     principal: Principal | None
-    """None if they are invalid."""
+    """None if the credentials are invalid."""
 
     @property
     def tokens(self) -> list[str]:
-        """The names of its tokens."""
+        """The names of the viewer's tokens."""
         policies = () if self.principal is None else self.principal.policies
         return [policy.token.id for policy in policies if policy.token is not None]
 
     @property
     def name(self) -> str | None:
-        """The subject of its JWT, or else the name of its token."""
+        """The subject of the viewer's JWT, or else the name of its token."""
         if self.principal is not None and self.principal.subject is not None:
             return self.principal.subject.name
         return next(iter(self.tokens), None)
 
     @property
     def is_unmatched(self) -> bool:
-        """Whether it has a valid JWT that matches no token."""
+        """Whether the viewer has a valid JWT that matches no token."""
         return self.name is not None and not self.tokens
 
 

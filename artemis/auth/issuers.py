@@ -22,10 +22,10 @@ class SigningKey(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fa
     """A public key of an issuer."""
 
     id: str
-    """Its ``kid``. Empty if it has none."""
+    """The key id (``kid``), or empty."""
     algorithms: tuple[str, ...]
     jwk: str
-    """Its public parameters as JSON (RFC 7517)."""
+    """The public parameters of the key as JSON (RFC 7517)."""
 
 
 class KeySource(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -203,7 +203,7 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
     assert ([line.split()[0] for line in listed.out.splitlines()], "team/" in listed.err) == (["KEY", "team/a"], True)
 
     add = f"issuer add fixed --url urn:fixed --audience artemis --jwks-file {keys}"
-    assert "cannot be read" in artemis(add, 2).err
+    assert "No such file" in artemis(add, 2).err
     keys.write_text("-----BEGIN PUBLIC KEY-----")
     assert "is not a JSON Web Key Set" in artemis(add, 2).err
     keys.write_bytes(BOM_UTF8 + json.dumps({"keys": [jwk("k1")]}, indent=1).replace("\n", "\r\n").encode())

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import re
 import socket
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
 
+from artemis.api.cli.option_files import read_option_file
 from artemis.api.cli.options import FILE, CliCommand, not_blank, seconds
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show, warn
 from artemis.api.cli.xds.servers import Caller, xds_members, xds_servers
@@ -26,12 +26,9 @@ from artemis.api.protocols.xds.service_config import (
     parse_service_config,
 )
 from artemis.errors import InvalidInput
-from artemis.text_files import decode_text, parse_token
-
-T = TypeVar("T")
+from artemis.text_files import parse_token
 
 RETRIES_MAX = ATTEMPTS_MAX - 1
-FILE_BYTES_MAX = 1024 * 1024
 
 
 def _target(text: str) -> str:
@@ -107,7 +104,7 @@ def xds_bootstrap(
         raise CommandError(f"gRPC {language.title()} cannot present a certificate; use --caller-token-file", EXIT_USAGE)
     metadata = {}
     if caller_token_file is not None:
-        metadata[TOKEN_KEY] = _read("--caller-token-file", caller_token_file, parse_token)
+        metadata[TOKEN_KEY] = read_option_file("--caller-token-file", caller_token_file, parse_token)
         if jwt_expiry_s(metadata[TOKEN_KEY]) is not None:
             warn("the copy of this JWT expires, and the caller then gets no more changes; see --jwt-file")
     if config := _service_config(service_config, retries, call_timeout):
@@ -129,7 +126,7 @@ def xds_bootstrap(
 
 def _service_config(path: Path | None, retries: int | None, timeout_s: float | None) -> str | None:
     """Return the caller's service config in JSON, if it has one. The options change its entry for all methods."""
-    config = ServiceConfig() if path is None else _read("--service-config", path, parse_service_config)
+    config = ServiceConfig() if path is None else read_option_file("--service-config", path, parse_service_config)
     for part in dict.fromkeys(config.unsupported()):
         warn(f"{path}: xDS does not support {part}; it is ignored")
     if retries is not None or timeout_s is not None:
@@ -153,20 +150,3 @@ def _service_config(path: Path | None, retries: int | None, timeout_s: float | N
             f"with its entry for all methods, the service config is invalid: {exc.rule}", EXIT_USAGE
         ) from exc
     return text
-
-
-def _read(option: str, path: Path, parse: Callable[[str], T]) -> T:
-    """Parse the text file of an option. Raises ``CommandError``."""
-    try:
-        with path.open("rb") as file:
-            content = file.read(FILE_BYTES_MAX + 1)
-        if len(content) > FILE_BYTES_MAX:
-            raise ValueError("is too large")
-        return parse(decode_text(content))
-    except OSError as exc:
-        problem = exc.strerror
-    except InvalidInput as exc:
-        problem = exc.rule
-    except ValueError as exc:
-        problem = str(exc)
-    raise CommandError(f"{option} {path}: {problem}", EXIT_USAGE)

@@ -121,7 +121,7 @@ class ListKey(NamedTuple):
     has_local: bool = True
     """Whether it lists the local services."""
     scope: ServiceScope | None = None
-    """The services that its clients may read. Only clients with the same limit share a list."""
+    """The services that the list's clients may read. Only clients with the same limit share a list."""
 
 
 class _CacheEntry(NamedTuple):

@@ -83,13 +83,13 @@ class VerifiedJwt:
 
     subject: Subject
     issuers: tuple[str, ...]
-    """The names of the issuers that accept it. One provider may have been added several times."""
+    """The names of the issuers that accept the JWT. One provider may have been added several times."""
     expires_at_ms: float
     url: str
     key: SigningKey
     trust: Trust
     policies: tuple[Policy, ...] = ()
-    """Those of the tokens that it matches. The ``Authenticator`` keeps them here."""
+    """The policies of the tokens that the JWT matches, cached by the ``Authenticator``."""
     policy_version: int = -1
     """The ``Authenticator.version`` at which ``trust`` and ``policies`` were last found."""
 

@@ -45,9 +45,9 @@ class Policy(Struct, frozen=True, gc=False):
     """Index of the permission in ``PERMISSIONS``, or ``NO_PERMISSION``."""
     token: Token | None = None
     writes: ServiceScope | None = None
-    """The services that it may register or operate. None: all."""
+    """The services that the holder may register or operate. None: all."""
     reads: ServiceScope | None = None
-    """The services that it may read. None: all."""
+    """The services that the holder may read. None: all."""
 
     @classmethod
     def of(cls, token: Token) -> Policy:
@@ -61,7 +61,7 @@ class Policy(Struct, frozen=True, gc=False):
         return cls(RANKS.get(token.right, NO_PERMISSION), token, writes, reads)
 
     def prefixes(self, permission: PrefixPermission) -> tuple[str, ...]:
-        """The prefixes of the keys or locks for which it grants ``permission``."""
+        """The prefixes of the keys or locks for which the policy grants ``permission``."""
         if self.rank == RANKS["admin"]:
             return ("",)
         return () if self.token is None else self.token.prefixes(permission)
@@ -87,7 +87,7 @@ class Principal(Struct, frozen=True, gc=False):
     policy_version: int = 0
     """The ``Authenticator.version`` at which the caller was identified."""
     expires_at_ms: float = inf
-    """When its secret, its JWT or one of its tokens expires."""
+    """The earliest expiry of the caller's secret, JWT and tokens."""
     subject: Subject | None = None
     used: list[str] | None = None
     """With several tokens, the names of those that have allowed something so far."""
@@ -98,17 +98,17 @@ class Principal(Struct, frozen=True, gc=False):
 
     @property
     def rank(self) -> int:
-        """The rank of its highest permission, for whichever services."""
+        """The rank of the caller's highest permission, for whichever services."""
         return self.policies[0].rank
 
     @property
     def token(self) -> Token | None:
-        """Its token with the highest permission. Decisions need all of ``policies``: ask the ``Authorizer``."""
+        """The caller's highest-ranking token. Decisions need all of ``policies``: ask the ``Authorizer``."""
         return self.policies[0].token
 
     @property
     def has_write_limit(self) -> bool:
-        """Whether any of its tokens may change only some services."""
+        """Whether any of the caller's tokens may change only some services."""
         return any(policy.writes is not None for policy in self.policies)
 
     @property
@@ -126,7 +126,7 @@ class Principal(Struct, frozen=True, gc=False):
 
     @property
     def owner(self) -> str | None:
-        """The owner of its sessions. It outlasts a rotation or a renewed JWT. No token has a slash in its name."""
+        """The caller's id as a session owner, stable across rotations and renewed JWTs. No token name has a slash."""
         if self.subject is not None:
             return f"{self.subject.issuer}/{self.subject.id}"
         return None if self.token is None else self.token.id

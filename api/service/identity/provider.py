@@ -34,7 +34,7 @@ class FetchedKeys(NamedTuple):
     """What a provider has published."""
 
     url: str
-    """Its issuer URL, with or without a final slash as its JWTs have it."""
+    """The issuer URL exactly as in the claim ``iss``, which may differ from the given one by a final slash."""
     keys: tuple[SigningKey, ...]
 
 

@@ -50,7 +50,7 @@ class IssuedToken(NamedTuple):
     secret: str | None
     """None for a token that a certificate or a JWT proves."""
     existed: bool
-    """It has replaced a token with the same id."""
+    """Whether the new token has replaced one with the same id."""
 
 
 class ChangedToken(NamedTuple):

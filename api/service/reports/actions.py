@@ -42,7 +42,7 @@ class Action:
     rows: list[LogRow]
     rule: RouteRule | None
     index: int
-    """Of its first row in the log."""
+    """The index of the action's first row in the operation log."""
     weights: dict[tuple[str, int], int] = field(default_factory=dict)
     """The weights that it wrote, by group name and id."""
     released: set[int] = field(default_factory=set)

@@ -1,0 +1,32 @@
+"""Reads the text files that options of ``artemis`` name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.errors import InvalidInput
+from artemis.text_files import decode_text
+
+FILE_BYTES_MAX = 1024 * 1024
+
+T = TypeVar("T")
+
+
+def read_option_file(option: str, path: Path, parse: Callable[[str], T]) -> T:
+    """Parse the text file of an option. Raises ``CommandError``."""
+    try:
+        with path.open("rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+        if len(content) > FILE_BYTES_MAX:
+            raise ValueError("is too large")
+        return parse(decode_text(content))
+    except OSError as exc:
+        problem = exc.strerror
+    except InvalidInput as exc:
+        problem = exc.rule
+    except ValueError as exc:
+        problem = str(exc)
+    raise CommandError(f"{option} {path}: {problem}", EXIT_USAGE)
