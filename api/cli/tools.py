@@ -8,34 +8,34 @@ from collections.abc import Sequence
 import click
 
 from artemis.api.cli.apply.commands import apply, export
-from artemis.api.cli.bridge import bridge
-from artemis.api.cli.checks import checks
-from artemis.api.cli.completion import completion
-from artemis.api.cli.config import config
+from artemis.api.cli.commands.bridge import bridge
+from artemis.api.cli.commands.checks import checks
+from artemis.api.cli.commands.completion import completion
+from artemis.api.cli.commands.config import config
+from artemis.api.cli.commands.debug import debug
+from artemis.api.cli.commands.failover import failover
+from artemis.api.cli.commands.history import history, why
+from artemis.api.cli.commands.issuer import issuer
+from artemis.api.cli.commands.kv import kv
+from artemis.api.cli.commands.locks import lock, locks, primary
+from artemis.api.cli.commands.losses import dismiss, lost
+from artemis.api.cli.commands.member import leader, member
+from artemis.api.cli.commands.recover import recover
+from artemis.api.cli.commands.region import region
+from artemis.api.cli.commands.register import register, unregister, wait
+from artemis.api.cli.commands.rules import canary, release, rule
+from artemis.api.cli.commands.run import run
+from artemis.api.cli.commands.services import describe, find, instances, listeners, machines, services
+from artemis.api.cli.commands.snapshots import snapshot
+from artemis.api.cli.commands.status import status
+from artemis.api.cli.commands.tls import tls
+from artemis.api.cli.commands.token import token, whoami
+from artemis.api.cli.commands.traffic import bring_back, pull_out, traffic
+from artemis.api.cli.commands.watch import watch
 from artemis.api.cli.convert.command import convert_config
-from artemis.api.cli.debug import debug
 from artemis.api.cli.extras import MissingExtra
-from artemis.api.cli.failover import failover
-from artemis.api.cli.history import history, why
-from artemis.api.cli.issuer import issuer
-from artemis.api.cli.kv import kv
-from artemis.api.cli.locks import lock, locks, primary
-from artemis.api.cli.losses import dismiss, lost
-from artemis.api.cli.member import leader, member
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
-from artemis.api.cli.recover import recover
-from artemis.api.cli.region import region
-from artemis.api.cli.register import register, unregister, wait
-from artemis.api.cli.rules import canary, release, rule
-from artemis.api.cli.run import run
-from artemis.api.cli.services import describe, find, instances, listeners, machines, services
-from artemis.api.cli.snapshots import snapshot
-from artemis.api.cli.status import status
-from artemis.api.cli.tls import tls
-from artemis.api.cli.token import token, whoami
-from artemis.api.cli.traffic import bring_back, pull_out, traffic
-from artemis.api.cli.watch import watch
 from artemis.api.cli.xds.command import xds_bootstrap
 from artemis.errors import ArtemisError
 

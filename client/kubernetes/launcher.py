@@ -1,14 +1,5 @@
-"""Entry point of ``artemis-kubernetes``, which is installed even if its extra is not."""
+"""For the ``artemis-kubernetes`` script of versions 0.3.0 to 0.5.0, which an editable installation keeps."""
 
-from importlib.util import find_spec
+from artemis.api.kubernetes.launcher import main
 
-_REQUIRED = ("lightkube", "click", "httpx2", "orjson", "prometheus_client", "yaml")
-
-
-def main() -> None:
-    """Run the command, or explain how to install what it needs."""
-    if not all(map(find_spec, _REQUIRED)):
-        raise SystemExit("artemis-kubernetes needs its extra: pip install 'artemis-registry[kubernetes]'")
-    from artemis.client.kubernetes.cli import command
-
-    command(prog_name="artemis-kubernetes")
+__all__ = ["main"]

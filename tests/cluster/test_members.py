@@ -124,7 +124,9 @@ def test_a_replacement_changes_nothing_or_says_what_it_changed(
             assert (tools.main(["member", "replace", dead, *wrong, *options]), dead in members()) == (2, True), wrong
         right = ["member", "replace", dead, "n4", free, *options]
         with monkeypatch.context() as patch:
-            patch.setattr("artemis.api.cli.member._add", Mock(side_effect=Unavailable("no leader", definite=True)))
+            patch.setattr(
+                "artemis.api.cli.commands.member._add", Mock(side_effect=Unavailable("no leader", definite=True))
+            )
             assert (tools.main(right), dead in members()) == (5, False)
         assert (tools.main(right), tools.main(right), set(members())) == (0, 0, {leader, other, "n4"})
 

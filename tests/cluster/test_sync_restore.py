@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from artemis.api.cli import tools
+from artemis.api.kubernetes import catalog
 from artemis.client import AsyncArtemisClient
-from artemis.client.kubernetes import catalog
 from jepsen_lite.cluster import Cluster
 from tests.support.sync_world import NAMESPACE, PATIENT, World, until
 

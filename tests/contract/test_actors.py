@@ -224,7 +224,7 @@ def test_commands_show_the_actor_last_and_say_how_to_continue(command, monkeypat
         out, err = capsys.readouterr()
         return [line.split()[-1] for line in out.splitlines()], err.split()[-2:]
 
-    monkeypatch.setattr(f"artemis.api.cli.{command.split()[0]}.read", read)
+    monkeypatch.setattr(f"artemis.api.cli.commands.{command.split()[0]}.read", read)
     column, next_page = run("--until", "2023-11-14T22:13:20Z")
     assert column == ["ACTOR", "bob"]
     assert run(*next_page) == run("--actor", "ann") == (["ACTOR", "ann"], [])

@@ -7,7 +7,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from artemis.api.cli import history, services, tools, traffic
+from artemis.api.cli import tools
+from artemis.api.cli.commands import history, services, traffic
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.admin import reports, watchers
 from artemis.api.protocols.admin import traffic as traffic_routes

@@ -8,13 +8,13 @@ from lightkube.resources.core_v1 import Service
 from lightkube.resources.discovery_v1 import EndpointSlice
 from msgspec.structs import replace
 
+from artemis.api.kubernetes import kubeconfig
+from artemis.api.kubernetes.api_server import ApiError, ApiServer
+from artemis.api.kubernetes.ownership import foreign_managers
+from artemis.api.kubernetes.services import desired_service
+from artemis.api.kubernetes.settings import ExportRule, Settings
+from artemis.api.kubernetes.slices import endpoints_of, plan_slices
 from artemis.client import Instance
-from artemis.client.kubernetes import kubeconfig
-from artemis.client.kubernetes.api_server import ApiError, ApiServer
-from artemis.client.kubernetes.ownership import foreign_managers
-from artemis.client.kubernetes.services import desired_service
-from artemis.client.kubernetes.settings import ExportRule, Settings
-from artemis.client.kubernetes.slices import endpoints_of, plan_slices
 from tests.support.fake_kubernetes import Connection, FakeKubernetes
 from tools.control_plane import ControlPlane
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from artemis.client.kubernetes import api_server
-from artemis.client.kubernetes import informer as informers
+from artemis.api.kubernetes import api_server
+from artemis.api.kubernetes import informer as informers
 from tests.kubernetes.watching import assert_a_deletion_is_found_after_a_watch_from, following, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -11,9 +11,9 @@ import pytest
 
 from artemis.api.config.sources import load
 from artemis.api.config.table import ConfigError
+from artemis.api.kubernetes import cli
+from artemis.api.kubernetes.settings import ExportRule
 from artemis.client.connection.nodes import NodeSelector
-from artemis.client.kubernetes import cli
-from artemis.client.kubernetes.settings import ExportRule
 from artemis.errors import InvalidInput
 from tests.kubernetes.helm import SYNC, rendered, template
 from tools.manifests import CHART

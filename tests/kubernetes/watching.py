@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 import httpx2
 from lightkube.resources.core_v1 import Service
 
-from artemis.client.kubernetes import informer as informers
-from artemis.client.kubernetes import kubeconfig
-from artemis.client.kubernetes.api_server import ApiServer
-from artemis.client.kubernetes.status import Status
+from artemis.api.kubernetes import informer as informers
+from artemis.api.kubernetes import kubeconfig
+from artemis.api.kubernetes.api_server import ApiServer
+from artemis.api.kubernetes.status import Status
 
 
 async def until(condition):

@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 from inspect import isawaitable
 from typing import NamedTuple
 
+from artemis.api.kubernetes import catalog, exporter, informer, sync
+from artemis.api.kubernetes.api_server import ApiServer
+from artemis.api.kubernetes.settings import ExportRule, Settings
+from artemis.api.kubernetes.status import Status
 from artemis.api.mirror import leadership, wakeup
 from artemis.client import Instance, RetryPolicy
-from artemis.client.kubernetes import catalog, exporter, informer, sync
-from artemis.client.kubernetes.api_server import ApiServer
-from artemis.client.kubernetes.settings import ExportRule, Settings
-from artemis.client.kubernetes.status import Status
 from artemis.client.testing import registry
 from tests.support.fake_kubernetes import Connection, FakeKubernetes
 

@@ -7,7 +7,7 @@ from random import Random
 
 import msgspec
 
-from artemis.api.cli.status import judge
+from artemis.api.cli.commands.status import judge
 from artemis.api.protocols.admin.probes import is_ready
 from artemis.api.service.cluster import healthy_peers
 from artemis.api.service.reports.health import member_findings

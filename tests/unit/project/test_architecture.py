@@ -63,19 +63,13 @@ ARROWS = {
 }
 """What each folder may import of this package."""
 
-USERS_OF_THE_CLIENT = (f"{API}/cli/", f"{API}/bridge/", f"{API}/mirror/")
+USERS_OF_THE_CLIENT = (f"{API}/cli/", f"{API}/bridge/", f"{API}/kubernetes/", f"{API}/mirror/")
 """These programs run outside a node, and reach it through the Python client."""
 
-SYNC = f"{CLIENT}/kubernetes/"
-SYNC_MAY_IMPORT = {
-    "artemis.api.mirror": "the sync shares reconciliation, standby and status with the bridge",
-    "artemis.api.service.endpoints": "an exported instance has the address that every view of a node gives it",
-    "artemis.api.server.logs": "the sync logs in the formats of a node",
-    "artemis.api.server.stderr": "the sync counts the log lines that it drops",
+ABOVE_ALL = {
+    "client/testing.py": "a registry and its client in one process; needs the extra testing",
+    "client/kubernetes/launcher.py": "the entry point in scripts that earlier releases installed",
 }
-"""What ``artemis-kubernetes`` shares with the server, and why. These modules must work without the server extra."""
-
-ABOVE_ALL = {"client/testing.py": "a registry and its client in one process; needs the extra testing"}
 USERS_OF_THE_TEST_REGISTRY = {"client/adapters/process_registry.py", "client/pytest_plugin.py"}
 """Files that may import everything, and why. Nothing in the product imports them."""
 
@@ -125,7 +119,7 @@ LAYERS = {
     ),
     API: (
         "cli",
-        "bridge",
+        "bridge kubernetes",
         "mirror",
         "process",
         "reload",
@@ -186,7 +180,10 @@ LAYERS = {
 A dotted name gives one file another layer than the rest of its package. ``__init__`` stands for what a folder exports.
 """
 
-INTERFACES = {"Generic", "Protocol", "asyncio.Protocol", "httpx.Auth", "Adapter", "Collector", "Dialect", "Java"}
+INTERFACES = {
+    *("Generic", "Protocol", "asyncio.Protocol", "asyncio.SubprocessProtocol", "httpx.Auth", "httpx2.Auth"),
+    *("Adapter", "Collector", "Dialect", "Java"),
+}
 
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
@@ -379,9 +376,6 @@ def test_imports_go_one_way(folder: str) -> None:
     for name in [name for name in wrong if name.startswith(USERS_OF_THE_CLIENT)]:
         if all(room_of(module) == CLIENT for module in wrong[name]):
             del wrong[name]
-    for name in [name for name in wrong if name.startswith(SYNC)]:
-        if all(module.startswith(tuple(SYNC_MAY_IMPORT)) for module in wrong[name]):
-            del wrong[name]
     assert wrong.keys() == {name for name in ABOVE_ALL if name.startswith(f"{folder}/")}
     modules = {
         f"artemis.{name.removesuffix('.py').replace('/', '.')}" for name in {*ABOVE_ALL, *USERS_OF_THE_TEST_REGISTRY}
@@ -423,7 +417,7 @@ def foreign_private_members(tree: ast.AST) -> list[str]:
 
 
 def test_no_module_of_the_client_uses_the_private_members_of_another() -> None:
-    paths = [path for path in sources(CLIENT) if not name_of(path).startswith(SYNC)]
+    paths = sources(CLIENT)
     assert not {name_of(path): found for path in paths if (found := foreign_private_members(parsed(path)))}
     assert foreign_private_members(ast.parse("self._client._lock")) == ["self._client._lock"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import pkgutil
 import subprocess
 import sys
 import tomllib
@@ -61,6 +62,17 @@ def test_the_commands_import_with_the_extra_cli():
     assert import_with_only("cli", *(f"artemis.{module}" for module in sorted(modules))).stderr == ""
 
 
+@pytest.mark.slow
+def test_the_sync_imports_with_the_extra_kubernetes():
+    assert import_with_only("kubernetes", "artemis.api.kubernetes.cli").stderr == ""
+
+
+def test_the_script_of_the_sync_that_earlier_releases_installed_finds_its_entry_point():
+    earlier = pkgutil.resolve_name("artemis.client.kubernetes.launcher:main")
+    assert earlier is pkgutil.resolve_name("artemis.api.kubernetes.launcher:main")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("extra", ["testing", "requests", "aiohttp"])
 def test_an_adapter_imports_with_its_extra(extra):
     assert import_with_only(extra, f"artemis.client.{extra}").stderr == ""

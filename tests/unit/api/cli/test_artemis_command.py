@@ -133,7 +133,7 @@ def test_token_commands_say_what_they_did(monkeypatch: pytest.MonkeyPatch, capsy
     def write(path: str, body: dict) -> SimpleNamespace:
         return SimpleNamespace(content=api.post(f"/api/{path}", body, **ADMIN).json(), revision=0)
 
-    monkeypatch.setattr("artemis.api.cli.token.write", write)
+    monkeypatch.setattr("artemis.api.cli.commands.token.write", write)
     assert artemis("token create ci --right read --quiet")[0].startswith("artemis_"), "it cannot be shown again"
     assert "replaced the earlier token ci" in artemis("token create ci --right register --service shop-*")[1]
     assert api.get("/api/tokens", **ADMIN).json()["tokens"][0]["services"] == ["shop-"]

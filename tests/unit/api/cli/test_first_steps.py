@@ -18,9 +18,9 @@ import httpx
 import pytest
 import trustme
 
-from artemis.api.cli import config as config_command
-from artemis.api.cli import status as status_command
 from artemis.api.cli import tools
+from artemis.api.cli.commands import config as config_command
+from artemis.api.cli.commands import status as status_command
 from artemis.api.config import sources
 from artemis.api.config.table import ConfigError
 from artemis.api.mirror.connections import artemis_client
@@ -197,7 +197,7 @@ def test_listeners_lists_the_clients_of_each_server(artemis, monkeypatch):
     def connect(urls, attempts):
         return ArtemisClient(urls, transport=httpx.MockTransport(handle), policy=RetryPolicy(attempts_max=attempts))
 
-    monkeypatch.setattr("artemis.api.cli.services.connect", connect)
+    monkeypatch.setattr("artemis.api.cli.commands.services.connect", connect)
     done = artemis("listeners --server a:1,b:1,c:1")
     assert [line.split() for line in done.out.splitlines()] == [
         ["ADDRESS", "SERVICES", "BEHIND", "NODE"],

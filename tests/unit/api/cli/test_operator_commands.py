@@ -14,8 +14,8 @@ import click
 import pytest
 
 from artemis.api.cli import api_client, changes, tools
-from artemis.api.cli.history import _past_time
-from artemis.api.cli.member import healthiest_follower
+from artemis.api.cli.commands.history import _past_time
+from artemis.api.cli.commands.member import healthiest_follower
 from artemis.client import Instance, Machine, Zone
 from artemis.client.testing import registry
 from artemis.errors import InvalidInput

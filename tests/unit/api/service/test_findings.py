@@ -5,7 +5,7 @@ from click.testing import CliRunner
 from cryptography import x509
 from msgspec.structs import replace
 
-from artemis.api.cli.tls import tls
+from artemis.api.cli.commands.tls import tls
 from artemis.api.config.machine import cpu_cores
 from artemis.api.jobs.slowness import SAMPLES, SlowMembers
 from artemis.api.load.verdict import CpuUsage, Pressure

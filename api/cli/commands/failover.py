@@ -1,0 +1,92 @@
+"""``artemis failover``: lets services use the instances of other regions under their ordinary names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from artemis.api.cli.api_client import REQUEST_ID, read
+from artemis.api.cli.changes import submit
+from artemis.api.cli.commands.completion import service_names
+from artemis.api.cli.commands.history import table_with_actors
+from artemis.api.cli.options import CliGroup, combine
+from artemis.api.cli.output import hint, printable, show, table, time_of
+
+_change_options = combine(
+    click.argument("service", shell_complete=service_names),
+    click.option("--reason", metavar="TEXT", default="", help="The reason, for the list of policies."),
+    click.option("--by", metavar="NAME", help="Your name, for the record. [default: your user name]"),
+    click.option("--dry-run", is_flag=True, help="Only report the effect."),
+    REQUEST_ID,
+)
+
+
+@click.group("failover", cls=CliGroup, short_help="Fail over to other regions.")
+def failover() -> None:
+    """Let a service also list the instances of imported regions while too few of its own are up.
+
+    Example: artemis failover list
+    """
+
+
+@failover.command("set")
+@_change_options
+@click.option("--to", "targets", metavar="REGION,…", multiple=True, required=True, help="The preferred one first.")
+@click.option("--min-up", type=click.IntRange(1), metavar="N", help="Add regions while fewer are up. [default: 1]")
+@click.option("--always", is_flag=True, help="Use all the regions, however many instances are up.")
+def set_policy(service: str, targets: tuple[str, ...], min_up: int | None, always: bool, **params: Any) -> None:
+    """Set the failover policy of SERVICE. With '*', set that of all services without their own.
+
+    Example: artemis failover set orders --to eu,ap --min-up 2 --reason "second site"
+    """
+    regions = [name.strip() for given in targets for name in given.split(",") if name.strip()]
+    if not regions:
+        raise click.BadParameter("must name a region; to delete the policy, use unset", param_hint="--to")
+    if always and min_up is not None:
+        raise click.UsageError("--always cannot be combined with --min-up")
+    limit = {"always": True} if always else {"min_up": min_up or 1}
+    _change("set", {"service_id": service, "regions": regions, **limit}, params)
+
+
+@failover.command()
+@_change_options
+def unset(service: str, **params: Any) -> None:
+    """Delete the failover policy of SERVICE. Instances of other regions leave it at once.
+
+    Example: artemis failover unset orders
+    """
+    _change("deleted", {"service_id": service, "regions": []}, params)
+
+
+@failover.command("list")
+def list_policies() -> None:
+    """List the policies, and the regions that services use now.
+
+    Example: artemis failover list
+    """
+    found = read("failover")
+    if not found["services"]:
+        hint("There is no failover policy.")
+    header = ("SERVICE", "POLICY", "TO", "MIN-UP", "IN-USE", "SINCE", "BY", "REASON")
+    show(found, table_with_actors(header, map(_row, found["services"]), found["services"]) if found["services"] else ())
+
+
+def _change(done: str, policy: Mapping[str, object], params: Mapping[str, Any]) -> None:
+    reply = submit("failover", policy, params)
+    found = {**reply.content, "revision": reply.revision}
+    action = f"{'would have ' if params['dry_run'] else ''}{done} the policy of {policy['service_id']}"
+    if not policy["regions"] and not found["existed"]:
+        action = f"there is no policy of {policy['service_id']}"
+    lines = [printable(f"{action}: {found['summary']}")]
+    if policy["service_id"] == "*" and found["services"]:
+        lines += table(("SERVICE", "NEEDS"), *[(each["service_id"], each["regions"]) for each in found["services"]])
+    show(found, lines)
+
+
+def _row(each: Mapping[str, Any]) -> tuple[object, ...]:
+    in_use = [use["region"] + ("(leaving)" if use["leaving"] else "") for use in each["in_use"]]
+    since = time_of(min((use["since"] for use in each["in_use"]), default=None))
+    policy = each.get("policy"), each["regions"], each.get("min_up", "always")
+    return each["service_id"], *policy, in_use, since, each.get("by"), each.get("reason")

@@ -1,0 +1,180 @@
+"""``artemis history`` and ``why``."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from artemis.api.cli.api_client import read
+from artemis.api.cli.commands.completion import instance_names, service_names
+from artemis.api.cli.options import CliCommand, not_blank, options, seconds, single_option
+from artemis.api.cli.output import hint, printable, show, table, time_of
+from artemis.api.service.text import counted
+from artemis.errors import ArtemisError, InvalidInput
+
+
+def _past_time(text: str) -> int:
+    """Parse a time, or a duration before now, into Unix milliseconds. Raises ``BadParameter``."""
+    if len(text) in (10, 13) and text.isascii() and text.isdigit():
+        return int(text.ljust(13, "0"))
+    is_time_of_day = re.match(r"\d\d:\d\d", text) is not None  # as the console prints the times of today
+    with suppress(ValueError):
+        today = f"{datetime.fromtimestamp(time.time(), UTC):%Y-%m-%d}T" if is_time_of_day else ""
+        at = datetime.fromisoformat(today + text.removesuffix(" UTC"))
+        return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp() * 1000))
+    with suppress(click.BadParameter):
+        return max(0, int((time.time() - seconds(text)) * 1000))
+    raise click.BadParameter(f"must be a duration such as 2h, or a time such as 2026-03-02T09:14Z, not {text!r}")
+
+
+def _end_time(text: str) -> int:
+    """As ``_past_time``. A whole second includes its milliseconds, because tables print times without them."""
+    at_ms = _past_time(text)
+    is_exact = at_ms % 1000 or (len(text) == 13 and text.isdigit())
+    return at_ms if is_exact else at_ms + 999
+
+
+UNTIL = click.option(
+    "--until", metavar="TIME", type=_end_time, help="Only events up to this time (2026-03-02T09:14), or this old (2h)."
+)
+ACTOR = click.option(
+    "--actor", metavar="NAME", type=not_blank, help="Only changes by this token, or by this subject of a JWT."
+)
+BEFORE = click.option("--before", metavar="CURSOR", help="Show the next page. The previous one prints its cursor.")
+
+
+def hint_older(found: Mapping[str, Any]) -> None:
+    """Say how to get the next page of a history, if it has one."""
+    if "older" in found:
+        hint(f"For older events, repeat the command with --before {printable(found['older'])}")
+
+
+def table_with_actors(
+    header: Sequence[str], rows: Iterable[Sequence[object]], changes: Iterable[Mapping[str, Any]]
+) -> Iterator[str]:
+    """Format a row for each of ``changes``. If any has an actor, add a column: at the end, so that no other moves."""
+    actors = [_actor_text(change.get("actor")) for change in changes]
+    if not any(actors):
+        return table(header, *rows)
+    return table((*header, "ACTOR"), *[(*row, actor) for row, actor in zip(rows, actors, strict=True)])
+
+
+def _actor_text(actor: Mapping[str, str] | None) -> str | None:
+    if actor is None:
+        return None
+    return f"{actor['subject']} ({actor['token']})" if actor.get("subject") else actor["token"]
+
+
+@click.command(cls=CliCommand, short_help="Show what happened, and who did it.")
+@click.argument("service", default="", shell_complete=service_names)
+@click.argument("instance", default="", shell_complete=instance_names)
+@click.option(
+    "--since",
+    "--last",
+    metavar="TIME",
+    type=_past_time,
+    help="Only events of this period (2h), or from this time on (2026-03-02T09:14; UTC unless it has an offset).",
+)
+@UNTIL
+@ACTOR
+@BEFORE
+@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Maximum number of events.")
+@click.option(
+    "--collapse/--no-collapse",
+    default=None,
+    help="One row for each action of an operator, including rule changes. [default: yes, unless --json is given]",
+)
+def history(
+    service: str, instance: str, since: int | None, limit: int, collapse: bool | None, **filters: str | int | None
+) -> None:
+    """Show the events of a SERVICE, of one INSTANCE of it, or of all services, newest first.
+
+    Example: artemis history orders --since 2h
+    """
+    collapsed = "true" if (not options().json if collapse is None else collapse) else None
+    query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit, **filters}
+    try:
+        found = read("history", **query, collapse=collapsed)
+    except InvalidInput:
+        if collapse is not None or collapsed is None:
+            raise
+        found = read("history", **query)  # nodes before 0.3.0 cannot collapse
+    show(found, event_table(found["events"]))
+    if service and not any("service_id" in event for event in found["events"]):
+        hint_other_spelling(service)
+    if found["truncated"]:
+        if not filters["before"]:
+            hint(f"These are the newest {limit} events. There are older ones.")
+        hint_older(found)
+    elif (since is not None or any(filters.values())) and (since or 0) < found["complete_since"]:
+        hint(f"Before {time_of(found['complete_since'])}, only removals and the actions of operators are retained.")
+
+
+@click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
+@click.argument("service", default="", shell_complete=service_names)
+@click.argument("instance", default="", shell_complete=instance_names)
+@single_option("--ip", metavar="IP", help="All local instances that are or were at this address.")
+@click.option("--region", metavar="REGION", help="Region of the client that does not find the instance.")
+@click.option("--zone", metavar="ZONE", help="Zone of the client that does not find the instance.")
+def why(service: str, instance: str, **place: str | None) -> None:
+    """Explain why clients do not get an INSTANCE of SERVICE. Without INSTANCE, explain all that are unavailable.
+
+    Example: artemis why orders
+    """
+    if bool(service) == bool(place["ip"]):
+        raise click.UsageError("give SERVICE, with or without INSTANCE, or --ip")
+    found = read("why", service=service or None, instance=instance or None, **place)
+    show(found, [printable(("" if instance else _prefix(each)) + each["text"]) for each in found["reasons"]])
+    if found["truncated"]:
+        hint("There are more. Name one INSTANCE of a SERVICE.")
+
+
+def hint_other_spelling(service: str) -> None:
+    """Say so if a list is empty only because the name of its service is misspelled."""
+    with suppress(ArtemisError):  # the list is shown already, and nodes before 0.3.0 require an instance
+        for reason in read("why", service=service)["reasons"]:
+            if reason["code"] == "other-spelling":
+                hint(printable(reason["text"]))
+
+
+def _prefix(reason: Mapping[str, Any]) -> str:
+    return f"{reason['service_id']}/{reason['instance_id']}: " if "instance_id" in reason else ""
+
+
+def event_table(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Format history events as a table."""
+    rows = [
+        (
+            time_of(event["at"]),
+            event["event"],
+            event.get("service_id"),
+            subject_of(event),
+            event.get("by") or event.get("address"),
+            _explanation(event),
+        )
+        for event in events
+    ]
+    return table_with_actors(("TIME", "EVENT", "SERVICE", "INSTANCE", "BY", "REASON"), rows, events)
+
+
+def _explanation(event: Mapping[str, Any]) -> str | None:
+    details = [event.get("detail"), counted(event["instances"], "instance") if "instances" in event else None]
+    detail = "; ".join(filter(None, details))
+    return f"{event['reason']} ({detail})" if event.get("reason") and detail else event.get("reason") or detail
+
+
+def subject_of(event: Mapping[str, Any]) -> str | None:
+    """Return the instance, machine, zone, group or rule that an event or a pull-out is about."""
+    match event.get("target"):
+        case "machine":
+            return f"ip={event['ip']}"
+        case "zone" | "group":
+            return "/".join([f"zone={event.get('zone_id', '')}", *([event["group_id"]] if "group_id" in event else [])])
+        case _:
+            return f"rule={event['rule']}" if "rule" in event else event.get("instance_id")

@@ -1,0 +1,334 @@
+"""``artemis kv``: reads, writes, watches, exports and imports keys."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
+from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_older, table_with_actors
+from artemis.api.cli.options import CliGroup, options
+from artemis.api.cli.output import (
+    EXIT_USAGE,
+    CommandError,
+    hint,
+    printable,
+    show,
+    table,
+    time_of,
+    to_command_error,
+    warn,
+)
+from artemis.api.service.coordination import limits
+from artemis.errors import ArtemisError, InvalidInput
+
+if TYPE_CHECKING:
+    from artemis.client import KeyEntry, Put
+
+IMPORT_BYTES_MAX = 1 << 30
+STEP_OVERHEAD_BYTES = 64
+"""More than the encoding adds to the key and value of one step."""
+_INPUT = click.Path(path_type=Path, dir_okay=False, allow_dash=True)
+_KEY = click.argument("name", metavar="KEY")  # the parameter "key" is the common option --key
+_EXPECTED_REVISION = click.option(
+    "--expected-revision",
+    metavar="REVISION",
+    type=click.IntRange(0),
+    help="Only if the key has this revision; 0: only if it does not exist.",
+)
+
+
+@click.group(cls=CliGroup, short_help="Read, write and watch keys.")
+def kv() -> None:
+    """Manage keys: small values, such as settings, that are read and written linearizably.
+
+    Example: artemis kv put config/orders/limit 50
+    """
+
+
+@kv.command()
+@_KEY
+def get(name: str) -> None:
+    """Print the value of KEY.
+
+    A file or pipe gets the exact bytes. A terminal gets text, with control characters escaped.
+
+    Example: artemis kv get config/orders/limit
+    """
+    with connect() as client:
+        entry = client.keys.get(name)
+    if entry is None:
+        raise CommandError(f"there is no key {name!r}", code="not-found")
+    if options().json or options().quiet or sys.stdout.isatty():
+        show(_as_json(entry), map(printable, _as_text(entry.value).removesuffix("\n").split("\n")))
+    else:
+        sys.stdout.buffer.write(entry.value)
+        sys.stdout.buffer.flush()
+
+
+@kv.command()
+@_KEY
+@click.argument("value", required=False)
+@click.option("--file", metavar="PATH", type=_INPUT, help="Take the value from this file, unchanged; - for stdin.")
+@click.option("--flags", type=click.IntRange(0, 2**64 - 1), default=0, help="A number to store with the value.")
+@_EXPECTED_REVISION
+@REQUEST_ID
+def put(
+    name: str, value: str | None, file: Path | None, flags: int, expected_revision: int | None, request_id: str | None
+) -> None:
+    """Write VALUE, or the content of --file, to KEY.
+
+    Example: artemis kv put config/orders/limit 50
+    """
+    if file is not None and value is None:
+        data = _read_input(file, limits.KEY_VALUE_BYTES_MAX)
+    elif value is not None and file is None:
+        data = value.encode(errors="surrogateescape")  # the bytes of the argument, whatever their encoding
+    else:
+        raise CommandError("give either VALUE or --file", EXIT_USAGE)
+    body = {"key": name, "value": base64.b64encode(data).decode(), "flags": flags}
+    result = _write("keys/put", body, expected_revision, request_id)
+    show(result, [f"wrote {printable(name)} at revision {result['revision']}"])
+
+
+@kv.command()
+@_KEY
+@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
+@_EXPECTED_REVISION
+@REQUEST_ID
+def delete(name: str, prefix: bool, expected_revision: int | None, request_id: str | None) -> None:
+    """Delete KEY.
+
+    Example: artemis kv delete config/orders/limit
+    """
+    if prefix and expected_revision is not None:
+        raise CommandError("--expected-revision applies to one key, and not with --prefix", EXIT_USAGE)
+    if prefix and not name:  # an unset shell variable must not delete everything
+        raise CommandError("the prefix must not be empty", EXIT_USAGE)
+    result = _write("keys/delete", {"prefix" if prefix else "key": name}, expected_revision, request_id)
+    if prefix:
+        text = f"deleted {_count(result['deleted'])}"
+    else:
+        text = f"deleted {name}" if result["deleted"] else f"there is no key {name}"
+    show(result, [printable(text)])
+
+
+@kv.command("list")
+@click.argument("prefix", default="")
+def list_keys(prefix: str) -> None:
+    """List the keys that begin with PREFIX and that your token may read, without their values.
+
+    Example: artemis kv list config/
+    """
+    result = _readable_keys(prefix)
+    result.pop("more", None)
+    rows = [(each["key"], each["size"], each["revision"], each["session"]) for each in result["entries"]]
+    show(result, table(("KEY", "BYTES", "REVISION", "SESSION"), *rows))
+    if "limited_to" in result:
+        hint(printable("Only the prefixes of your token are listed: " + ", ".join(result["limited_to"])))
+
+
+def _readable_keys(prefix: str) -> dict[str, Any]:
+    try:
+        result = read("keys", prefix=prefix, values="false", partial="true")
+    except InvalidInput:  # nodes before 0.6.0 refuse the parameter
+        return read("keys", prefix=prefix, values="false")
+    if "limited_to" in result:
+        result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # each page has them
+    return result
+
+
+@kv.command()
+@click.argument("prefix", default="")
+@UNTIL
+@ACTOR
+@BEFORE
+def history(prefix: str, **filters: str | int | None) -> None:
+    """List the recent writes of the keys that begin with PREFIX. Earlier values are not kept.
+
+    Example: artemis kv history config/
+    """
+    result = read("keys/history", prefix=prefix, **filters)
+    rows = [
+        (time_of(each["at"]), each["revision"], each["type"], each["key"], each["size"], each["address"])
+        for each in result["events"]
+    ]
+    show(result, table_with_actors(("TIME", "REVISION", "EVENT", "KEY", "BYTES", "FROM"), rows, result["events"]))
+    hint_older(result)
+
+
+@kv.command()
+@click.argument("prefix", default="")
+@click.option("--since", metavar="REVISION", type=click.IntRange(0), help="Start after this revision.")
+def watch(prefix: str, since: int | None) -> None:
+    """Print the keys that begin with PREFIX, and then every change until Ctrl-C.
+
+    Example: artemis kv watch config/orders/
+    """
+    from artemis.client import KeyChanges, KeyState, WatchInterrupted
+
+    has_connected = is_interrupted = False
+    with connect() as client:
+        for event in client.keys.watch(prefix, since=since):
+            match event:
+                case KeyState():
+                    if has_connected or since is not None:
+                        hint("Some changes were missed. These are the current keys:")
+                    for entry in event.entries:
+                        _show_change("present", entry.key, entry.revision, entry)
+                case KeyChanges():
+                    for change in event.changes:
+                        _show_change("put" if change.entry else "delete", change.key, change.revision, change.entry)
+                case WatchInterrupted(error=error):
+                    if not has_connected:
+                        raise error
+                    if not is_interrupted:
+                        hint(f"No node responds. The watch will resume from revision {event.revision}.")
+            has_connected, is_interrupted = True, isinstance(event, WatchInterrupted)
+
+
+@kv.command()
+@click.argument("prefix", default="")
+def export(prefix: str) -> None:
+    """Print the keys that begin with PREFIX as of one revision, in the JSON format of consul kv export.
+
+    Example: artemis kv export config/ > keys.json
+    """
+    with connect() as client:
+        entries = client.keys.list(prefix)
+    permanent = [entry for entry in entries if entry.session is None]
+    if left_out := len(entries) - len(permanent):
+        warn(f"Left out {_count(left_out)} that a session owns.")
+    rows = [
+        {"key": each.key, "flags": each.flags, "value": base64.b64encode(each.value).decode()} for each in permanent
+    ]
+    click.echo(json.dumps(rows, indent="\t"))
+
+
+@kv.command("import")
+@click.argument("file", type=_INPUT)
+def import_keys(file: Path) -> None:
+    """Write the keys in FILE, from artemis kv export or consul kv export; - for stdin.
+
+    The whole file is checked first. Other keys stay. A large file takes several transactions.
+
+    Example: artemis kv import keys.json
+    """
+    steps = _parse_export(file)
+    written = 0
+    with connect() as client:
+        for batch in _batches(steps):
+            try:
+                client.keys.transaction(batch)
+            except ArtemisError as exc:
+                error = to_command_error(exc)
+                progress = f"{written} of {_count(len(steps))} were written before that; repeating the command is safe"
+                raise CommandError(f"{error.message}; {progress}", error.exit_code, error.code) from exc
+            written += len(batch)
+    show({"imported": written}, [f"imported {_count(written)}"])
+
+
+def _write(path: str, body: dict[str, Any], expected_revision: int | None, request_id: str | None) -> dict[str, Any]:
+    if expected_revision is not None:
+        body["expected_revision"] = expected_revision
+    result = dict(write(path, body, request_id).content)
+    if not result["succeeded"]:
+        revision = result["failed"][0]["revision"]
+        actual = f"has revision {revision}" if revision else "does not exist"
+        raise CommandError(f"the key {body['key']!r} {actual}; nothing was changed", code="condition-failed")
+    return result
+
+
+def _read_input(path: Path, bytes_max: int) -> bytes:
+    try:
+        with click.open_file(str(path), "rb") as file:
+            data: bytes = file.read(bytes_max + 1)
+    except OSError as exc:
+        raise CommandError(f"{path}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
+    if len(data) > bytes_max:
+        raise CommandError(f"{path}: must have at most {bytes_max} bytes", EXIT_USAGE)
+    return data
+
+
+def _parse_export(path: Path) -> list[Put]:
+    try:
+        rows = json.loads(_read_input(path, IMPORT_BYTES_MAX))  # detects UTF-16 and byte order marks
+    except (ValueError, RecursionError) as exc:
+        raise CommandError(f"{path}: {exc}", EXIT_USAGE) from exc
+    if not isinstance(rows, list):
+        raise CommandError(f"{path}: must be a JSON list of objects with key and value", EXIT_USAGE)
+    steps: dict[str, Put] = {}
+    for number, row in enumerate(rows, 1):
+        try:
+            step = _parse_row(row)
+            if step.key in steps:
+                raise InvalidInput("key", f"{step.key!r} appears twice")
+        except InvalidInput as exc:
+            raise CommandError(f"{path}: entry {number}: {exc}; nothing was changed", EXIT_USAGE) from exc
+        steps[step.key] = step
+    return list(steps.values())
+
+
+def _parse_row(row: object) -> Put:
+    from artemis.client import Put
+
+    if not isinstance(row, dict):
+        raise InvalidInput("entry", "must be an object with key and value")
+    if unknown := sorted(row.keys() - {"key", "flags", "value"}):
+        raise InvalidInput(unknown[0], "is not a field; there are key, flags and value")
+    key, flags, text = row.get("key"), row.get("flags", 0), row.get("value")
+    if not isinstance(key, str):
+        raise InvalidInput("key", "must be a string")
+    if any("\ud800" <= character <= "\udfff" for character in key):
+        raise InvalidInput("key", "must be valid Unicode")
+    limits.check_name("key", key)
+    if type(flags) is not int or not 0 <= flags < 2**64:
+        raise InvalidInput("flags", "must be an integer from 0 to 2^64 - 1")
+    try:
+        value = base64.b64decode(text, validate=True) if isinstance(text, str) else None
+    except (binascii.Error, ValueError):
+        value = None
+    if value is None or len(value) > limits.KEY_VALUE_BYTES_MAX:
+        raise InvalidInput("value", f"must be base64 of at most {limits.KEY_VALUE_BYTES_MAX} bytes")
+    return Put(key, value, flags)
+
+
+def _batches(steps: list[Put]) -> Iterator[list[Put]]:
+    """Split steps into transactions within the limits."""
+    batch: list[Put] = []
+    batch_bytes = 0
+    for step in steps:
+        step_bytes = len(step.key.encode()) + len(step.value) + STEP_OVERHEAD_BYTES
+        if len(batch) == limits.OPERATIONS_MAX or batch_bytes + step_bytes > limits.TRANSACTION_BYTES_MAX:
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(step)
+        batch_bytes += step_bytes
+    if batch:
+        yield batch
+
+
+def _show_change(kind: str, key: str, revision: int, entry: KeyEntry | None) -> None:
+    found = {"type": kind, "key": key, "revision": revision, "entry": None if entry is None else _as_json(entry)}
+    value = "" if entry is None else f" {_as_text(entry.value)}"
+    show(found, [printable(f"{revision:>8} {kind:8} {key}{value}")])
+
+
+def _as_json(entry: KeyEntry) -> dict[str, object]:
+    fields = {name: getattr(entry, name) for name in entry.__struct_fields__}
+    return {**fields, "value": base64.b64encode(entry.value).decode(), "size": len(entry.value)}
+
+
+def _as_text(value: bytes) -> str:
+    return value.decode(errors="backslashreplace")
+
+
+def _count(number: int) -> str:
+    return "1 key" if number == 1 else f"{number} keys"

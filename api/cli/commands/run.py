@@ -1,0 +1,99 @@
+"""``artemis run``: keeps a program registered while it runs.
+
+The program behaves as if it had been started directly: it keeps the terminal, receives signals, and its exit code is
+passed on. A registry outage neither stops nor delays it, unless it runs as the primary.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from artemis.api.cli.api_client import connect
+from artemis.api.cli.commands.checks import check_fields, check_options
+from artemis.api.cli.commands.completion import service_names
+from artemis.api.cli.commands.register import instance_fields, instance_options
+from artemis.api.cli.options import CliCommand, seconds, seconds_or_zero
+from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.api.cli.wrapper import programs
+from artemis.api.cli.wrapper.relay import SignalRelay
+
+
+@click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
+@click.argument("service", shell_complete=service_names)
+@click.argument("command", metavar="-- COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.option(
+    "--instance", metavar="NAME", default="", help="The instance id. [default: HOSTNAME-PORT, or HOSTNAME-PID]"
+)
+@instance_options
+@check_options
+@click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Lease TTL.")
+@click.option(
+    "--drain",
+    metavar="TIME",
+    type=seconds_or_zero,
+    default="3s",
+    show_default=True,
+    help="Delay between unregistering and forwarding SIGTERM, so that clients can move away.",
+)
+@click.option("--primary", is_flag=True, help="Compete to be the primary of SERVICE, and run COMMAND only while it is.")
+@click.option(
+    "--leftovers",
+    type=programs.LEFTOVER_POLICIES,
+    help="With --primary: what to do with the other processes of COMMAND when it exits. A wait ends within a minute."
+    " [default: wait if COMMAND succeeded]",
+)
+@programs.SAME_JOB
+def run(
+    service: str,
+    command: tuple[str, ...],
+    instance: str,
+    ttl: float,
+    drain: float,
+    primary: bool,
+    leftovers: programs.LeftoverPolicy | None,
+    same_job: bool,
+    **given: Any,
+) -> int:
+    """Run COMMAND, and keep it registered as an instance of SERVICE once it accepts connections at its port.
+
+    After SIGTERM, the instance is unregistered first. The exit code is that of COMMAND, or 128 + the number of the
+    signal that ended it. The program keeps running if no node responds.
+
+    With --primary, COMMAND starts when the instance is elected, with the fencing token in ARTEMIS_LOCK_TOKEN. It is
+    stopped before another instance can be elected, also if no node responds for most of --ttl, and then competes
+    again. Such a program needs no port, so this also runs a scheduler on exactly one of several machines.
+
+    Example: artemis run orders --port 8080 -- gunicorn orders:app
+    """
+    # Here, so that other commands start faster. Not later, because an upgrade may replace the files while we run.
+    from artemis.api.cli.wrapper.candidate import Candidate
+    from artemis.api.cli.wrapper.readiness import Readiness
+    from artemis.api.cli.wrapper.registered import RegisteredProcess
+    from artemis.client import Check, Instance
+
+    if leftovers is not None and not primary:
+        raise CommandError("--leftovers requires --primary: without a lock, they are left running", EXIT_USAGE)
+    if primary and click.get_current_context().get_parameter_source("drain") != click.core.ParameterSource.DEFAULT:
+        raise CommandError(
+            "--drain cannot be combined with --primary: the successor starts after the program", EXIT_USAGE
+        )
+    fields = instance_fields(service, instance, given, needs_address=not primary)
+    checks = [Check(**check) for check in check_fields(given, fields["url"])]
+    has_address = given["port"] or given["url"]
+    probes_instance = any(each.type != "ttl" and each.url in (None, "/") and not each.address for each in checks)
+    if probes_instance and not has_address:  # the cluster would refuse it, and the candidate would wait for ever
+        raise CommandError("--check needs --port, or an address of its own such as tcp=HOST:PORT", EXIT_USAGE)
+    ttl_ms = round(ttl * 1000)
+    with SignalRelay(is_same_job=same_job) as signals:
+        with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
+            signals.start()
+            programs.show_client_log()
+            if primary:
+                code = Candidate(command, signals, client, Instance(**fields), ttl_ms, checks, leftovers).run()
+            else:
+                child = programs.start(command, signals)
+                process = RegisteredProcess(child, signals, client, Instance(**fields), ttl_ms, drain, checks)
+                code = process.wait(Readiness(Instance(**fields), command))
+        return signals.finish(code)

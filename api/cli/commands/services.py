@@ -1,0 +1,304 @@
+"""``artemis services``, ``instances``, ``machines``, ``find``, ``describe`` and ``listeners``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NoReturn
+
+import click
+
+from artemis.api.cli.api_client import connect, read, servers
+from artemis.api.cli.commands.completion import instance_names, service_names
+from artemis.api.cli.commands.history import event_table
+from artemis.api.cli.options import CliCommand, combine, single_option
+from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
+from artemis.api.service import endpoints
+from artemis.errors import ArtemisError
+
+EVENTS_SHOWN = 10
+
+Row = Mapping[str, Any]
+
+
+_HEALTH = ("healthy", "unhealthy", "unavailable", "up", "down", "pulled-out", "starting", "failing", "warning", "held")
+
+_filter_options = combine(
+    click.option("--metadata", metavar="NAME[=VALUE]", multiple=True, help="Only instances with this metadata."),
+    click.option("--tag", metavar="TAG", multiple=True, help="Only instances with this tag."),
+    single_option("--group", metavar="GROUP", help="Only instances in this group."),
+    single_option("--zone", metavar="ZONE", help="Only instances in this zone."),
+    single_option(
+        "--health",
+        metavar="STATE",
+        type=click.Choice(_HEALTH, case_sensitive=False),
+        help=f"Only instances in this state: {', '.join(_HEALTH)}. unhealthy is unavailable, but not pulled out.",
+    ),
+    single_option("--from", metavar="REGION", help="The imports from this region, instead of the local services."),
+)
+"""Options that are query parameters of the same name. An instance must meet all of them."""
+
+
+@click.command(cls=CliCommand, short_help="List the services.")
+@click.argument("text", default="")
+@_filter_options
+def services(text: str, **filters: Any) -> None:
+    """List the services whose name contains TEXT, or all. With filters, those that have a matching instance.
+
+    UP is the number of available instances. The others are pulled out, failing, silent or not up.
+
+    Example: artemis services pay --health unhealthy
+    """
+    result = read("services", text=text, limit=1000, **filters)
+    rows = [(each["service_id"], each["up"], each["registered"], each["zones"]) for each in result["services"]]
+    if not rows and any(filters.values()):
+        raise CommandError("no service matches the filters", code="not-found")
+    if text and not rows:
+        raise CommandError(f"no service has {text!r} in its name", code="not-found")
+    show(result, table(("SERVICE", "UP", "REGISTERED", "ZONES"), *rows))
+
+
+@click.command(cls=CliCommand, short_help="List the instances of a service.")
+@click.argument("service", required=False, shell_complete=service_names)
+@_filter_options
+def instances(service: str | None, **filters: Any) -> None:
+    """List the instances of SERVICE, or of all services, including those that are hidden from clients.
+
+    LEASE is the time until the lease expires unless it is renewed.
+
+    Example: artemis instances orders --metadata version=2 --health healthy
+    """
+    if service == "" and not any(filters.values()):
+        raise click.UsageError("give SERVICE or a filter")
+    result = read("instances", service=service or None, limit=1000, **filters)
+    if not result["instances"] and (service or any(filters.values())):
+        if service and not (any(filters.values()) and _is_registered(service)):
+            fail_not_found(service, "-")
+        raise CommandError("no instance matches the filters", code="not-found")
+    show(result, _table(result["instances"], service=not service))
+
+
+@click.command(cls=CliCommand, short_help="Find instances of all services.")
+@click.argument("text")
+@_filter_options
+def find(text: str, **filters: Any) -> None:
+    """Find instances by id, address, machine or URL, in all services.
+
+    A colon after an address excludes longer ones: 10.0.0.7: does not match 10.0.0.70.
+
+    Example: artemis find 10.0.0.7
+    """
+    result = read("instances", text=text, limit=1000, **filters)
+    if not result["instances"]:
+        subject = "no instance that matches the filters" if any(filters.values()) else "no instance"
+        raise CommandError(f"{subject} has {text!r} in its id, address, machine or URL", code="not-found")
+    show(result, _table(result["instances"], service=True))
+
+
+@click.command(cls=CliCommand, short_help="List the machines on which instances run.")
+@click.argument("text", default="")
+@single_option("--zone", metavar="ZONE", help="Only machines with instances in this zone.")
+def machines(text: str, zone: str | None) -> None:
+    """List the machines whose address or name contains TEXT, or all. OUT means that the machine is pulled out.
+
+    Example: artemis machines 10.0.0.
+    """
+    result = read("machines", text=text, zone=zone, limit=1000)
+    rows = [
+        (row["ip"], row["up"], row["registered"], "yes" if row["pulled_out"] else "no", row["zones"], row["services"])
+        for row in result["machines"]
+    ]
+    if (text or zone) and not rows:
+        raise CommandError("no machine matches", code="not-found")
+    show(result, table(("ADDRESS", "UP", "REGISTERED", "OUT", "ZONES", "SERVICES"), *rows))
+
+
+@click.command(cls=CliCommand, short_help="Show the details of a service or instance.")
+@click.argument("service", shell_complete=service_names)
+@click.argument("instance", default="", shell_complete=instance_names)
+def describe(service: str, instance: str) -> None:
+    """Show the details of SERVICE, or of one INSTANCE of it, with recent changes and who made them.
+
+    Example: artemis describe orders orders-1
+    """
+    query = {"service": service, "instance": instance or None}
+    rows = read("instances", **query, limit=1000)["instances"]
+    if not rows:
+        fail_not_found(service, instance or "-")
+    history = read("history", **query, limit=EVENTS_SHOWN)
+    result = {"instances": rows, "events": history["events"]}
+    if instance:
+        result["reasons"] = read("why", **query)["reasons"]
+        lines = [line for row in rows for line in _fields(row)]
+        lines += ["", *(printable(reason["text"]) for reason in result["reasons"])]
+    else:
+        zones = sorted({row["zone_id"] for row in rows if row.get("zone_id")})
+        up = sum(_state(row) == "up" or row.get("routing_state") == "warning" for row in rows)
+        title = f"{rows[0]['service_id']}: {up} of {len(rows)} instances are up; zones: {', '.join(zones) or '-'}"
+        lines = [printable(title), "", *_table(rows)]
+    show(result, [*lines, "", *event_table(history["events"])])
+    if history["truncated"]:
+        hint("There are older events; artemis history shows them.")
+
+
+def _is_registered(service: str) -> bool:
+    return any(reason["code"] == "service" for reason in read("why", service=service)["reasons"])
+
+
+def fail_not_found(service: str, instance: str) -> NoReturn:
+    """Raise ``CommandError`` with the registry's explanation of a missing instance, or of a service if it is "-"."""
+    reasons = read("why", service=service, instance=instance)["reasons"]
+    if instance == "-" and not any(reason["code"] == "other-spelling" for reason in reasons):
+        remote = [
+            reason["text"]
+            for reason in reasons
+            if reason["code"] in ("link", "failover") and "instance_id" not in reason
+        ]
+        raise CommandError(". ".join([f"there is no service {service!r}", *remote[:1]]), code="not-found")
+    raise CommandError(" ".join(reason["text"] for reason in reasons), code="not-found")
+
+
+def _table(rows: Sequence[Row], *, service: bool = False) -> Iterator[str]:
+    """Format instances. The columns after LEASE appear only if an instance has a value for them."""
+    heading = ("SERVICE", "INSTANCE", "ADDRESS", "ZONE", "STATUS", "LEASE", "GROUP", "VERSION", "TAGS", "CHECKS")
+    cells = list(map(_cells, rows))
+    optional = heading.index("GROUP")
+    shown = [at for at in range(0 if service else 1, len(heading)) if at < optional or any(row[at] for row in cells)]
+    return table(*([row[at] for at in shown] for row in (heading, *cells)))
+
+
+def _cells(row: Row) -> tuple[object, ...]:
+    checks = "; ".join(map(_check_text, row.get("checks", ())))
+    labels = row.get("group_id"), row.get("metadata", {}).get("version"), row.get("tags")
+    return (
+        row["service_id"],
+        row["instance_id"],
+        address_of(row),
+        row.get("zone_id"),
+        _state(row),
+        _lease_text(row),
+        *labels,
+        checks,
+    )
+
+
+def _lease_text(row: Row) -> str | None:
+    if "imported_from" in row:
+        return "imported"
+    return "permanent" if row.get("permanent") else duration(row["lease_left_ms"])
+
+
+def _check_text(check: Row) -> str:
+    """Describe a check. One that is not passing gets its time and reason."""
+    text = f"{check.get('name') or check['type']} {check['verdict']}"
+    return f"{text} since {time_of(check['since'])} ({check['summary']})" if check["summary"] else text
+
+
+def address_of(row: Row) -> str | None:
+    """Return an instance's URL, or else its IP address and port."""
+    ip, port = row.get("ip"), row.get("port")
+    return row.get("url") or (endpoints.address_of(ip, port) if ip and port else ip)
+
+
+def _state(row: Row) -> str:
+    """Summarize an instance's state in one word."""
+    if row.get("pulled_out", not row["in_traffic"]):
+        return "pulled-out"
+    if row.get("verdict") in ("starting", "failing", "held"):
+        return str(row["verdict"])
+    if row["held"]:
+        return "stale" if "imported_from" in row else "silent"
+    if row.get("routing_state") == "warning":
+        return "warning"
+    return (row.get("status") or "up").lower()
+
+
+def _fields(row: Row) -> Iterator[str]:
+    """Yield a ``name: value`` line for each field that has a value."""
+    times = {"registered_at", "renewed_at"}
+    lease = {"lease_epoch", "lease_ttl_ms", "lease_left_ms", "permanent", *times}
+    for name, value in row.items():
+        if name in lease and "imported_from" in row:
+            continue  # only its own region has a lease
+        if isinstance(value, dict):
+            yield from (printable(f"{name}.{key}: {text}") for key, text in value.items())
+        elif name == "tags":
+            continue  # they are part of the metadata
+        elif name == "checks":
+            yield from (printable(f"check: {_check_text(check)}") for check in value)
+        elif value not in (None, ""):
+            yield printable(f"{name}: {time_of(value) if name in times else value}")
+
+
+@click.command(cls=CliCommand, short_help="List the clients that watch for changes.")
+@click.argument("service", default="", shell_complete=service_names)
+@click.option("--all-members", is_flag=True, help="List the clients of all members. Requires version 0.6.0.")
+def listeners(service: str, all_members: bool) -> None:
+    """List the clients that watch SERVICE, or any service, on each node in --server.
+
+    BEHIND is the number of changes that a client has not received yet. Each xDS stream counts as a client.
+    Clients that only make lookups are not counted.
+
+    Example: artemis listeners orders --server http://10.0.0.2:8080
+    """
+    header = ["ADDRESS", "SERVICES", "BEHIND"]
+    if all_members:
+        result = read("status/listeners", service=service or None, members="all")
+        header.append("NODE")
+    elif len(servers()) == 1:
+        result = read("status/listeners", service=service or None)
+    else:
+        result = _listeners_of_all_servers(service)
+        header.append("NODE")
+    for field in ("token", "subject"):
+        # Only on request: scripts read the columns of the list without the flag.
+        if all_members and any(field in each for each in result["listeners"]):
+            header.append(field.upper())
+    if any("client_id" in each for each in result["listeners"]):
+        header.append("XDS CLIENT")
+    rows = []
+    for each in result["listeners"]:
+        cells = {
+            "ADDRESS": each.get("address"),
+            "SERVICES": _watched(each),
+            "BEHIND": each["behind"],
+            "NODE": each.get("node_id") or each.get("url"),
+            "TOKEN": each.get("token"),
+            "SUBJECT": each.get("subject"),
+        }
+        if "client_id" in each:
+            cells["XDS CLIENT"] = f"{each['client_id']} ({each['user_agent']})"
+        rows.append([cells.get(column) for column in header])
+    show(result, table(header, *rows))
+    if result["truncated"]:
+        hint(f"These are {len(rows)} of {result['count']} clients.")
+    if missing := result.get("missing_members"):
+        hint(printable(f"The clients of {', '.join(missing)} are missing: no response, or a version before 0.6.0."))
+
+
+def _listeners_of_all_servers(service: str) -> dict[str, Any]:
+    """Merge the lists of the nodes, each of which knows only its own clients. Fails only if none responds."""
+    merged: dict[str, Any] = {"count": 0, "listeners": [], "truncated": False}
+    urls, errors = list(dict.fromkeys(servers())), {}
+    for url in urls:
+        try:
+            with connect([url], attempts=1) as client:  # a retry could reach a different node
+                found = client.request("/api/status/listeners", {"service": service or None}).content
+        except ArtemisError as exc:
+            errors[url] = exc
+            continue
+        merged["count"] += found["count"]
+        merged["listeners"] += [{**each, "url": url} for each in found["listeners"]]
+        merged["truncated"] |= found["truncated"]
+    if len(errors) == len(urls):
+        raise errors[urls[0]]
+    for url, error in errors.items():
+        hint(printable(f"The clients of {url} are missing: {error.message}"))
+    return merged
+
+
+def _watched(listener: Row) -> object:
+    """Return the services that a watcher follows. The API truncates long lists."""
+    if "services" not in listener:
+        return "all"
+    more = listener["service_count"] - len(listener["services"])
+    return [*listener["services"], *([f"and {more} more"] if more else [])]

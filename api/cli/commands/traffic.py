@@ -1,0 +1,256 @@
+"""``artemis pull-out``, ``bring-back`` and ``traffic``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any
+
+import click
+
+from artemis.api.cli.api_client import allow_long_requests, need_leader, read
+from artemis.api.cli.changes import change_options, change_traffic
+from artemis.api.cli.commands.completion import instance_names, service_names
+from artemis.api.cli.commands.history import hint_other_spelling, subject_of, table_with_actors
+from artemis.api.cli.options import CliCommand, combine, options, seconds, single_option
+from artemis.api.cli.output import hint, printable, show, table, time_of
+from artemis.api.service.text import percent
+from artemis.errors import InvalidInput
+from artemis.machines import canonical_address, machine_of
+from artemis.management.model import DEFAULT_GROUP
+from artemis.model import Instance, canonical
+from artemis.region_ids import suffix_of
+from artemis.worker_ids import configured_id
+
+GROUPS_SHOWN = 10
+
+Row = Mapping[str, Any]
+
+_target_options = combine(
+    click.argument("service", required=False, shell_complete=service_names),
+    click.argument("instance", default="", shell_complete=instance_names),
+    single_option(
+        "--ip",
+        metavar="IP",
+        strict=True,
+        help="All instances at this address: their ip, or else the host of their URL.",
+    ),
+    single_option(
+        "--zone", metavar="ZONE", strict=True, help="The instances in this zone: those of SERVICE, or of all services."
+    ),
+    single_option("--group", metavar="GROUP", strict=True, help="The instances of SERVICE in this group, in one zone."),
+    single_option("--region", metavar="REGION", strict=True, help="Their region. [default: where they are registered]"),
+    change_options,
+)
+"""The parameters that ``pull-out`` and ``bring-back`` share."""
+
+
+@click.command("pull-out", cls=CliCommand, short_help="Take instances out of traffic (drain them).")
+@_target_options
+@click.option("--for", "for_s", metavar="TIME", type=seconds, help="Bring them back after this time, such as 2h.")
+def pull_out(for_s: float | None, **params: Any) -> None:
+    """Take an INSTANCE of SERVICE, a machine, a zone or a group out of traffic.
+
+    The instances stay registered. They stay out until bring-back, even if they or the registry restart.
+
+    Example: artemis pull-out --ip 10.0.0.7 --reason "its disk fails"
+    """
+    kind, target = _target(params)
+    need_leader()
+    what = {kind: _located(target, params, _registered(target, params))}
+    change = partial(change_traffic, "pull-out", params=params, done="pulled out", name=_name(params))
+    if for_s is None:
+        change(what)
+        return
+    try:
+        change({**what, "duration_ms": round(for_s * 1000)})
+    except InvalidInput as exc:
+        if "unknown field `duration_ms`" not in exc.message:  # nodes before 0.3.0 take only a time
+            raise
+        change({**what, "until": int((time.time() + for_s) * 1000)})
+
+
+@click.command("bring-back", cls=CliCommand, short_help="Return instances to traffic.")
+@_target_options
+def bring_back(**params: Any) -> None:
+    """Return an INSTANCE of SERVICE, a machine, a zone or a group to traffic.
+
+    Instances that are also out for another reason stay out, and a warning names that reason.
+
+    Example: artemis bring-back --ip 10.0.0.7 --reason "new disk"
+    """
+    kind, target = _target(params)
+    need_leader()
+    out = read("traffic", service=params["service"])["out"]
+    standing = [row for row in out if row["target"] == kind and _matches(row, target)]
+    what = {kind: _located(target, params, standing or _registered(target, params))}
+    change_traffic("bring-back", what, params, done="brought back", name=_name(params))
+
+
+def _name(params: Row) -> str:
+    return str(params["ip"] or params["service"] or params["zone"])
+
+
+def _target(params: Row) -> tuple[str, dict[str, Any]]:
+    """Return the kind of the target and its fields in the API's format."""
+    service, instance, ip, zone, group = (params[name] for name in ("service", "instance", "ip", "zone", "group"))
+    match bool(service), bool(instance), bool(ip), bool(zone), bool(group):
+        case False, False, True, False, False:
+            return "machine", {"ip": ip}
+        case True, True, False, False, False:
+            return "instance", {"service_id": service, "instance_id": instance}
+        case True, False, False, True, False:
+            return "zone", {"service_id": service, "zone_id": zone}
+        case False, False, False, True, False if service is None:  # an empty shell variable must not drain them all
+            allow_long_requests()
+            return "zone", {"all_services": True, "zone_id": zone}
+        case True, False, False, _, True:
+            return "group", {"service_id": service, "group_id": group, **({"zone_id": zone} if zone else {})}
+        case _:
+            raise click.UsageError(
+                "give SERVICE and INSTANCE, --ip, --zone with or without SERVICE, or SERVICE and --group"
+            )
+
+
+def _registered(target: Row, params: Row) -> list[Row]:
+    """Return the instances that a target covers in any region, or else the others of its service."""
+    if params["region"] is not None and "group_id" not in target:
+        return []  # nothing is left to find out, and a zone may have very many
+    if "ip" in target:  # an IPv6 address has many spellings
+        query = {"machine" if ":" in target["ip"] else "text": target["ip"]}
+    elif "all_services" in target:
+        query = {"zone": target["zone_id"]}
+    else:
+        query = {"service": target["service_id"]}
+    rows = [row for row in read("instances", limit=1000, **query)["instances"] if not _is_failover(row)]
+    if "all_services" in target:
+        return list(rows)
+    covered = [row for row in rows if _matches(row, target)]
+    if covered or "ip" in target:
+        return covered
+    if "group_id" in target and "zone_id" not in target and len(_values(rows, "zone_id")) > 1:
+        groups = ", ".join(repr(name or DEFAULT_GROUP) for name in _values(rows, "group_id")[:GROUPS_SHOWN])
+        raise click.UsageError(
+            f"no instance is in group {target['group_id']!r}; the groups are {groups}. To name it anyway, add --zone"
+        )
+    return list(rows) if len(_values(rows, "region_id")) == 1 else []
+
+
+def _is_failover(row: Row) -> bool:
+    """Whether an instance is listed under a local service name by a failover policy. No pull-out covers it there."""
+    return "imported_from" in row and suffix_of(canonical(row["service_id"])) != row["imported_from"]
+
+
+def _matches(row: Row, target: Row) -> bool:
+    """Whether an instance or a pull-out has the names of a target."""
+    if "ip" in target:
+        machine = machine_of(Instance(service_id="", instance_id="", ip=row.get("ip"), url=row.get("url")))
+        return machine == canonical_address(target["ip"])
+    own = {**row, "group_id": row.get("group_id") or DEFAULT_GROUP}
+    names = {"service_id": "", **target}
+    if "instance_id" in target and "instance_id" in row:
+        worker = Instance(service_id="", instance_id=row["instance_id"], metadata=row.get("metadata"))
+        if configured_id(worker, row.get("imported_from")) == canonical(target["instance_id"]):
+            own["instance_id"] = target["instance_id"]
+    return all(canonical(own.get(name)) == canonical(names[name]) for name in names if name != "all_services")
+
+
+def _located(target: Row, params: Row, rows: list[Row]) -> Row:
+    """Complete a target with the region, and for a group the zone, that all ``rows`` share."""
+    located = dict(target)
+    rows = _with_home_region(rows, params)
+    if params["region"] is not None:
+        located["region_id"] = params["region"]
+        rows = [row for row in rows if canonical(row.get("region_id")) == canonical(params["region"])]
+    for place in ("region", "zone") if "group_id" in target else ("region",):
+        field = f"{place}_id"
+        found = [] if field in located else _values(rows, field)
+        if len(found) > 1:
+            raise click.UsageError(
+                f"the instances are in the {place}s {', '.join(map(repr, found))}; choose one with --{place}"
+            )
+        if found:
+            located[field] = found[0]
+    return {"zone_id": "", **located} if "group_id" in target else located
+
+
+def _with_home_region(rows: list[Row], params: Row) -> list[Row]:
+    """Give rows without a region that of the registry, where they are compared with another region."""
+    named = {canonical(row.get("region_id")) for row in rows}
+    if "" not in named or (len(named) == 1 and not params["region"]):
+        return rows
+    # Nodes before 0.4.0 name no regions, and treat a missing region as one of its own.
+    homes = read("traffic", service=params["service"]).get("home_regions", ())
+    if imported_from := next((row["imported_from"] for row in rows if "imported_from" in row), None):
+        homes = [imported_from] if homes else []
+    if len(homes) != 1 or params["region"] == "":
+        return rows
+    return [{**row, "region_id": row.get("region_id") or homes[0]} for row in rows]
+
+
+def _values(rows: Iterable[Row], field: str) -> list[str]:
+    """Return the distinct values of a field, ignoring case."""
+    return sorted({canonical(row.get(field)): row.get(field) or "" for row in rows}.values())
+
+
+@click.command(cls=CliCommand, short_help="List pull-outs and route rules.")
+@click.argument("service", default="", shell_complete=service_names)
+def traffic(service: str) -> None:
+    """List the pull-outs and route rules of SERVICE, or of all services.
+
+    SHARE is the part of the requests that a group gets now, which is 0% while UP, its number of available instances, is
+    0. NEW is a staged weight, which artemis release applies.
+
+    Example: artemis traffic orders
+    """
+    found = read("traffic", service=service or None)
+    out = [
+        (each.get("service_id"), subject_of(each), time_of(entry["at"]), entry.get("by"), _reason(entry))
+        for each in found["out"]
+        for entry in each["orders"]
+    ]
+    rules = [
+        (
+            rule["service_id"],
+            rule["name"],
+            group["group_id"],
+            percent(group.get("effective_share", group["share"])),
+            *map(group.get, ("weight", "new_weight", "zone_id", "available")),
+        )
+        for rule in found["rules"]
+        for group in rule["groups"]
+    ]
+    orders = [entry for each in found["out"] for entry in each["orders"]]
+    header = ("SERVICE", "INSTANCE", "SINCE", "BY", "REASON")
+    lines = [*table_with_actors(header, out, orders)] if out or not rules else []
+    if rules:
+        lines += [
+            *([""] if out else []),
+            *table(("SERVICE", "RULE", "GROUP", "SHARE", "WEIGHT", "NEW", "ZONE", "UP"), *rules),
+        ]
+    show(found, lines)
+    for rule in () if options().json else found["rules"]:
+        _hint_shares_across_zones(rule)
+    if service and not rules and not any("service_id" in each for each in found["out"]):
+        hint_other_spelling(service)
+    for name, what in (("out", "targets out of traffic, the newest"), ("rules", "rules")):
+        if len(found[name]) < found[f"{name}_total"]:
+            hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. Name a SERVICE to see the others.")
+
+
+def _hint_shares_across_zones(rule: Row) -> None:
+    """The table has a row for each zone of a group, so a canary of 10% in two zones shows as 5% twice."""
+    shares: dict[str, float] = {}
+    for group in rule["groups"]:
+        name = canonical(group["group_id"])
+        shares[name] = shares.get(name, 0.0) + group.get("effective_share", group["share"])
+    if len(shares) < len(rule["groups"]):
+        text = ", ".join(f"{name} {percent(shares[name])}" for name in sorted(shares, key=lambda name: -shares[name]))
+        hint(printable(f"{rule['name']} of {rule['service_id']}, across zones: {text}"))
+
+
+def _reason(entry: Row) -> str:
+    """Return the reason for a pull-out, and when it expires."""
+    until = f"(until {time_of(entry['until'])})" if entry.get("until") else None
+    return " ".join(filter(None, (entry.get("reason"), until)))
