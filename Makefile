@@ -129,7 +129,8 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 
 verify: lint test test-rest  ## all that CI checks, except upgrade-test and the newest Python
 
-fix: $(INSTALLED)  ## fix format and import order, and regenerate the reference pages
+fix: $(INSTALLED)  ## fix format and import order, and regenerate the blocking client's methods and the reference pages
+	$(BIN)/python -m tools.blocking_methods
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 	$(BIN)/python -m tools.reference --write

@@ -8,7 +8,7 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, TypeVar
 
 import httpx
 
@@ -34,6 +34,7 @@ from artemis.client.runtime.blocking import run_sync
 from artemis.errors import InvalidInput
 from artemis.model import Instance
 
+ClientT = TypeVar("ClientT", bound="AnyClient")
 TransportT = TypeVar("TransportT")
 RegistrationT = TypeVar("RegistrationT", bound=RegistrationView)
 LockT = TypeVar("LockT", bound=LockHandle)
@@ -121,7 +122,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         self._open()
 
     @classmethod
-    def from_env(cls, **arguments: Any) -> Self:
+    def from_env(cls: type[ClientT], **arguments: Any) -> ClientT:  # Jedi would resolve Self to BaseClient
         """Create a client from the environment variables that the ``artemis`` command reads.
 
         They are ``ARTEMIS_SERVERS``, ``ARTEMIS_TOKEN`` or ``ARTEMIS_TOKEN_FILE``, ``ARTEMIS_CACERT``, ``ARTEMIS_CERT``
@@ -133,7 +134,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         if wants_memory(arguments):
             # Imported on demand, because it loads the whole server.
             registry = import_module("artemis.client.adapters.process_registry").process_registry()
-            client: Self = registry.new_client(cls, **arguments)
+            client: ClientT = registry.new_client(cls, **arguments)
             return client
         try:
             return cls(**client_arguments(arguments))

@@ -8,22 +8,32 @@ import time
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from functools import partial
+from typing import cast
 
 import httpx
 
 from artemis.client.base import BaseClient
+from artemis.client.checks import Check
+from artemis.client.connection.cursor import WAIT_S
 from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.pool import BlockingPool
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
+from artemis.client.coordination.campaigns import Callback
 from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.keeper import DEFAULT_TTL_MS
+from artemis.client.discovery.views import ServiceView
 from artemis.client.operations import ClientOperations
-from artemis.client.registration.registrations import Registration
+from artemis.client.registration.registrations import Registration, RegistrationView
+from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.runtime import greenlets
 from artemis.client.runtime.base import CLOSE_STEP_S, Environment
-from artemis.client.runtime.blocking import blocking, blocking_iterator, run_sync
+from artemis.client.runtime.blocking import iterate_sync, run_sync
 from artemis.client.runtime.threads import ThreadRuntime
+from artemis.client.traffic import Effect, History, Reason, Target
+from artemis.model import Instance, Member
 
 _Operations = ClientOperations[httpx.BaseTransport, Registration, Lock, Campaign, Keys, Session]
 _clients: weakref.WeakSet[ArtemisClient] = weakref.WeakSet()
@@ -45,21 +55,6 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     _campaign_type = Campaign
     _keys_type = Keys
     _session_type = Session
-
-    register = blocking(_Operations.register)
-    register_all = blocking(_Operations.register_all)
-    lookup = blocking(_Operations.lookup)
-    services = blocking(_Operations.services)
-    watch = blocking_iterator(_Operations.watch)
-    follow = blocking(_Operations.follow)
-    campaign = blocking(_Operations.campaign)
-    session = blocking(_Operations.session)
-    members = blocking(_Operations.members)
-    pull_out = blocking(_Operations.pull_out)
-    bring_back = blocking(_Operations.bring_back)
-    history = blocking(_Operations.history)
-    why = blocking(_Operations.why)
-    request = blocking(_Operations.request)
 
     def _close(self) -> None:
         parts = self._parts
@@ -111,6 +106,280 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         if self._needs_closing:
             warnings.warn("an ArtemisClient was not closed", ResourceWarning, stacklevel=2, source=self)
             self.close()
+
+    # The rest of this class is generated from ClientOperations by `make fix`. Do not edit it.
+
+    def register(
+        self,
+        instance: Instance,
+        ttl_ms: int | None = None,
+        *,
+        checks: Iterable[Check] = (),
+        permanent: bool = False,
+        expected_revision: int | None = None,
+        expected_epoch: int | None = None,
+        shared: bool = False,
+        wait: bool = True,
+        on_lease_lost: Callable[[Registration], object] | None = None,
+        on_reregistered: Callable[[Registration], object] | None = None,
+    ) -> Registration:
+        """Register ``instance`` and keep its lease alive. Returns once a quorum has stored it.
+
+        - ``ttl_ms``: TTL of the lease in milliseconds; None for the client's default.
+        - ``checks``: health checks. The instance is listed only while all of them pass.
+        - ``permanent``: register without a lease. The client neither renews the instance nor unregisters it when it
+          closes. Without a check, this requires the ``operate`` permission.
+        - ``expected_revision``, ``expected_epoch``: register only if the current registration has these values; 0 means
+          that there is none. If a conditional registration expires, it is not registered again.
+        - ``shared``: renew whichever registration of this instance exists, at any address, and never unregister it.
+          Workers at one address do not need this.
+        - ``wait``: False returns immediately, even during an outage. The client retries until it succeeds;
+          ``registration.wait()`` waits for that.
+        - ``on_lease_lost``: called when the registry no longer has this registration. If a process at another address
+          has replaced it, ``last_error`` says so, and the client does not register again.
+        - ``on_reregistered``: called when a lost lease is recovered.
+
+        Callbacks run on the heartbeat thread or in the event loop, so keep them short. They may be ``async def``.
+
+        Raises ``InvalidInput``, ``ConditionFailed``, ``Refused`` or ``Unavailable``. After an ``Unavailable`` that is
+        not definite, the instance may still appear. It then expires with its TTL, unless it is permanent.
+        """
+        return run_sync(
+            ClientOperations.register(
+                cast(_Operations, self),
+                instance,
+                ttl_ms,
+                checks=checks,
+                permanent=permanent,
+                expected_revision=expected_revision,
+                expected_epoch=expected_epoch,
+                shared=shared,
+                wait=wait,
+                on_lease_lost=on_lease_lost,
+                on_reregistered=on_reregistered,
+            )
+        )
+
+    def register_all(
+        self,
+        instances: Iterable[Instance],
+        ttl_ms: int | None = None,
+        *,
+        checks: Sequence[Check] = (),
+        shared: bool = False,
+        wait: bool = True,
+        on_lease_lost: Callable[[Registration], object] | None = None,
+        on_reregistered: Callable[[Registration], object] | None = None,
+    ) -> list[Registration]:
+        """Register many instances, up to 500 in one request. Options and errors are as in ``register``.
+
+        If one is refused, its error is raised, and those that were already registered are unregistered.
+        """
+        return run_sync(
+            ClientOperations.register_all(
+                cast(_Operations, self),
+                instances,
+                ttl_ms,
+                checks=checks,
+                shared=shared,
+                wait=wait,
+                on_lease_lost=on_lease_lost,
+                on_reregistered=on_reregistered,
+            )
+        )
+
+    def lookup(
+        self,
+        service_id: str,
+        consistency: Consistency = "linearizable",
+        max_stale_ms: int | None = None,
+        *,
+        versions: bool = False,
+        rule: str | None = None,
+    ) -> Service:
+        """Look up the instances of a service. A service without registrations has none.
+
+        ``consistency`` determines what the response contains:
+
+        - ``linearizable``: every write acknowledged before the call.
+        - ``session``: everything that this client has read or written.
+        - ``stale``: the node's own state, at most ``max_stale_ms`` milliseconds old if that is given.
+
+        ``versions=True`` fills in ``Service.versions``. With ``rule``, the node leaves out the instances to which that
+        route rule gives no share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        """
+        return run_sync(
+            ClientOperations.lookup(
+                cast(_Operations, self), service_id, consistency, max_stale_ms, versions=versions, rule=rule
+            )
+        )
+
+    def services(self, consistency: Consistency = "linearizable", max_stale_ms: int | None = None) -> Services:
+        """Look up all services that have instances. Consistency and errors are as in ``lookup``."""
+        return run_sync(ClientOperations.services(cast(_Operations, self), consistency, max_stale_ms))
+
+    def watch(
+        self,
+        services: str | Sequence[str] | None = None,
+        *,
+        since: int | None = None,
+        wait_s: float = WAIT_S,
+        reloads: bool = False,
+    ) -> Iterator[WatchEvent]:
+        """Yield every change of ``services`` once and in order, until the client is closed. None means all services.
+
+        The watch continues after revision ``since``. Without it, the first event is a ``WatchState``. A new
+        ``WatchState`` also follows if the nodes no longer keep the missed changes, or the cluster was rebuilt. With
+        ``reloads``, a change of type ``reload`` tells that the route rules of a service have changed; its instance only
+        names the service.
+
+        There is an event at least every ``wait_s`` seconds. While no node responds, a ``WatchInterrupted`` comes at
+        least every ``policy.budget_s`` plus twice ``wait_s``. Raises ``InvalidInput`` or ``Refused``.
+        """
+        return iterate_sync(
+            ClientOperations.watch(cast(_Operations, self), services, since=since, wait_s=wait_s, reloads=reloads)
+        )
+
+    def follow(self, service_id: str, *, any_status: bool = False) -> ServiceView:
+        """Cache the instances of a service and keep them up to date until the client is closed.
+
+        All followed services share one watch. Returns when a node has responded or, during an outage, within
+        ``policy.budget_s`` with what is cached. ``any_status`` includes instances whose status is not ``up``.
+
+        Raises ``InvalidInput``.
+        """
+        return run_sync(ClientOperations.follow(cast(_Operations, self), service_id, any_status=any_status))
+
+    def campaign(
+        self,
+        registration: RegistrationView,
+        *,
+        on_elected: Callback = None,
+        on_deposed: Callback = None,
+        ttl_ms: int = DEFAULT_TTL_MS,
+        standby: bool = False,
+    ) -> Campaign:
+        """Let a registered instance compete to be the primary of its service, until it resigns or is unregistered.
+
+        - ``on_elected``, ``on_deposed``: called in turn, with the campaign if they take an argument. They may be
+          ``async def``. The lock is released after ``on_deposed`` has returned. A blocking ``on_elected`` must return
+          promptly, because ``on_deposed`` waits for it; with asyncio, it is cancelled.
+        - ``ttl_ms``: how long the service is without a primary after this one has died.
+        - ``standby``: compete although the instance is not available yet, for a program that starts when elected.
+
+        Returns at once, also during an outage. Raises ``InvalidInput``.
+        """
+        return run_sync(
+            ClientOperations.campaign(
+                cast(_Operations, self),
+                registration,
+                on_elected=on_elected,
+                on_deposed=on_deposed,
+                ttl_ms=ttl_ms,
+                standby=standby,
+            )
+        )
+
+    def session(self, name: str | None = None, *, ttl_ms: int = DEFAULT_TTL_MS) -> Session:
+        """Open a session, to write keys that are deleted when this process ends. The default name is ``host:pid``.
+
+        Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        """
+        return run_sync(ClientOperations.session(cast(_Operations, self), name, ttl_ms=ttl_ms))
+
+    def pull_out(
+        self, target: Target, *, by: str, reason: str, until: datetime | None = None, dry_run: bool = False
+    ) -> Effect:
+        """Take instances out of traffic: one ``Instance``, or those of a ``Machine``, ``Zone`` or ``Group``.
+
+        They keep their leases and stay out, even if they register again, until ``bring_back`` or the time ``until``.
+        ``dry_run`` only reports the effect. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        """
+        return run_sync(
+            ClientOperations.pull_out(
+                cast(_Operations, self), target, by=by, reason=reason, until=until, dry_run=dry_run
+            )
+        )
+
+    def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
+        """Undo all pull-outs of ``target``. Instances that another pull-out also covers stay out.
+
+        Options and errors are as in ``pull_out``.
+        """
+        return run_sync(
+            ClientOperations.bring_back(cast(_Operations, self), target, by=by, reason=reason, dry_run=dry_run)
+        )
+
+    def history(
+        self,
+        service_id: str | None = None,
+        instance_id: str | None = None,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        actor: str | None = None,
+        before: str | None = None,
+        limit: int = 100,
+    ) -> History:
+        """Return the newest ``limit`` events of one instance, one service, or all services.
+
+        ``actor`` is the name of a token or the subject of a JWT, and ``before`` the ``older`` of the previous page.
+        Nodes before 0.6.0 refuse these two and ``until``.
+
+        Raises ``InvalidInput`` or ``Unavailable``.
+        """
+        return run_sync(
+            ClientOperations.history(
+                cast(_Operations, self),
+                service_id,
+                instance_id,
+                since=since,
+                until=until,
+                actor=actor,
+                before=before,
+                limit=limit,
+            )
+        )
+
+    def why(
+        self, service_id: str | None = None, instance_id: str | None = None, *, ip: str | None = None
+    ) -> tuple[Reason, ...]:
+        """Explain why an instance is missing from lookups. Identify it by its IDs or by the ``ip`` of its machine.
+
+        With only ``service_id``, explain each instance of the service that is not available.
+
+        Raises ``InvalidInput`` or ``Unavailable``.
+        """
+        return run_sync(ClientOperations.why(cast(_Operations, self), service_id, instance_id, ip=ip))
+
+    def members(self) -> tuple[Member, ...]:
+        """List the nodes that are currently serving. Raises ``Unavailable``."""
+        return run_sync(ClientOperations.members(cast(_Operations, self)))
+
+    def request(
+        self,
+        path: str,
+        query: Mapping[str, str | int | Sequence[str] | None] | None = None,
+        *,
+        body: Mapping[str, object] | None = None,
+        changes: bool = True,
+        request_id: str | None = None,
+    ) -> Reply:
+        """Call an endpoint that has no method of its own, with the usual retries.
+
+        - ``path``: a path below ``/api/`` whose responses are in snake_case.
+        - ``query``: parameters of a GET request. Those that are None are omitted, and a sequence is repeated.
+        - ``body``: makes it a POST request.
+        - ``changes``: False for a POST request that is read-only.
+        - ``request_id``: the ID of an earlier attempt, to retrieve its outcome.
+
+        Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        """
+        return run_sync(
+            ClientOperations.request(
+                cast(_Operations, self), path, query, body=body, changes=changes, request_id=request_id
+            )
+        )
 
 
 def close_at_exit(client: object) -> None:

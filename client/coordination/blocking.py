@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Self
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Self, cast
 
 from artemis.client.coordination.campaigns import AsyncCampaign, CampaignHandle
-from artemis.client.coordination.keys import AsyncKeys, KeysHandle
+from artemis.client.coordination.key_view import KeyView
+from artemis.client.coordination.key_watch import KeyEntry, KeyEvent
+from artemis.client.coordination.keys import AsyncKeys, Delete, KeysHandle, Put, Value
 from artemis.client.coordination.locks import AsyncLock, AsyncSession, LockHandle, SessionHandle
-from artemis.client.runtime.blocking import blocking, blocking_iterator, run_sync
+from artemis.client.runtime.blocking import iterate_sync, run_sync
 
 
 class Session(SessionHandle):
     """A session of an ``ArtemisClient``."""
-
-    close = blocking(AsyncSession.close)
 
     def __enter__(self) -> Self:
         return self
@@ -21,13 +22,15 @@ class Session(SessionHandle):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    # The rest of this class is generated from AsyncSession by `make fix`. Do not edit it.
+
+    def close(self) -> None:
+        """End the session and delete its keys. If no node responds, that happens after its TTL."""
+        return run_sync(AsyncSession.close(cast(AsyncSession, self)))
+
 
 class Lock(LockHandle):
     """A lock of an ``ArtemisClient``. Nothing interrupts the body of ``with``, so it has to check ``held``."""
-
-    acquire = blocking(AsyncLock.acquire)
-    release = blocking(AsyncLock.release)
-    wait_lost = blocking(AsyncLock.wait_lost)
 
     def __enter__(self) -> Self:
         return run_sync(self._enter())
@@ -35,22 +38,113 @@ class Lock(LockHandle):
     def __exit__(self, *_: object) -> None:
         run_sync(self._contender.leave_block())
 
+    # The rest of this class is generated from AsyncLock by `make fix`. Do not edit it.
+
+    def acquire(self) -> bool:
+        """Wait for the lock. Return False if the ``timeout_s`` of the lock passed first.
+
+        Raises ``InvalidInput``, ``Refused``, ``ClientClosed``, or ``Unavailable`` if it cannot join the queue. Once it
+        is in the queue, it waits through outages.
+        """
+        return run_sync(AsyncLock.acquire(cast(AsyncLock, self)))
+
+    def release(self) -> None:
+        """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat.
+
+        Any thread or task may release the lock, except one whose own ``acquire`` was refused because of this tenure.
+        """
+        return run_sync(AsyncLock.release(cast(AsyncLock, self)))
+
+    def wait_lost(self, timeout_s: float | None = None) -> bool:
+        """Wait until the lock is no longer held. Return False if it still is after ``timeout_s`` seconds."""
+        return run_sync(AsyncLock.wait_lost(cast(AsyncLock, self), timeout_s))
+
 
 class Campaign(CampaignHandle[Lock]):
     """A campaign of an ``ArtemisClient``."""
 
     _lock_type = Lock
-    resign = blocking(AsyncCampaign.resign)
+
+    # The rest of this class is generated from AsyncCampaign by `make fix`. Do not edit it.
+
+    def resign(self) -> None:
+        """End the campaign. If the instance is the primary, ``on_deposed`` runs and then the next one is elected."""
+        return run_sync(AsyncCampaign.resign(cast(AsyncCampaign, self)))
 
 
 class Keys(KeysHandle):
     """The keys of an ``ArtemisClient``; see ``KeysHandle`` for conditions and errors."""
 
-    get = blocking(AsyncKeys.get)
-    list = blocking(AsyncKeys.list)
-    put = blocking(AsyncKeys.put)
-    delete = blocking(AsyncKeys.delete)
-    delete_prefix = blocking(AsyncKeys.delete_prefix)
-    transaction = blocking(AsyncKeys.transaction)
-    watch = blocking_iterator(AsyncKeys.watch)
-    follow = blocking(AsyncKeys.follow)
+    # The rest of this class is generated from AsyncKeys by `make fix`. Do not edit it.
+
+    def get(self, key: str) -> KeyEntry | None:
+        """Read a key. Return None if it does not exist."""
+        return run_sync(AsyncKeys.get(cast(AsyncKeys, self), key))
+
+    def list(self, prefix: str = "") -> tuple[KeyEntry, ...]:
+        """Read all keys that begin with ``prefix`` as of one revision, sorted by key."""
+        return run_sync(AsyncKeys.list(cast(AsyncKeys, self), prefix))
+
+    def put(
+        self,
+        key: str,
+        value: Value,
+        *,
+        expected_revision: int | None = None,
+        lock: LockHandle | None = None,
+        flags: int = 0,
+        session: SessionHandle | None = None,
+    ) -> int:
+        """Write a key, and return the revision of the write.
+
+        ``flags`` is a number of 64 bits that is stored with it. A key with a ``session`` is deleted when that ends.
+        """
+        return run_sync(
+            AsyncKeys.put(
+                cast(AsyncKeys, self),
+                key,
+                value,
+                expected_revision=expected_revision,
+                lock=lock,
+                flags=flags,
+                session=session,
+            )
+        )
+
+    def delete(self, key: str, *, expected_revision: int | None = None, lock: LockHandle | None = None) -> bool:
+        """Delete a key. Return whether it existed."""
+        return run_sync(AsyncKeys.delete(cast(AsyncKeys, self), key, expected_revision=expected_revision, lock=lock))
+
+    def delete_prefix(self, prefix: str, *, lock: LockHandle | None = None) -> int:
+        """Delete all keys that begin with ``prefix``. Return their number."""
+        return run_sync(AsyncKeys.delete_prefix(cast(AsyncKeys, self), prefix, lock=lock))
+
+    def transaction(
+        self,
+        steps: Iterable[Put | Delete],
+        *,
+        expected_revisions: Mapping[str, int] | None = None,
+        lock: LockHandle | None = None,
+    ) -> int:
+        """Apply all ``steps`` or none, and return the revision that they share."""
+        return run_sync(
+            AsyncKeys.transaction(cast(AsyncKeys, self), steps, expected_revisions=expected_revisions, lock=lock)
+        )
+
+    def watch(self, prefix: str = "", *, since: int | None = None) -> Iterator[KeyEvent]:
+        """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.
+
+        The watch continues after revision ``since``. Without it, the first event is a ``KeyState``. Another one follows
+        if the nodes no longer keep the missed changes, or the cluster was rebuilt. During an outage, it yields
+        ``WatchInterrupted``.
+        """
+        return iterate_sync(AsyncKeys.watch(cast(AsyncKeys, self), prefix, since=since))
+
+    def follow(self, prefix: str = "", *, persist: bool = False) -> KeyView:
+        """Cache the keys that begin with ``prefix``, and keep them up to date until the client is closed.
+
+        Following a prefix again returns the same view. The first call raises ``Unavailable`` during an outage, unless
+        ``persist`` is set and an earlier process has stored the keys. ``persist`` writes the values to ``cache_dir``,
+        unencrypted and readable only by the current user.
+        """
+        return run_sync(AsyncKeys.follow(cast(AsyncKeys, self), prefix, persist=persist))

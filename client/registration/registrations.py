@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from artemis.client.checks import ReportedVerdict
 from artemis.client.registration.keepalive import LeaseKeeper
 from artemis.client.registration.leases import Lease, LeaseState
 from artemis.client.results import InstanceVersion
-from artemis.client.runtime.blocking import blocking
+from artemis.client.runtime.blocking import run_sync
 from artemis.client.runtime.clock import to_monotonic
 from artemis.model import Instance
 
@@ -98,6 +98,28 @@ class AsyncRegistration(RegistrationView):
 class Registration(RegistrationView):
     """A registration of an ``ArtemisClient``."""
 
-    unregister = blocking(AsyncRegistration.unregister)
-    report = blocking(AsyncRegistration.report)
-    wait = blocking(AsyncRegistration.wait)
+    # The rest of this class is generated from AsyncRegistration by `make fix`. Do not edit it.
+
+    def unregister(self) -> None:
+        """Stop the heartbeats and unregister the instance. A second call does nothing.
+
+        Raises ``Unavailable`` if no node confirms it. The heartbeats stop all the same, so the instance expires with
+        its TTL. For a permanent instance, call it again.
+        """
+        return run_sync(AsyncRegistration.unregister(cast(AsyncRegistration, self)))
+
+    def report(self, verdict: ReportedVerdict = "passing", note: str = "", *, name: str | None = None) -> None:
+        """Set the verdict of the TTL check ``name``, or of all TTL checks of the instance, and restart its TTL.
+
+        ``note`` has at most 256 bytes, and is stored only with a new verdict. Raises ``InvalidInput``, ``Unavailable``,
+        or ``Refused`` if the registry has no such check.
+        """
+        return run_sync(AsyncRegistration.report(cast(AsyncRegistration, self), verdict, note, name=name))
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Wait until the instance is registered, after ``register(..., wait=False)``.
+
+        Returns False if that took more than ``timeout_s`` seconds, or if the registration has ended. ``last_error``
+        gives the reason.
+        """
+        return run_sync(AsyncRegistration.wait(cast(AsyncRegistration, self), timeout_s))

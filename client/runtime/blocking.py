@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Iterator
+from typing import TypeVar
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -21,33 +18,11 @@ def run_sync(work: Awaitable[T]) -> T:
     raise AssertionError("a coroutine of the blocking client was suspended")
 
 
-def blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
-    """Turn a coroutine method into a blocking one with the same parameters and docstring."""
-
-    @wraps(method)
-    def call(self: Any, /, *arguments: P.args, **options: P.kwargs) -> T:
-        return run_sync(method(self, *arguments, **options))
-
-    return call
-
-
-def blocking_iterator(
-    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
-) -> Callable[Concatenate[Any, P], Iterator[T]]:
-    """Turn a method that returns an asynchronous iterator into one that returns a blocking iterator."""
-
-    def each(events: AsyncIterator[T]) -> Iterator[T]:
-        while True:
-            try:
-                event = run_sync(anext(events))
-            except StopAsyncIteration:
-                return
-            yield event
-
-    @wraps(method)
-    def call(self: Any, /, *arguments: P.args, **options: P.kwargs) -> Iterator[T]:
-        return each(method(self, *arguments, **options))
-
-    returned = str(inspect.signature(method).return_annotation).removeprefix("Async")
-    vars(call)["__signature__"] = inspect.signature(method).replace(return_annotation=returned)
-    return call
+def iterate_sync(events: AsyncIterator[T]) -> Iterator[T]:
+    """Yield the items of an asynchronous iterator that never suspends."""
+    while True:
+        try:
+            event = run_sync(anext(events))
+        except StopAsyncIteration:
+            return
+        yield event
