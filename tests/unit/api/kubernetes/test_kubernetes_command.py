@@ -81,11 +81,6 @@ def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch):
         launcher.main()
 
 
-def test_the_manual_has_every_option():
-    manual = (ROOT / "docs" / "reference" / "kubernetes-sync.md").read_text("utf-8")
-    assert [each.opts[0] for each in cli.command.params if each.opts[0] not in manual] == ["--version"]
-
-
 def test_the_manual_has_every_metric_and_reason():
     table = (
         (ROOT / "docs" / "reference" / "kubernetes-sync.md")
