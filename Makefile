@@ -7,6 +7,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUNTIME := $(VENV)/.runtime
 INSTALLED := $(VENV)/.installed
+DOCS_VENV := .venv-docs
 
 # Tools keep their caches inside .venv, so that no target but fix and lock changes a file of the worktree.
 CACHE := $(abspath $(VENV))/cache
@@ -30,7 +31,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run run-regions demo example screenshots test test-slow test-tools test-rest test-interpreter test-repeats upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
+.PHONY: help .venv run run-regions demo example screenshots docs test-docs test test-slow test-tools test-rest test-interpreter test-repeats upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -65,6 +66,21 @@ example: $(INSTALLED)  ## three nodes and the shop in examples/: Django, FastAPI
 
 screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the Chromium of this machine
 	@$(BIN)/python -m tools.screenshots
+
+$(DOCS_VENV)/.installed: $(RUNTIME) requirements/docs.txt tools/manual/package-lock.json
+	@command -v npm >/dev/null || { echo "make docs needs npm, to install Mermaid for the diagrams" >&2; exit 1; }
+	@$(UV) venv --quiet --clear --python $(BIN)/python $(DOCS_VENV)
+	@$(UV) pip install --quiet --python $(DOCS_VENV) --requirement requirements/run.txt --requirement requirements/docs.txt \
+		--build-constraint requirements/dev.txt --editable .
+	@cp $(addprefix tools/manual/,.npmrc package.json package-lock.json) $(DOCS_VENV)
+	@cd $(DOCS_VENV) && npm ci --prefer-offline --loglevel=error
+	@touch $@
+
+docs: $(DOCS_VENV)/.installed  ## the manual as a searchable site in site/, which works offline (needs npm)
+	@$(DOCS_VENV)/bin/python -m tools.manual $(DOCS_VENV)/node_modules/@mermaid-js/tiny
+
+test-docs: docs $(INSTALLED)  ## make docs, and check the site in the Chromium of this machine
+	$(PYTEST) -n 2 tests/manual/check_*.py $(ARGS)
 
 test: $(INSTALLED)  ## quick tests of every feature, on all cores; choose with ARGS="-k name"
 	$(PYTEST) $(WORKERS) -m "not slow and not tools" --hypothesis-profile=quick $(TESTS) $(ARGS)
@@ -127,7 +143,7 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 	$(BIN)/deptry tests tools benchmarks jepsen-lite --ignore DEP002
 	$(BIN)/mypy
 
-verify: lint test test-rest  ## all that CI checks, except upgrade-test and the newest Python
+verify: lint test test-docs test-rest  ## all that CI checks, except upgrade-test and the newest Python
 
 fix: $(INSTALLED)  ## fix format and import order, and regenerate the blocking client's methods and the reference pages
 	$(BIN)/python -m tools.blocking_methods
@@ -141,6 +157,7 @@ manifests: $(INSTALLED)  ## generate configs/kubernetes from the Helm chart (nee
 lock: $(INSTALLED)  ## update requirements/ with the newest versions that pyproject.toml allows
 	@$(COMPILE) --extra dev --output-file requirements/dev.txt pyproject.toml
 	@$(COMPILE) --extra server --extra kubernetes --extra xds --constraint requirements/dev.txt --output-file requirements/run.txt pyproject.toml
+	@$(COMPILE) --constraint requirements/dev.txt --output-file requirements/docs.txt requirements/docs.in
 
 bench: $(INSTALLED)  ## compare with etcd and Consul, where they are installed (needs wrk); ARGS="NAME …" measures something else
 	$(BIN)/python -m benchmarks $(or $(ARGS),peers)
@@ -149,4 +166,4 @@ jepsen: $(INSTALLED)  ## real processes and faults, checked; ARGS="run --time 30
 	PYTHONPATH=jepsen-lite $(BIN)/python -m jepsen_lite $(or $(ARGS),run)
 
 clean:  ## delete the environment and every cache; keeps .artemis/ (data)
-	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-* build dist site .mypy_cache .pytest_cache .ruff_cache .hypothesis

@@ -18,6 +18,7 @@ class ArtemisError(Exception):
     """Base class of all errors of this package. Only subclasses are raised."""
 
     definite: bool = True
+    """True if the operation did not happen and never will."""
 
     def __init__(self, message: str) -> None:
         if type(self) is ArtemisError:
@@ -26,6 +27,7 @@ class ArtemisError(Exception):
 
     @property
     def message(self) -> str:
+        """The text of the error, for people. Its wording may change."""
         return str(self)
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -45,7 +47,9 @@ class InvalidInput(ArtemisError):
     def __init__(self, field: str, rule: str) -> None:
         super().__init__(f"{field}: {rule}")
         self.field = field
+        """The invalid argument or field, such as ``instance.url``."""
         self.rule = rule
+        """What the value must be."""
 
 
 class Unavailable(ArtemisError):

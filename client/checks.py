@@ -23,6 +23,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_defa
 
     type: Literal["http", "tcp", "grpc", "ttl"]
     name: str | None = None
+    """Distinguishes the checks of one instance."""
     url: str | None = None
     """A URL, or a path at the instance's address. None: the instance's ``health_check_url``."""
     method: Literal["GET", "HEAD"] | None = None
@@ -30,17 +31,27 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_defa
     address: str | None = None
     """``host:port`` of a ``tcp`` or ``grpc`` check. None: the instance's."""
     tls: bool | None = None
+    """Whether a probe of ``address`` uses TLS."""
     service: str | None = None
     """The gRPC service to ask about. None: the whole server."""
     tls_server_name: str | None = None
+    """The name that the instance's certificate must have."""
     tls_skip_verify: bool | None = None
+    """Accept any certificate."""
     interval_ms: int | None = None
+    """Time between probes."""
     timeout_ms: int | None = None
+    """Time after which a probe counts as failed."""
     failures: int | None = None
+    """Consecutive failed probes after which the check is failing."""
     passes: int | None = None
+    """Consecutive successful probes after which the check is passing."""
     initial: Literal["starting", "passing"] | None = None
+    """The verdict before the first probe or report."""
     remove_after_ms: int | None = None
+    """Unregister the instance when the check has been failing for this long."""
     ttl_ms: int | None = None
+    """A ``ttl`` check fails after this long without a report."""
 
     def __repr__(self) -> str:
         """Leaves out the URL and the headers, which may hold secrets."""

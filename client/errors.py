@@ -65,6 +65,7 @@ class ClusterUnavailable(Unavailable):
             text += "; is the registry running?"
         super().__init__(text, definite=definite)
         self.attempts = attempts
+        """Each failed ``Attempt``, in order."""
         self.add_note("\n".join([f"Stopped because {stopped_by}. Attempts:", *map(str, attempts)]))
 
 
@@ -149,6 +150,7 @@ class Refused(ArtemisError):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{code}: {message}" if message else code)
         self.code = code
+        """The error code of the HTTP API, or ``http-`` and the status."""
 
 
 class ServiceDenied(Refused):
@@ -168,7 +170,9 @@ class ConditionFailed(Refused):
     def __init__(self, code: str, message: str, *, revision: int, epoch: int) -> None:
         super().__init__(code, message)
         self.revision = revision
+        """The current revision of the instance or key."""
         self.epoch = epoch
+        """The current lease epoch of the instance."""
 
 
 class LockTimeout(ArtemisError):

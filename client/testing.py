@@ -80,6 +80,7 @@ class MemoryRegistry:
 
     @property
     def revision(self) -> int:
+        """The revision of the latest change."""
         return self._node.registry.revision
 
     def reset(self) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import re
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Literal
 from urllib.parse import urlsplit
 
@@ -42,10 +43,16 @@ def chromium() -> Iterator[Browser]:
 
 @contextlib.contextmanager
 def new_page(
-    running: Browser, theme: Theme = "light", width: int = 1280, height: int = 800, refusals: bool = False
+    running: Browser,
+    theme: Theme = "light",
+    width: int = 1280,
+    height: int = 800,
+    refusals: bool = False,
+    folder: Path | None = None,
 ) -> Iterator[Page]:
     """A page with cookies of its own. At the end, ``AssertionError`` names each message in the console of the browser,
-    and each request that did not go to this machine. ``refusals``: the node may refuse what the page asks for."""
+    and each request that did not go to this machine. ``refusals``: the node may refuse what the page asks for.
+    ``folder``: the page is offline, and may only load files from there."""
     wrong: list[str] = []
 
     def hear(message: ConsoleMessage) -> None:
@@ -53,10 +60,13 @@ def new_page(
             wrong.append(f"{message.type}: {message.text}")
 
     def see(request: Request) -> None:
-        if urlsplit(request.url).hostname != HOST:
+        allowed = request.url.startswith(f"{folder.as_uri()}/") if folder else urlsplit(request.url).hostname == HOST
+        if not allowed:
             wrong.append(f"asks {request.url}")
 
-    context = running.new_context(color_scheme=theme, viewport={"width": width, "height": height})
+    context = running.new_context(
+        color_scheme=theme, viewport={"width": width, "height": height}, offline=folder is not None
+    )
     page = context.new_page()
     page.on("console", hear)
     page.on("pageerror", lambda error: wrong.append(str(error)))

@@ -79,8 +79,13 @@ def _export_rule(text: str) -> ExportRule:
 @click.option(
     "--probe-listen", type=listen_address, metavar="HOST:PORT", help="Serve /livez, /readyz and /metrics here."
 )
-@click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info")
-@click.option("--log-format", type=click.Choice(["text", "json"]), default="text")
+@click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    default="info",
+    help="Least severe level to log.",
+)
+@click.option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Format of the log on stderr.")
 @click.option("--dry-run", is_flag=True, help="Print the writes of one pass, and exit: with 1 if there are problems.")
 def command(**given: Any) -> None:
     """Register the endpoints of Kubernetes Services in Artemis, and create Services for the services of Artemis.

@@ -85,6 +85,7 @@ class KeyView(Mapping[str, KeyEntry]):
     ) -> None:
         """``cursor`` is the one that has read ``state``, or has failed to if ``state`` is from disk."""
         self.prefix = prefix
+        """The prefix of the followed keys."""
         self._runtime = client.runtime
         self._disk_cache: KeyCache | None = None
         self._reloaded_revision = 0
@@ -136,9 +137,11 @@ class KeyView(Mapping[str, KeyEntry]):
         return len(self.snapshot())
 
     def items(self) -> ItemsView[str, KeyEntry]:
+        """Return the names and entries of one ``snapshot``."""
         return self.snapshot().items()  # the inherited method would fail on a key that is deleted meanwhile
 
     def values(self) -> ValuesView[KeyEntry]:
+        """Return the entries of one ``snapshot``."""
         return self.snapshot().values()
 
     def __repr__(self) -> str:

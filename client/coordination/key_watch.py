@@ -29,7 +29,9 @@ class KeyEntry(Struct, frozen=True):
     value: bytes
     revision: int
     create_revision: int
+    """Revision of the write that created the key."""
     flags: int = 0
+    """A 64-bit number that the writer stored with the key."""
     session: str | None = None
 
     def __repr__(self) -> str:

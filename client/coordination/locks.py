@@ -23,6 +23,7 @@ class SessionHandle:
 
     @property
     def id(self) -> str:
+        """The session's id, which its keys show as ``KeyEntry.session``."""
         return self._keeper.id
 
     @property
@@ -81,6 +82,7 @@ class LockHandle:
 
     @property
     def name(self) -> str:
+        """The name that all contenders for the lock share."""
         return self._contender.name
 
     @property

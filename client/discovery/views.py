@@ -44,6 +44,7 @@ class ServiceView:
 
     @property
     def service_id(self) -> str:
+        """The id of the followed service."""
         return self._service.service_id
 
     @property

@@ -28,6 +28,7 @@ class RegistrationView:
 
     @property
     def instance(self) -> Instance:
+        """The instance that this registration keeps in the registry."""
         return self._lease.instance
 
     @property

@@ -28,13 +28,8 @@ OUTPUTS = {
         "http://10.0.0.7:8080/\n()\n",
     ],
     "docs/reference/python-client.md": [
-        "active 10000\n",
-        "this process leads InstanceVersion(revision=1, epoch=1)\n()\n",
         "",
-        "() 0 n1 stale 0.0\n['http://n1.test:1', 'http://n2.test:2', 'http://n3.test:3']\n",
         "start [('orders', 1)]\n[(2, 'new', 'stock-1')]\n",
-        "1 of 1 instances of orders\n() pulled-out\n['new disk', 'its disk fails']\n",
-        "True False\n",
     ],
 }
 """What the blocks of each page print, in order."""

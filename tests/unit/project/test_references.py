@@ -37,7 +37,7 @@ def texts() -> dict[Path, str]:
     """Every source and page but this file, which has wrong citations as examples."""
     found: dict[Path, str] = {}
     for folder, folders, names in os.walk(ROOT):
-        folders[:] = [name for name in folders if not name.startswith(".") and name not in ("build", "dist")]
+        folders[:] = [name for name in folders if not name.startswith(".") and name not in ("build", "dist", "site")]
         paths = (Path(folder, name) for name in names)
         found |= {path: path.read_text("utf-8") for path in paths if path.suffix in SUFFIXES and path != Path(__file__)}
     return found

@@ -37,7 +37,13 @@ def test_running_and_development_use_the_same_versions() -> None:
     assert locked("run").items() <= locked("dev").items()
 
 
-@pytest.mark.parametrize("name", ["run", "dev"])
+def test_the_tools_of_the_manual_are_locked_apart() -> None:
+    docs, dev = locked("docs"), locked("dev")
+    assert "sphinx" in docs.keys() - dev.keys()
+    assert [name for name in docs.keys() & dev.keys() if docs[name] != dev[name]] == []
+
+
+@pytest.mark.parametrize("name", ["run", "dev", "docs"])
 def test_the_lock_names_no_package_index(name: str) -> None:
     text = (ROOT / "requirements" / f"{name}.txt").read_text(encoding="utf-8")
     assert "://" not in text

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,7 +20,6 @@ from artemis.client import Instance
 from artemis.client.testing import registry
 from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
-from tests.support.paths import ROOT
 
 
 @pytest.fixture(autouse=True)
@@ -50,11 +48,6 @@ def test_each_command_has_a_summary_and_an_example(path: str, capsys: pytest.Cap
     assert not lines[example + 1], "an example is one line, to be pasted"
     assert COMMANDS[path].get_short_help_str().endswith((".", "?"))
     assert not COMMANDS[path].get_short_help_str().endswith("...")
-
-
-def test_the_documentation_names_each_command() -> None:
-    page = (ROOT / "docs" / "reference" / "command-line.md").read_text("utf-8")
-    assert [name for name in tools.command.commands if not re.search(rf"`(artemis )?{name}\b", page)] == []
 
 
 def test_the_help_needs_neither_http_nor_the_settings_of_a_node() -> None:

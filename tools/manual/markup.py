@@ -1,0 +1,26 @@
+"""Pieces of MyST Markdown that the generated pages share."""
+
+from __future__ import annotations
+
+import re
+
+
+def fenced(text: str, language: str = "") -> str:
+    """A code block or directive, with a fence longer than any in ``text``."""
+    fence = "`" * (1 + max(map(len, re.findall("``+", text)), default=2))
+    return f"{fence}{language}\n{text}\n{fence}"
+
+
+def indexed(*names: str) -> str:
+    """Main index entries for the next block. A search for one of the names leads straight there."""
+    return fenced(".. index::\n" + "".join(f"   ! single: {name}\n" for name in names), "{eval-rst}")
+
+
+def definition(term: str, text: str) -> str:
+    """An item of a definition list, which fits a narrow screen better than a table does."""
+    return f"{term}\n: {' '.join(text.split())}"
+
+
+def escaped(text: str) -> str:
+    """Plain text as Markdown. Backticks keep their meaning."""
+    return re.sub(r"(`[^`]*`)|([\\*_<>\[\]{}#])", lambda found: found[1] or "\\" + found[2], text)
