@@ -482,6 +482,11 @@ def _coordination(registry: Registry) -> Iterator[Metric]:
         ("artemis_keys_quota", "Maximum number of keys.", sessions.quota.keys),
         ("artemis_key_bytes", "Size of all keys and their values.", keys.size_bytes),
         ("artemis_key_bytes_quota", "Maximum total size of all keys and their values.", sessions.quota.key_bytes),
+        (
+            "artemis_key_versions_bytes",
+            "Size of the retained versions of keys.",
+            registry.key_versions.table.size_bytes,
+        ),
     )
     yield from _counters(("artemis_key_writes", "Keys that were stored or deleted.", keys.write_count))
     text = "Tenures that were granted, revoked, released, expired, or ended by force."

@@ -27,6 +27,7 @@ from artemis.consensus.node import Node
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.tls import LinkTls
 from artemis.coordination.commands import SetCoordinationQuota
+from artemis.key_versions import SetKeyVersions
 from artemis.leases.part import SetProtection
 from artemis.management.edits import SetRetention
 from artemis.model import Member
@@ -233,4 +234,5 @@ def cluster_settings(config: Config) -> tuple[ClusterSetting, ...]:
         SetCoordinationQuota(config.coordination_quota),
         SetRetention(config.operation_log),
         SetMemberMeta(config.node_id, tuple(sorted(config.http.consul_node_meta.items()))),
+        SetKeyVersions(config.key_versions),  # the newest comes last: during an upgrade it must not delay the others
     )

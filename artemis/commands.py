@@ -16,6 +16,7 @@ from artemis.catalog.commands import SetQuota
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.deduplication import RequestId
 from artemis.errors import DataDamaged
+from artemis.key_versions import SetKeyVersions
 from artemis.leases.part import SetProtection
 from artemis.management.edits import SetRetention
 from artemis.nodes.model import SetMemberMeta
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 else:
     AnyCommand = Union[COMMANDS]  # noqa: UP007 (msgspec needs the concrete classes to decode their tags)
 
-ClusterSetting = SetProtection | SetQuota | SetCoordinationQuota | SetRetention | SetMemberMeta
+ClusterSetting = SetProtection | SetQuota | SetCoordinationQuota | SetRetention | SetMemberMeta | SetKeyVersions
 """Commands that store a setting which all members must know."""
 
 

@@ -104,6 +104,7 @@ COPIES_REWRITTEN: Final = 8
 # Format 9, written by version 0.6.0, adds:
 # - ``Detach``: a tenure that outlasts the registration of its instance;
 # - ``ExtendedToken``, and the issuers of JWTs;
+# - the versions of keys, with their undo and purge;
 # - the lost services, and their dismissal;
 # - ``ReportMissed``: the report of an overloaded member names its cause, and what is to be held.
 

@@ -107,6 +107,23 @@ class KeysWritten(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     deleted: int
 
 
+class KeysReverted(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=180):
+    """Outcome of ``UndoKeys``, with the numbers of keys that it wrote, deleted, and could not revert."""
+
+    revision: int
+    restored: int
+    deleted: int
+    skipped: int
+
+
+class KeyPurged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=181):
+    """Outcome of ``PurgeKey``: the number of erased values, and whether the key has a current one."""
+
+    revision: int
+    purged: int
+    exists: bool
+
+
 class KeyVersion(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A key without its name and value."""
 
@@ -187,6 +204,8 @@ StepOutcome = (
     | SessionOpened
     | Coordinated
     | KeysWritten
+    | KeysReverted
+    | KeyPurged
     | VerbsApplied
 )
 """The outcomes of commands that took effect. Add new ones here."""

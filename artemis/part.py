@@ -6,9 +6,9 @@ share of the digest. ``artemis.parts`` lists all parts.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import ClassVar, NamedTuple, Never, Protocol, TypeVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, Never, Protocol, TypeVar
 
 import msgspec
 
@@ -17,6 +17,9 @@ from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Outcome, RefusalReason, StepOutcome
 from artemis.region_ids import ReservedIds
 from artemis.ring import E, Ring
+
+if TYPE_CHECKING:
+    from artemis.keys.model import KeyEntry, KeysChanged
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Part")
@@ -176,6 +179,9 @@ class Part:
     def on_node_changed(self, name: str, *, removed: bool) -> None:
         """Called after a change of a Consul node (canonical name). ``removed``: it was deregistered as a whole."""
 
+    def on_keys_written(self, change: KeysChanged, replaced: Sequence[KeyEntry | None], state: State) -> None:
+        """Called after a change of keys. ``replaced`` has the former entry for each of its writes."""
+
     # Taking part in transactions
 
     def holds(self, condition: Never, state: State) -> bool:
@@ -242,7 +248,10 @@ class Part:
         if its format is older than the part."""
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
-        """Drop what belongs to the former cluster. Called when a backup, saved at this wall time, is restored."""
+        """Drop what belongs to the former cluster. Called when a backup, saved at this wall time, is restored.
+
+        ``State.revision_before_entry`` is the revision of the backup.
+        """
 
     def on_first_entry(self, state: State) -> None:
         """Called before the proposals of the first entry after a restore, when the revision has jumped and the lease
@@ -288,6 +297,7 @@ class State:
         self.observing_parts = self._overriding("on_replace_checked", "on_remove", "on_unregister_missing")
         self.leasing_parts = self._overriding("renew_lease")
         self.session_parts = self._overriding("on_session_end")
+        self.key_parts = self._overriding("on_keys_written")
         self.node_parts = self._overriding("on_node_changed")
         self.mirroring_parts = self._overriding("on_import_changed", "needs_import")
 

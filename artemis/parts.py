@@ -12,6 +12,7 @@ from artemis.coordination.primaries import Primaries
 from artemis.coordination.sessions import Sessions
 from artemis.deduplication import Deduplication
 from artemis.health.part import Health
+from artemis.key_versions import KeyVersions
 from artemis.keys.part import Keys
 from artemis.leases.overload import Overload
 from artemis.leases.part import Leases
@@ -47,5 +48,6 @@ PARTS: tuple[type[Part], ...] = (
     Ownership,
     Losses,
     Issuers,
+    KeyVersions,
 )
 """Parts advance, and have their snapshot sections, in this order. Released parts must keep their order."""

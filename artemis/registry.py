@@ -134,6 +134,7 @@ class Registry(RegistryState):
         self.log_format = log_format
         self.restored = True
         self.applied_index += RESTORE_GAP
+        self.revision_before_entry = self.revision
         self.revision += RESTORE_GAP
         self._leases.next_id += RESTORE_GAP
         for part in self.active_parts():

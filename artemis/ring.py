@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice, pairwise
 from operator import attrgetter
 from typing import Generic, NamedTuple, Protocol, TypeVar
@@ -56,6 +56,10 @@ class Ring(Generic[E]):
         self.size_bytes += size
         while self.size_bytes > self._bytes_max or len(self._events) > self._count_max:
             self._drop_oldest()
+
+    def replace(self, by_revision: Mapping[int, E]) -> None:
+        """Replace retained events. Each keeps the size with which it was added."""
+        self._events = deque([by_revision.get(event.revision, event) for event in self._events])
 
     def _drop_oldest(self) -> E:
         dropped = self._events.popleft()

@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+
+
+def common_prefix(first: str, last: str) -> str:
+    """The longest prefix of both names, which all names between them have too."""
+    # A binary search, because comparing slices is much faster than comparing characters in a loop.
+    lengths = range(1, len(first) + 1)
+    return first[: bisect_left(lengths, True, key=lambda length: first[:length] != last[:length])]
 
 
 class SortedNames:
@@ -24,6 +31,21 @@ class SortedNames:
     def remove(self, name: str) -> None:
         """Remove a name that is in the set."""
         del self._names[bisect_left(self._names, name)]
+
+    def update(self, added: Sequence[str], removed: Sequence[str]) -> None:
+        """Add and remove many names with one copy of the list, where ``add`` and ``remove`` move it once for each."""
+        names = self._names
+        result: list[str] = []
+        start = 0
+        for name in sorted([*added, *removed]):
+            position = bisect_left(names, name, start)
+            result += names[start:position]
+            if position < len(names) and names[position] == name:
+                start = position + 1
+            else:
+                result.append(name)
+                start = position
+        names[:start] = result
 
     def with_prefix(self, prefix: str, after: str = "", most: int | None = None) -> list[str]:
         """Up to ``most`` names that start with ``prefix`` and are greater than ``after``."""

@@ -26,6 +26,7 @@ from artemis.coordination.sessions import Sessions
 from artemis.deduplication import Deduplication, LastProposal, RequestId
 from artemis.health.part import Health
 from artemis.health.table import Check
+from artemis.key_versions import KeyVersions
 from artemis.keys.part import Keys
 from artemis.leases.overload import Overload, Reporter
 from artemis.leases.protection import ProtectedScope, ProtectionSettings, ProtectionView
@@ -63,6 +64,7 @@ class RegistryState(State):
         self.locks = self.part(Locks)
         self.primaries = self.part(Primaries)
         self.keys = self.part(Keys)
+        self.key_versions = self.part(KeyVersions)
         self.losses = self.part(Losses)
         self.overload = self.part(Overload)
         self._catalog = self.part(Catalog)

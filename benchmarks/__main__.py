@@ -25,6 +25,7 @@ from benchmarks import (
     security,
     slow_disk,
     state,
+    undo,
     watchers,
     xds,
 )
@@ -56,6 +57,7 @@ NAMED = {
     "security": security.main,
     "slow-disk": slow_disk.main,
     "state": state.main,
+    "undo": undo.main,
     "watchers": watchers.main,
     "xds": xds.main,
 }

@@ -20,6 +20,7 @@ from artemis.client.checks import Check
 from artemis.client.connection.policy import RetryPolicy
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
 from artemis.client.coordination.campaigns import AsyncCampaign
+from artemis.client.coordination.key_versions import KeyHistory, KeyWrite, UndoResult, UndoStep
 from artemis.client.coordination.key_view import KeyView
 from artemis.client.coordination.key_watch import KeyChange, KeyChanges, KeyEntry, KeyEvent, KeyState
 from artemis.client.coordination.keys import AsyncKeys, Delete, Put
@@ -101,8 +102,10 @@ __all__ = [
     "KeyChanges",
     "KeyEntry",
     "KeyEvent",
+    "KeyHistory",
     "KeyState",
     "KeyView",
+    "KeyWrite",
     "Keys",
     "Lock",
     "LockLost",
@@ -123,6 +126,8 @@ __all__ = [
     "Services",
     "Session",
     "Unavailable",
+    "UndoResult",
+    "UndoStep",
     "WatchBookmark",
     "WatchChanges",
     "WatchEvent",

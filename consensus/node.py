@@ -34,6 +34,7 @@ from artemis.coordination.commands import SetCoordinationQuota
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, Unavailable
 from artemis.evidence import Evidence
+from artemis.key_versions import SetKeyVersions
 from artemis.leases.part import SetProtection
 from artemis.management.edits import SetRetention
 from artemis.members import Announce
@@ -182,6 +183,8 @@ def _is_applied(command: Announce | ClusterSetting, registry: Registry) -> bool:
             return registry.sessions.quota == command.quota
         case SetRetention():
             return registry.management.log.bounds == command.bounds
+        case SetKeyVersions():
+            return registry.key_versions.settings == command.settings
         case SetMemberMeta():
             return registry.nodes.member_meta.get(canonical(command.node_id), ()) == command.meta
 

@@ -19,6 +19,7 @@ from artemis.catalog.commands import Quota
 from artemis.consensus.settings import Timing
 from artemis.consensus.tls.certificates import ClientCertificates
 from artemis.coordination.model import CoordinationQuota
+from artemis.key_versions import KeyVersionSettings
 from artemis.leases.protection import ProtectionSettings
 from artemis.management.model import LogBounds
 
@@ -386,6 +387,7 @@ class Config(Struct, frozen=True, kw_only=True):
     protection: ProtectionSettings = ProtectionSettings()
     quota: Quota = Quota()
     coordination_quota: CoordinationQuota = CoordinationQuota()
+    key_versions: KeyVersionSettings = KeyVersionSettings()
     operation_log: LogBounds = LogBounds()
     dns: DnsSettings = DnsSettings()
     xds_listen: Annotated[

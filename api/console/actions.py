@@ -41,6 +41,7 @@ ACTIONS: Mapping[str, str] = {
     "move-primary": "The move was requested.",
     "edit-key": "Saved.",
     "delete-key": "Deleted.",
+    "key-version": "Restored.",
 }
 """The message shown after each action, by the action's name. Empty if the form itself shows the result."""
 CAVEATS: Mapping[str, str] = {
@@ -53,6 +54,7 @@ CAVEATS: Mapping[str, str] = {
     "canary-empty": "The share was set, but a group has no available instance. Its requests go to the others.",
     "canary-none-available": "Done. The service now has no available instance.",
     "forced": "Revoked by force. The former holder may still be working.",
+    "not-restored": "Nothing was restored: the key has changed since you opened its version.",
     "key-changed": "Nothing was deleted: the key has changed since you opened it.",
 }
 """The message shown instead if the API warns, by the code of the warning. The first that applies is shown."""

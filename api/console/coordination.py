@@ -126,7 +126,9 @@ def _version_of(entry: Row | None) -> Row:
 
 async def delete_key(api: ApiClient, query: Form) -> PageContent:
     key = required_field(query, "key")
-    return PageContent({"key": key, "entry": await _entry(api, key)}, command_line("kv delete", key))
+    entry = await _entry(api, key)
+    is_undoable = (await api.read("keys/preview-delete", key=key))["undoable"] == "all"
+    return PageContent({"key": key, "entry": entry, "is_undoable": is_undoable}, command_line("kv delete", key))
 
 
 async def _submit_delete(api: ApiClient, form: Form) -> str:

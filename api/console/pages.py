@@ -178,7 +178,7 @@ async def locks(api: ApiClient, query: QueryParams) -> PageContent:
     past = await api.read("locks/history", **selection, limit=EVENT_ROWS, before=query.get("before"))
     path = build_url("locks", **selection, **position)
     return PageContent(
-        {"name": name, "found": found, "events": past["events"], "older": past.get("older")},
+        {"name": name, "found": found, **past},
         command_line("locks", name or prefix or ""),
         path,
     )
@@ -193,14 +193,17 @@ async def primaries(api: ApiClient, query: QueryParams) -> PageContent:
 
 
 async def keys(api: ApiClient, query: QueryParams) -> PageContent:
-    """The keys and folders below a ``prefix``, without values, or the value of one ``key``."""
+    """The keys and folders below a ``prefix``, or their ``history``, or the value and versions of one ``key``."""
     if key := query.get("key"):
         entry = (await api.read("keys/get", key=key))["entry"]
         past = await api.read("keys/history", key=key, limit=EVENT_ROWS, before=query.get("before"))
-        fields = {"key": key, "entry": entry, "events": past["events"], "older": past.get("older")}
+        fields = {"key": key, "entry": entry, "past": past}
         return PageContent(fields, command_line("kv get", key), build_url("keys/get", key=key))
     prefix = query.get("prefix", "")
     fields = {"prefix": prefix, "folder": folder_of(prefix)}
+    if query.get("history"):
+        past = await api.read("keys/history", prefix=prefix, limit=EVENT_ROWS, before=query.get("before"))
+        return PageContent({**fields, "past": past}, command_line("kv history", prefix))
     params = {"prefix": prefix or None, "after": query.get("after") or None, "separator": "/", "values": "false"}
     params["partial"] = "true"
     try:

@@ -20,7 +20,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from artemis.api.console import canary, coordination, instance, losses, tokens
+from artemis.api.console import canary, coordination, instance, key_versions, losses, tokens
 from artemis.api.console.actions import ACTIONS, CAVEATS, perform_action, preview_action
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url
@@ -79,11 +79,12 @@ FORMS: Final[Mapping[str, FormPage]] = {
     **canary.FORMS,
     **coordination.FORMS,
     **instance.FORMS,
+    **key_versions.FORMS,
     **losses.FORMS,
     **tokens.FORMS,
 }
 """The forms that have a template of their own, by path below ``/ui/``. Their messages are in ``ACTIONS``."""
-BY_PREFIX: Final = frozenset(("locks", "revoke", "keys", "edit-key", "delete-key"))
+BY_PREFIX: Final = frozenset(("locks", "revoke", "keys", "edit-key", "delete-key", "key-version"))
 """The pages that a token for some keys or locks can use without the ``read`` permission."""
 
 HEADERS: Final = {

@@ -8,12 +8,19 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode, encodebytes
+from collections import Counter
+from difflib import SequenceMatcher
 from typing import Final, Literal, NamedTuple
 
 Encoding = Literal["lf", "crlf", "base64"]
 """How a text area holds a value: as UTF-8 text with one kind of line ending, or as base64."""
 
 PREVIEW_BYTES_MAX: Final = 16 * 1024
+COMPARED_LINES_MAX: Final = 2_000
+"""Lines that are compared, from the first that differs. The time grows with their square."""
+_CONTEXT_LINES: Final = 3
+_LINE = re.compile(rb"[^\n]{1,500}[\x80-\xbf]{0,3}\n?|\n")
+"""A line, or a piece of a long one that ends with a whole character."""
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Control characters other than tab and line feed."""
 
@@ -34,6 +41,14 @@ class Preview(NamedTuple):
     is_truncated: bool
 
 
+class Difference(NamedTuple):
+    """The changed lines of a value with some context, for display only."""
+
+    lines: list[tuple[str, str]]
+    """Each with its mark: ``+``, ``-``, a space for context, or an ellipsis for omitted lines."""
+    is_truncated: bool
+
+
 def editable(encoded: str) -> ValueText:
     """Return the content of the text area for a value in base64, as the API has it."""
     value = b64decode(encoded)
@@ -46,9 +61,47 @@ def preview(encoded: str | None) -> Preview:
     head, is_truncated = value[:PREVIEW_BYTES_MAX], len(value) > PREVIEW_BYTES_MAX
     if _as_text(value) is not None:
         return Preview(head.decode(errors="ignore"), False, is_truncated)  # the cut may split a character
+    return Preview(_with_escapes(head), True, is_truncated)
+
+
+def difference(old_encoded: str, new_encoded: str) -> Difference:
+    """Compare two values in base64 by lines. This can take half a second, so call it in a thread."""
+    old_value, new_value = b64decode(old_encoded), b64decode(new_encoded)
+    old, new = _LINE.findall(old_value), _LINE.findall(new_value)
+    differing = (number for number, (left, right) in enumerate(zip(old, new, strict=False)) if left != right)
+    start = max(0, next(differing, min(len(old), len(new))) - _CONTEXT_LINES)
+    end = start + COMPARED_LINES_MAX
+    is_truncated = old[end:] != new[end:]
+    old, new = old[start:end], new[start:end]
+
+    # Repeated lines count as junk. They would make the search cubic.
+    counts = Counter(new)
+    marked: list[tuple[str, bytes]] = []
+    for group in SequenceMatcher(lambda line: counts[line] > 1, old, new).get_grouped_opcodes(_CONTEXT_LINES):
+        if marked:
+            marked.append(("…", b""))
+        for kind, old_start, old_end, new_start, new_end in group:
+            marked += [(" " if kind == "equal" else "-", line) for line in old[old_start:old_end]]
+            if kind != "equal":
+                marked += [("+", line) for line in new[new_start:new_end]]
+
+    # Escapes also make a change of the line endings visible.
+    old_text, new_text = _as_text(old_value), _as_text(new_value)
+    is_text = old_text is not None and new_text is not None and old_text.encoding == new_text.encoding
+    lines: list[tuple[str, str]] = []
+    size = 0
+    for mark, line in marked:
+        size += len(line)
+        if size > 2 * PREVIEW_BYTES_MAX:
+            return Difference(lines, True)
+        lines.append((mark, (line.decode() if is_text else _with_escapes(line)).rstrip("\r\n")))
+    return Difference(lines, is_truncated)
+
+
+def _with_escapes(value: bytes) -> str:
     # Doubled backslashes keep the byte 0 apart from the four characters of its escape.
-    text = head.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
-    return Preview(_CONTROL.sub(lambda found: _escaped(found[0]), text), True, is_truncated)
+    text = value.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
+    return _CONTROL.sub(lambda found: _escaped(found[0]), text)
 
 
 def submitted(text: str, encoding: str) -> str:

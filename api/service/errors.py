@@ -73,3 +73,15 @@ class WatchCompacted(ArtemisError):
     """The changes that a watch asks for are no longer retained."""
 
     code: ClassVar[str] = "compacted"
+
+
+class NotRetained(ArtemisError):
+    """An earlier value of a key is gone, or was never retained."""
+
+    code: ClassVar[str] = "not-retained"
+
+
+class UndoConflict(StateConflict):
+    """A key has changed since the revision that is to be undone."""
+
+    code: ClassVar[str] = "conflict"

@@ -17,6 +17,8 @@ RECEIPTS = "_bridge/"
 a copy, which the bridge may replace or delete. Part of the log format."""
 
 _EVENT_OVERHEAD_BYTES = 64
+_ERASED = -1
+"""The checksum of an entry without its value. The real one would give away a short password."""
 
 
 class KeyEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -39,6 +41,15 @@ class KeyEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """Consul's count of acquisitions."""
     locked: bool = False
     """The session has acquired the key as a Consul lock. Writes of others then leave it the holder."""
+
+    @property
+    def is_erased(self) -> bool:
+        """Whether this is a result of ``without_value``. The current entry of a key never is."""
+        return self.checksum == _ERASED
+
+    def without_value(self) -> KeyEntry:
+        """A copy for a history that must not retain the value."""
+        return msgspec.structs.replace(self, value=b"", checksum=_ERASED)
 
     def __repr__(self) -> str:
         return f"KeyEntry({self.key!r}, {len(self.value)} bytes, revision={self.revision})"
@@ -78,7 +89,7 @@ class PutKey(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
 
 class StoreKey(PutKey, frozen=True, tag=4):
-    """A put that also sets the lock of the key. It is never in the log: ``artemis.keys.verbs`` derives it."""
+    """A put that also sets the lock of the key. It is never in the log: verbs and undos derive it."""
 
     lock_index: int = 0
     locked: bool = False

@@ -1,4 +1,4 @@
-"""The store of keys. It is written only by transactions (``artemis.transactions``), and by the end of a session."""
+"""The store of keys. Transactions (``artemis.transactions``), the end of a session and undos write it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ from artemis.keys.verbs import Evaluation, version_of
 from artemis.outcomes import KeysWritten, RefusalReason, VerbsApplied
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.ring import Compacted, Ring
-from artemis.sorted_names import SortedNames
+from artemis.sorted_names import SortedNames, common_prefix
+
+_OWN_TOMBSTONES_MAX = 128
+"""If an undo deletes more keys, they share a tombstone, like those of a prefix. Part of the log format."""
 
 _size_of = attrgetter("size")
 _checksum_of = attrgetter("checksum")
@@ -170,6 +173,7 @@ class Keys(Part):
     def _write(self, operations: Sequence[KeyOperation], state: State) -> int:
         """Apply operations at one revision. Returns the number of deleted keys."""
         writes: list[KeyEntry | str] = []
+        replaced: list[KeyEntry | None] = []
         deleted = 0
         if any(isinstance(operation, PutKey) for operation in operations):
             state.skip_first_revision()
@@ -177,26 +181,60 @@ class Keys(Part):
         for operation in operations:
             match operation:
                 case PutKey():
-                    writes.append(self._put(operation, revision))
+                    former = self.by_name.get(operation.key)
+                    if former is None:
+                        self.names.add(operation.key)
+                    replaced.append(former)
+                    writes.append(self._put(operation, former, revision))
                 case DeleteKey(key) if key in self.by_name:
-                    self._delete(key)
+                    self.names.remove(key)
+                    replaced += self._remove([key])
                     self.tombstones.add(key, revision)
                     writes.append(key)
                     deleted += 1
                 case DeletePrefix(prefix) if names := self.names.remove_prefix(prefix):
-                    self._discount(list(map(self.by_name.pop, names)))
-                    self.tombstones.add(_common_prefix(names[0], names[-1]), revision, is_prefix=True)
+                    replaced += self._remove(names)
+                    self.tombstones.add(common_prefix(names[0], names[-1]), revision, is_prefix=True)
                     writes += names
                     deleted += len(names)
-        self._publish(writes, state)
+        self._publish(writes, replaced, state)
         return deleted
 
-    def _put(self, put: PutKey, revision: int) -> KeyEntry:
-        replaced = self.by_name.get(put.key)
+    def write_many(self, puts: Sequence[PutKey], deletions: list[str], state: State) -> None:
+        """Write thousands of distinct keys at one revision. ``deletions`` must exist and be sorted. Checks no quota."""
+        revision = state.revision + 1
+        self.names.update([put.key for put in puts if put.key not in self.by_name], deletions)
+        replaced = [self.by_name.get(put.key) for put in puts]
+        entries = [self._put(put, former, revision) for put, former in zip(puts, replaced, strict=True)]
+        replaced += self._remove(deletions)
+        if len(deletions) > _OWN_TOMBSTONES_MAX:
+            self.tombstones.add(common_prefix(deletions[0], deletions[-1]), revision, is_prefix=True)
+        else:
+            for key in deletions:
+                self.tombstones.add(key, revision)
+        self._publish([*entries, *deletions], replaced, state)
+
+    def purge_changes(self, key: str, state: State) -> set[int]:
+        """Erase the earlier values of a key from the ring of changes. Returns the revisions that had one."""
+        current = self.by_name.get(key)
+        purged: dict[int, KeysChanged] = {}
+        for change in self.changes.copy():
+            writes = None
+            for position, write in enumerate(change.writes):
+                if not isinstance(write, str) and write.key == key and write != current and not write.is_erased:
+                    writes = writes or list(change.writes)
+                    writes[position] = write.without_value()
+            if writes:
+                purged[change.revision] = msgspec.structs.replace(change, writes=tuple(writes))
+        self.changes.replace(purged)
+        state.work += len(self.changes)
+        return set(purged)
+
+    def _put(self, put: PutKey, replaced: KeyEntry | None, revision: int) -> KeyEntry:
+        """Store a key in place of its entry ``replaced``. The caller updates ``names``."""
         session_id, lock = put.session_id, (0, False)
         if replaced is None:
             key, create_revision = put.key, revision
-            self.names.add(key)
         else:
             key, create_revision = replaced.key, replaced.create_revision  # shares the string with the containers
             self._discount([replaced])
@@ -220,9 +258,11 @@ class Keys(Part):
         if entry.session_id is not None:
             self.of_session.setdefault(entry.session_id, set()).add(entry.key)
 
-    def _delete(self, key: str) -> None:
-        self.names.remove(key)
-        self._discount([self.by_name.pop(key)])
+    def _remove(self, keys: list[str]) -> list[KeyEntry]:
+        """Remove keys, and return their entries. The caller updates ``names``."""
+        entries = list(map(self.by_name.pop, keys))
+        self._discount(entries)
+        return entries
 
     def _discount(self, entries: list[KeyEntry]) -> None:
         """Take entries out of the totals. There may be all of the store, so the loops run in C where they can."""
@@ -239,12 +279,14 @@ class Keys(Part):
                 if not self._receipts[entry.revision]:
                     del self._receipts[entry.revision]
 
-    def _publish(self, writes: list[KeyEntry | str], state: State) -> None:
+    def _publish(self, writes: list[KeyEntry | str], replaced: list[KeyEntry | None], state: State) -> None:
         if writes:
             size = event_size(writes) + actor_size(state.actor)
             change = KeysChanged(state.next_revision(), state.at_ms, state.address, tuple(writes), size, state.actor)
             self.changes.add(change, change.size)
             self.write_count += len(writes)
+            for part in state.key_parts:
+                part.on_keys_written(change, replaced, state)
 
     # Digests, snapshots and backups
 
@@ -274,11 +316,6 @@ class Keys(Part):
     def on_first_entry(self, state: State) -> None:
         self.changes = state.new_ring(state.revision)
         self.restored_revision = state.revision
-
-
-def _common_prefix(first: str, last: str) -> str:
-    differences = (position for position, pair in enumerate(zip(first, last, strict=False)) if pair[0] != pair[1])
-    return first[: next(differences, len(first))]
 
 
 class KeyLedger(Ledger):

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Self, cast
 
 from artemis.client.coordination.campaigns import AsyncCampaign, CampaignHandle
+from artemis.client.coordination.key_versions import KeyHistory, UndoResult
 from artemis.client.coordination.key_view import KeyView
 from artemis.client.coordination.key_watch import KeyEntry, KeyEvent
 from artemis.client.coordination.keys import AsyncKeys, Delete, KeysHandle, Put, Value
@@ -77,9 +78,13 @@ class Keys(KeysHandle):
 
     # The rest of this class is generated from AsyncKeys by `make fix`. Do not edit it.
 
-    def get(self, key: str) -> KeyEntry | None:
-        """Read a key. Return None if it does not exist."""
-        return run_sync(AsyncKeys.get(cast(AsyncKeys, self), key))
+    def get(self, key: str, *, revision: int | None = None) -> KeyEntry | None:
+        """Read a key. Return None if it does not exist.
+
+        With ``revision``, read it as it was then. That requires the permission to write the key, and raises ``Refused``
+        with the code ``not-retained`` if that state is no longer known.
+        """
+        return run_sync(AsyncKeys.get(cast(AsyncKeys, self), key, revision=revision))
 
     def list(self, prefix: str = "") -> tuple[KeyEntry, ...]:
         """Read all keys that begin with ``prefix`` as of one revision, sorted by key."""
@@ -115,9 +120,9 @@ class Keys(KeysHandle):
         """Delete a key. Return whether it existed."""
         return run_sync(AsyncKeys.delete(cast(AsyncKeys, self), key, expected_revision=expected_revision, lock=lock))
 
-    def delete_prefix(self, prefix: str, *, lock: LockHandle | None = None) -> int:
-        """Delete all keys that begin with ``prefix``. Return their number."""
-        return run_sync(AsyncKeys.delete_prefix(cast(AsyncKeys, self), prefix, lock=lock))
+    def delete_prefix(self, prefix: str, *, lock: LockHandle | None = None, dry_run: bool = False) -> int:
+        """Delete all keys that begin with ``prefix``. Return their number. A dry run only counts them."""
+        return run_sync(AsyncKeys.delete_prefix(cast(AsyncKeys, self), prefix, lock=lock, dry_run=dry_run))
 
     def transaction(
         self,
@@ -130,6 +135,41 @@ class Keys(KeysHandle):
         return run_sync(
             AsyncKeys.transaction(cast(AsyncKeys, self), steps, expected_revisions=expected_revisions, lock=lock)
         )
+
+    def history(
+        self,
+        prefix: str = "",
+        *,
+        exact: bool = False,
+        actor: str | None = None,
+        until_ms: int | None = None,
+        limit: int = 100,
+        before: str | None = None,
+    ) -> KeyHistory:
+        """List the last ``limit`` retained writes of the keys that begin with ``prefix``, or of the ``exact`` key.
+
+        ``actor`` selects a token or subject, and ``until_ms`` the latest time, in milliseconds since 1970. For the next
+        page, pass the result's ``older`` as ``before``.
+        """
+        return run_sync(
+            AsyncKeys.history(
+                cast(AsyncKeys, self), prefix, exact=exact, actor=actor, until_ms=until_ms, limit=limit, before=before
+            )
+        )
+
+    def undo(self, revision: int, *, prefix: str = "", partial: bool = False, dry_run: bool = False) -> UndoResult:
+        """Restore what the write at ``revision`` has replaced in the keys that begin with ``prefix``, atomically.
+
+        Raises ``Refused`` and changes nothing if a key has changed since (code ``conflict``), a version is gone
+        (``not-retained``), or the keys would not fit (``quota``). ``partial`` skips keys that cannot be reverted.
+        """
+        return run_sync(
+            AsyncKeys.undo(cast(AsyncKeys, self), revision, prefix=prefix, partial=partial, dry_run=dry_run)
+        )
+
+    def purge(self, key: str) -> int:
+        """Erase all earlier values of a key, and return their number. The current value stays."""
+        return run_sync(AsyncKeys.purge(cast(AsyncKeys, self), key))
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> Iterator[KeyEvent]:
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.

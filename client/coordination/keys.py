@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from msgspec import Struct
 
 from artemis.client.connection.watch import watch_events
 from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.key_versions import KeyHistory, UndoResult
 from artemis.client.coordination.key_view import KeyView, follow_keys, read_keys
 from artemis.client.coordination.key_watch import KeyCursor, KeyEntry, KeyEvent
 from artemis.client.coordination.locks import LockHandle, SessionHandle, token_headers_of
 from artemis.client.errors import ConditionFailed, LockLost
 from artemis.errors import InvalidInput
+
+T = TypeVar("T")
 
 Value = bytes | bytearray | memoryview | str
 """Text is stored as UTF-8."""
@@ -54,6 +58,14 @@ class _EntryResponse(Struct):
     entry: KeyEntry | None = None
 
 
+class _DeletionPreview(Struct):
+    deleted: int
+
+
+class _Purged(Struct):
+    purged: int
+
+
 class KeysHandle:
     """The keys of the cluster.
 
@@ -64,6 +76,16 @@ class KeysHandle:
 
     def __init__(self, client: Coordinator) -> None:
         self._client = client
+
+    async def _read(self, what: str, path: str, query: Mapping[str, object], response_type: type[T]) -> T:
+        client = self._client
+        client.runtime.check_usable()
+        return await client.connection.read(calls.get(client.factory, what, path, query, response_type))
+
+    async def _write(self, what: str, path: str, body: Mapping[str, object], response_type: type[T]) -> T:
+        client = self._client
+        client.runtime.check_usable()
+        return await client.connection.call(calls.post(client.factory, what, path, body, response_type))
 
     async def _transact(
         self, steps: Sequence[Put | Delete], expected: Mapping[str, int | None], lock: LockHandle | None
@@ -96,13 +118,16 @@ class KeysHandle:
 class AsyncKeys(KeysHandle):
     """The keys of an ``AsyncArtemisClient``; see ``KeysHandle`` for conditions and errors."""
 
-    async def get(self, key: str) -> KeyEntry | None:
-        """Read a key. Return None if it does not exist."""
-        client = self._client
-        client.runtime.check_usable()
+    async def get(self, key: str, *, revision: int | None = None) -> KeyEntry | None:
+        """Read a key. Return None if it does not exist.
+
+        With ``revision``, read it as it was then. That requires the permission to write the key, and raises ``Refused``
+        with the code ``not-retained`` if that state is no longer known.
+        """
         calls.require_text("key", key)
-        call = calls.get(client.factory, f"read of the key {key!r}", "/keys/get", {"key": key}, _EntryResponse)
-        return (await client.connection.read(call)).entry
+        path = "/keys/get" if revision is None else "/keys/version"
+        query = {"key": key, "revision": revision}
+        return (await self._read(f"read of the key {key!r}", path, query, _EntryResponse)).entry
 
     async def list(self, prefix: str = "") -> tuple[KeyEntry, ...]:
         """Read all keys that begin with ``prefix`` as of one revision, sorted by key."""
@@ -130,8 +155,12 @@ class AsyncKeys(KeysHandle):
         calls.require_text("key", key)
         return (await self._transact([Delete(key)], {key: expected_revision}, lock)).deleted > 0
 
-    async def delete_prefix(self, prefix: str, *, lock: LockHandle | None = None) -> int:
-        """Delete all keys that begin with ``prefix``. Return their number."""
+    async def delete_prefix(self, prefix: str, *, lock: LockHandle | None = None, dry_run: bool = False) -> int:
+        """Delete all keys that begin with ``prefix``. Return their number. A dry run only counts them."""
+        if dry_run:
+            calls.require_text("prefix", prefix)
+            what = f"preview of the deletion of {prefix!r}"
+            return (await self._read(what, "/keys/preview-delete", {"prefix": prefix}, _DeletionPreview)).deleted
         return (await self._transact([Delete(prefix, prefix=True)], {}, lock)).deleted
 
     async def transaction(
@@ -143,6 +172,46 @@ class AsyncKeys(KeysHandle):
     ) -> int:
         """Apply all ``steps`` or none, and return the revision that they share."""
         return (await self._transact(tuple(steps), expected_revisions or {}, lock)).revision
+
+    async def history(
+        self,
+        prefix: str = "",
+        *,
+        exact: bool = False,
+        actor: str | None = None,
+        until_ms: int | None = None,
+        limit: int = 100,
+        before: str | None = None,
+    ) -> KeyHistory:
+        """List the last ``limit`` retained writes of the keys that begin with ``prefix``, or of the ``exact`` key.
+
+        ``actor`` selects a token or subject, and ``until_ms`` the latest time, in milliseconds since 1970. For the next
+        page, pass the result's ``older`` as ``before``.
+        """
+        calls.require_text("prefix", prefix)
+        selection = {"key" if exact else "prefix": prefix}
+        query = {**selection, "actor": actor, "until": until_ms, "limit": limit, "before": before}
+        return await self._read(f"history of the keys {prefix!r}", "/keys/history", query, KeyHistory)
+
+    async def undo(
+        self, revision: int, *, prefix: str = "", partial: bool = False, dry_run: bool = False
+    ) -> UndoResult:
+        """Restore what the write at ``revision`` has replaced in the keys that begin with ``prefix``, atomically.
+
+        Raises ``Refused`` and changes nothing if a key has changed since (code ``conflict``), a version is gone
+        (``not-retained``), or the keys would not fit (``quota``). ``partial`` skips keys that cannot be reverted.
+        """
+        calls.require_text("prefix", prefix)
+        what = f"undo of revision {revision}"
+        fields = {"revision": revision, "prefix": prefix, "partial": partial}
+        if dry_run:
+            return await self._read(what, "/keys/preview-undo", fields, UndoResult)
+        return await self._write(what, "/keys/undo", fields, UndoResult)
+
+    async def purge(self, key: str) -> int:
+        """Erase all earlier values of a key, and return their number. The current value stays."""
+        calls.require_text("key", key)
+        return (await self._write(f"purge of the key {key!r}", "/keys/purge", {"key": key}, _Purged)).purged
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> AsyncIterator[KeyEvent]:
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.

@@ -299,9 +299,11 @@ def hostile():
     value = b64encode(name.encode()).decode()
     token = acquire(console, name, name, value=value)["token"]
     acquire(console, name, name, value=value)
-    put(console, name, name.encode())
+    put(console, name, name.encode() * 2)
+    revision = put(console, name, name.encode())
     pages = [("locks", {}), ("locks", {"name": name}), ("revoke", {"name": name, "token": token}), ("primaries", {})]
     pages += [("move-primary", {"service": name}), ("keys", {"prefix": name})]
+    pages += [("key-version", {"key": name, "revision": revision}), ("keys", {"history": 1})]
     return console, pages + [(page, {"key": name}) for page in ("keys", "edit-key", "delete-key")]
 
 
@@ -350,3 +352,28 @@ def test_the_pages_show_and_do_only_what_the_token_covers():
 
     console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")
     assert "reads shop/*; writes shop/rw/*; locks pay/*" in console.get("tokens").column("Keys and locks")
+
+
+def test_a_deleted_key_is_found_compared_and_restored_but_never_over_a_newer_value():
+    console = Console()
+    put(console, "a/k", b"same\nlimit = 1\n")
+    put(console, "a/k", b"same\nlimit = 2\n", flags=7)
+    call(console, "keys/delete", key="a/k")
+    (history,) = [link for link in console.get("keys", prefix="a/").links() if "history=1" in link]
+    deletion, change, _ = [console.get(link) for link in console.get(history).links() if "key-version" in link]
+    assert re.search(r"- limit = 1\s+\+ limit = 2", change.text)
+    assert "Restored." in follow(console, console.post("key-version", hidden_fields(deletion))).text
+    assert (entry(console, "a/k").value, entry(console, "a/k").flags) == (b"same\nlimit = 2\n", 7)
+    put(console, "a/k", b"newer")
+    assert "Nothing was restored" in follow(console, console.post("key-version", hidden_fields(deletion))).text
+    assert entry(console, "a/k").value == b"newer"
+
+
+PIECES = st.lists(st.sampled_from([b"a", b"\n", b"\r\n", b"\xff", "€".encode() * 200, b"x\n" * 2_100]), max_size=6)
+
+
+@given(PIECES.map(b"".join), PIECES.map(b"".join))
+def test_a_difference_is_bounded_and_marks_lines_exactly_if_the_values_differ(old, new):
+    lines = values.difference(b64encode(old).decode(), b64encode(new).decode()).lines
+    assert any(mark in "+-" for mark, _ in lines) == (old != new)
+    assert len(lines) <= 2 * values.COMPARED_LINES_MAX

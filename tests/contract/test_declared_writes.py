@@ -51,6 +51,8 @@ SUBJECTS = {
     "v1/kv/": "config",
     "sessions/create|v1/session/": "00000000-",
     "keys/delete": "{prefix}",
+    "keys/undo": "{revision}",
+    "keys/purge": "{key}",
     "keys/": "new",
 }
 """What the subject fields must contain, by the first pattern that matches the path. Braces refer to the body."""
@@ -104,7 +106,8 @@ def test_a_write_without_a_leader_is_audited_with_what_is_known_of_its_subject(n
         if not node.operation_of(write).is_heartbeat:
             assert line["applied"] == "not-applied", write
             # The management API may name rows by numbers, which mean nothing without a current state.
-            assert re.search(r'"\w', node.subject_in(line, write)) or "/management/group/" in write.path, (write, line)
+            subject = node.subject_in(line, write)
+            assert re.search(r'"\w|[1-9]', subject) or "/management/group/" in write.path, (write, line)
 
 
 @pytest.mark.sample(1)

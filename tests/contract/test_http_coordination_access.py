@@ -21,6 +21,7 @@ def secured():
 
 def status(caller, path, /, **fields):
     is_read = path in ("keys", "keys/get", "keys/watch", "keys/history", "locks", "sessions")
+    is_read = is_read or path.startswith(("keys/version", "keys/preview-"))
     return caller.send("GET" if is_read else "POST", path, **fields).status_code
 
 
@@ -38,7 +39,13 @@ def test_keys_are_confined_to_their_prefixes(secured):
             assert status(app, "keys/watch", since="now", wait_ms=0, **selection) == reads
             assert status(app, "keys/history", **selection) == reads
             assert status(app, "keys/delete", **selection) == writes
+            assert status(app, "keys/preview-delete", **selection) == writes
         assert status(app, "keys/put", key=key, value="") == writes
+        revision = secured.admin.put(key)["revision"]
+        assert status(app, "keys/version", key=key, revision=revision) == writes
+        assert status(app, "keys/preview-undo", revision=revision) == writes
+        assert status(app, "keys/undo", revision=revision) == writes
+        assert status(app, "keys/purge", key=key) == writes
         assert status(app, "keys/transaction", operations=[], conditions=[{"key": key, "revision": 0}]) == reads
     assert status(app, "keys/transaction", operations=[], conditions=[{"lock": "own/a", "token": 1}]) == 403
     assert app.send("GET", "discovery/services").status_code == 403
@@ -166,3 +173,33 @@ def test_a_token_that_loses_a_prefix_cannot_keep_its_consul_lock():
     assert app.send("PUT", f"../v1/session/renew/{session}").status_code == 200
     app = secured.caller("app", write_keys=["a/"])
     assert app.send("PUT", f"../v1/session/renew/{session}").status_code == 403
+
+
+def test_a_team_undoes_only_its_part_of_a_revision_and_learns_no_other_name(secured):
+    app = secured.caller("app", write_keys=["own/"])
+    for key in "own/a", "other/hidden":
+        secured.admin.put(key)
+    revision = secured.admin.post("keys/delete", prefix="o")["revision"]
+    for partial in False, True:
+        refused = app.send("POST", "keys/undo", revision=revision, partial=partial)
+        assert (refused.status_code, "hidden" in refused.text, secured.admin.keys()) == (403, False, [])
+    app.post("keys/undo", revision=revision, prefix="own/")
+    assert secured.admin.keys() == secured.audit[-1]["keys"] == ["own/a"]
+    assert app.get("keys/history", key="own/a")["events"][-1]["actor"]["token"] == "app"
+
+
+def test_after_a_purge_nothing_yields_the_value_and_only_watches_that_need_it_are_compacted(secured):
+    admin = secured.admin
+    puts = [{"op": "put", "key": key, "value": encoded(it)} for key, it in {"a/pw": b"hunter2", "b": b"v"}.items()]
+    written = admin.post("keys/transaction", operations=puts)["revision"]
+    assert admin.post("keys/purge", key="a/pw")["purged"] == 0
+    replaced = admin.put("a/pw", b"harmless")["revision"]
+    assert admin.post("keys/purge", key="a/pw")["purged"] == 1
+    assert status(admin, "keys/version", key="a/pw", revision=written) == 410
+    assert status(admin, "keys/undo", revision=replaced) == 410
+    assert status(admin, "keys/watch", prefix="a/", since=0) == 410
+    assert len(admin.get("keys/watch", prefix="b", since=0)["changes"]) == 1
+    assert admin.get("keys/watch", prefix="a/", since=written)["changes"][0]["entry"]["value"] == encoded(b"harmless")
+    assert [each["replaced"] for each in admin.get("keys/history", key="a/pw")["events"]] == ["absent", "purged"]
+    backup = admin.send("GET", "snapshot").content
+    assert (b"harmless" in backup, b"hunter2" in backup) == (True, False)

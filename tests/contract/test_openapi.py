@@ -172,6 +172,7 @@ def _compare_example_of_export(unchecked) -> None:
 
 def _run_examples_of_coordination(unchecked) -> None:
     """In the order of the document, the example requests make sense together."""
+    written = {}
     api, session = Api(LoopbackCluster()["n1"], SETTINGS), {}
     api.post("/api/registry/register", {"instances": [snake_instance("orders", f"orders-{n}") for n in (1, 2)]})
     for name in [name for name, row in unchecked.items() if row[2]["tags"] == ["coordination"]]:
@@ -182,6 +183,8 @@ def _run_examples_of_coordination(unchecked) -> None:
             schemas = {each["name"]: each["schema"] for each in operation["parameters"]}
             sent = {field: schema["example"] for field, schema in schemas.items() if "example" in schema}
         sent = {field: session.get(field, value) for field, value in sent.items()}
+        if "revision" in sent:
+            sent["revision"] = written["putKey" if name == "getKeyVersion" else "deleteKeys"]
         case = SCHEMA[path][method].Case(**{"body" if method == "POST" else "query": sent})
         response = case.call(app=api.app, base_url="http://node.test")
         assert response.status_code == 200, name
@@ -189,9 +192,11 @@ def _run_examples_of_coordination(unchecked) -> None:
         case.validate_response(response, checks=CHECKS)
         if name == "createSession":
             session = dict.fromkeys(("id", "session"), response.json()["session"]["id"])
+        if name in ("putKey", "deleteKeys"):
+            written[name] = response.json()["revision"]
 
 
-EMPTY = {"more", "next", "prefixes", "failed", "deleted"}
+EMPTY = {"more", "next", "prefixes", "failed", "deleted", "skipped", "exists", "complete_after"}
 
 
 def _without_times(value: object) -> bytes:

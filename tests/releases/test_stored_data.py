@@ -81,6 +81,13 @@ def test_the_read_commands_work(comparison, tmp_path):
         assert {command: done.stderr or done.stdout for command, done in results.items() if done.returncode} == {}
 
 
+def test_versions_of_keys_begin_with_the_upgrade_and_the_history_says_so(comparison):
+    history = comparison.after.responses["GET /api/keys/history"].json()
+    is_upgraded = comparison.release != WORKING_TREE
+    assert (history["versions_since"]["revision"] > 0) == is_upgraded
+    assert all(each["replaced"] == "dropped" for each in history["events"]) == is_upgraded
+
+
 def test_the_data_takes_new_writes_and_survives_a_crash(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     with comparison.new.node(tmp_path, comparison.ports) as node:

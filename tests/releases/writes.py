@@ -442,7 +442,8 @@ class Writer:
         }
         assert post("apply", set="applied", objects=objects)["result"]["succeeded"]
         post("keys/delete", key=f"{service}/deleted")
-        post("keys/delete", prefix=f"{service}/folder/")
+        post("keys/undo", revision=post("keys/delete", prefix=f"{service}/folder/")["revision"])
+        post("keys/purge", key=f"{service}/deleted")
 
         # A restore ends the campaigns, so only the cluster's choice is left to compare.
         elected = f"{service}-elected"

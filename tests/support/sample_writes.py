@@ -102,6 +102,8 @@ HOLDER, WAITER = (str(UUID(int=number)) for number in (1, 2))
 LINK = {"routeRuleId": 1, "groupId": 1}
 
 SETUP = [
+    # The first write of a key has revision 2.
+    *(coordinate("keys/put", key=key, value="AA==")._replace(since_format=9) for key in ("undone", "old", "old")),
     post("registry/register", {"instances": [snake_instance("billing-job", "a", lease_ttl_ms=1_000)]}, since_format=9),
     post("registry/register", {"instances": [order("a"), order("b", group_id="next"), order("c", checks=TTL_CHECK)]}),
     post("registry/register.json", {"instances": [java("a"), java("b")]}),
@@ -281,6 +283,8 @@ COORDINATION = [
     coordinate("primaries/move", service_id="billing"),
     coordinate("keys/put", key="new", value="AA==", expected_revision=0),
     coordinate("keys/delete", prefix="config/"),
+    coordinate("keys/undo", revision=2)._replace(since_format=9),
+    coordinate("keys/purge", key="old")._replace(since_format=9),
     coordinate(
         "keys/transaction",
         conditions=[{"key": "new", "revision": 0}],

@@ -49,8 +49,10 @@ ACTOR = click.option(
 BEFORE = click.option("--before", metavar="CURSOR", help="Show the next page. The previous one prints its cursor.")
 
 
-def hint_older(found: Mapping[str, Any]) -> None:
-    """Say how to get the next page of a history, if it has one."""
+def hint_extent(found: Mapping[str, Any]) -> None:
+    """Say from which revision a history is complete, and how to get its next page."""
+    if (revision := found.get("complete_after")) is not None:
+        hint(f"The history is complete {f'after revision {revision}' if revision else 'from the beginning'}.")
     if "older" in found:
         hint(f"For older events, repeat the command with --before {printable(found['older'])}")
 
@@ -111,7 +113,7 @@ def history(
     if found["truncated"]:
         if not filters["before"]:
             hint(f"These are the newest {limit} events. There are older ones.")
-        hint_older(found)
+        hint_extent(found)
     elif (since is not None or any(filters.values())) and (since or 0) < found["complete_since"]:
         hint(f"Before {time_of(found['complete_since'])}, only removals and the actions of operators are retained.")
 

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
-from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_older, table_with_actors
+from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
+from artemis.api.cli.commands.kv_versions import KEY, NOT_UNDOABLE, hint_undo, history, purge, undo
+from artemis.api.cli.commands.snapshots import read_backup
 from artemis.api.cli.options import CliGroup, options
 from artemis.api.cli.output import (
     EXIT_USAGE,
@@ -22,7 +23,6 @@ from artemis.api.cli.output import (
     printable,
     show,
     table,
-    time_of,
     to_command_error,
     warn,
 )
@@ -36,7 +36,6 @@ IMPORT_BYTES_MAX = 1 << 30
 STEP_OVERHEAD_BYTES = 64
 """More than the encoding adds to the key and value of one step."""
 _INPUT = click.Path(path_type=Path, dir_okay=False, allow_dash=True)
-_KEY = click.argument("name", metavar="KEY")  # the parameter "key" is the common option --key
 _EXPECTED_REVISION = click.option(
     "--expected-revision",
     metavar="REVISION",
@@ -45,7 +44,7 @@ _EXPECTED_REVISION = click.option(
 )
 
 
-@click.group(cls=CliGroup, short_help="Read, write and watch keys.")
+@click.group(cls=CliGroup, commands=[history, purge, undo], short_help="Read, write and watch keys.")
 def kv() -> None:
     """Manage keys: small values, such as settings, that are read and written linearizably.
 
@@ -54,18 +53,16 @@ def kv() -> None:
 
 
 @kv.command()
-@_KEY
-def get(name: str) -> None:
+@KEY
+@click.option("--revision", metavar="REVISION", type=click.IntRange(1), help="The value that KEY had at this revision.")
+def get(name: str, revision: int | None) -> None:
     """Print the value of KEY.
 
     A file or pipe gets the exact bytes. A terminal gets text, with control characters escaped.
 
     Example: artemis kv get config/orders/limit
     """
-    with connect() as client:
-        entry = client.keys.get(name)
-    if entry is None:
-        raise CommandError(f"there is no key {name!r}", code="not-found")
+    entry = _existing_entry(name, revision)
     if options().json or options().quiet or sys.stdout.isatty():
         show(_as_json(entry), map(printable, _as_text(entry.value).removesuffix("\n").split("\n")))
     else:
@@ -74,37 +71,51 @@ def get(name: str) -> None:
 
 
 @kv.command()
-@_KEY
+@KEY
 @click.argument("value", required=False)
 @click.option("--file", metavar="PATH", type=_INPUT, help="Take the value from this file, unchanged; - for stdin.")
-@click.option("--flags", type=click.IntRange(0, 2**64 - 1), default=0, help="A number to store with the value.")
+@click.option(
+    "--from-revision", metavar="REVISION", type=click.IntRange(1), help="Take the value and flags that KEY had then."
+)
+@click.option("--flags", type=click.IntRange(0, 2**64 - 1), help="A number to store with the value. The default is 0.")
 @_EXPECTED_REVISION
 @REQUEST_ID
 def put(
-    name: str, value: str | None, file: Path | None, flags: int, expected_revision: int | None, request_id: str | None
+    name: str,
+    value: str | None,
+    file: Path | None,
+    from_revision: int | None,
+    flags: int | None,
+    expected_revision: int | None,
+    request_id: str | None,
 ) -> None:
-    """Write VALUE, or the content of --file, to KEY.
+    """Write VALUE, the content of --file, or an earlier value to KEY.
 
     Example: artemis kv put config/orders/limit 50
     """
-    if file is not None and value is None:
+    if [value, file, from_revision].count(None) != 2:
+        raise CommandError("give either VALUE or --file or --from-revision", EXIT_USAGE)
+    if file is not None:
         data = _read_input(file, limits.KEY_VALUE_BYTES_MAX)
-    elif value is not None and file is None:
+    elif value is not None:
         data = value.encode(errors="surrogateescape")  # the bytes of the argument, whatever their encoding
     else:
-        raise CommandError("give either VALUE or --file", EXIT_USAGE)
-    body = {"key": name, "value": base64.b64encode(data).decode(), "flags": flags}
+        earlier = _existing_entry(name, from_revision)
+        data = earlier.value
+        flags = earlier.flags if flags is None else flags
+    body = {"key": name, "value": base64.b64encode(data).decode(), "flags": flags or 0}
     result = _write("keys/put", body, expected_revision, request_id)
     show(result, [f"wrote {printable(name)} at revision {result['revision']}"])
 
 
 @kv.command()
-@_KEY
-@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
+@KEY
+@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY: pay also covers payroll/.")
+@click.option("--dry-run", is_flag=True, help="List the keys that would be deleted.")
 @_EXPECTED_REVISION
 @REQUEST_ID
-def delete(name: str, prefix: bool, expected_revision: int | None, request_id: str | None) -> None:
-    """Delete KEY.
+def delete(name: str, prefix: bool, dry_run: bool, expected_revision: int | None, request_id: str | None) -> None:
+    """Delete KEY, and print how to undo that.
 
     Example: artemis kv delete config/orders/limit
     """
@@ -112,12 +123,34 @@ def delete(name: str, prefix: bool, expected_revision: int | None, request_id: s
         raise CommandError("--expected-revision applies to one key, and not with --prefix", EXIT_USAGE)
     if prefix and not name:  # an unset shell variable must not delete everything
         raise CommandError("the prefix must not be empty", EXIT_USAGE)
+    if dry_run:
+        _preview_deletion(name, prefix, expected_revision)
+        return
     result = _write("keys/delete", {"prefix" if prefix else "key": name}, expected_revision, request_id)
     if prefix:
         text = f"deleted {_count(result['deleted'])}"
     else:
         text = f"deleted {name}" if result["deleted"] else f"there is no key {name}"
     show(result, [printable(text)])
+    if result["deleted"]:
+        hint_undo(result["revision"], result.get("undoable", "none"))
+
+
+def _preview_deletion(name: str, is_prefix: bool, expected_revision: int | None) -> None:
+    need_leader()
+    result = read("keys/preview-delete", **{"prefix" if is_prefix else "key": name})
+    if is_prefix:
+        keys = [each["key"] for each in read("keys", prefix=name, values="false")["entries"]]
+    else:
+        entry = read("keys/get", key=name)["entry"]
+        keys, revision = ([], 0) if entry is None else ([name], entry["revision"])
+        if expected_revision not in (None, revision):
+            raise _condition_error(name, revision)
+    show({**result, "keys": keys}, [*map(printable, keys), f"would delete {_count(len(keys))}"])
+    if keys and result["undoable"] == "none":
+        warn(f"This deletion could not be undone: {NOT_UNDOABLE}.")
+    elif result["undoable"] == "some":
+        warn("This deletion could be undone only in part: keys of sessions and variables have no versions.")
 
 
 @kv.command("list")
@@ -143,25 +176,6 @@ def _readable_keys(prefix: str) -> dict[str, Any]:
     if "limited_to" in result:
         result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # each page has them
     return result
-
-
-@kv.command()
-@click.argument("prefix", default="")
-@UNTIL
-@ACTOR
-@BEFORE
-def history(prefix: str, **filters: str | int | None) -> None:
-    """List the recent writes of the keys that begin with PREFIX. Earlier values are not kept.
-
-    Example: artemis kv history config/
-    """
-    result = read("keys/history", prefix=prefix, **filters)
-    rows = [
-        (time_of(each["at"]), each["revision"], each["type"], each["key"], each["size"], each["address"])
-        for each in result["events"]
-    ]
-    show(result, table_with_actors(("TIME", "REVISION", "EVENT", "KEY", "BYTES", "FROM"), rows, result["events"]))
-    hint_older(result)
 
 
 @kv.command()
@@ -196,19 +210,25 @@ def watch(prefix: str, since: int | None) -> None:
 
 @kv.command()
 @click.argument("prefix", default="")
-def export(prefix: str) -> None:
+@click.option("--from-backup", metavar="FILE", help="Read the keys from a backup, without a cluster; - for stdin.")
+def export(prefix: str, from_backup: str | None) -> None:
     """Print the keys that begin with PREFIX as of one revision, in the JSON format of consul kv export.
 
     Example: artemis kv export config/ > keys.json
     """
-    with connect() as client:
-        entries = client.keys.list(prefix)
-    permanent = [entry for entry in entries if entry.session is None]
-    if left_out := len(entries) - len(permanent):
-        warn(f"Left out {_count(left_out)} that a session owns.")
+    if from_backup is None:
+        with connect() as client:
+            entries = [(each.key, each.flags, each.value, each.session) for each in client.keys.list(prefix)]
+    else:
+        backup, _ = read_backup(from_backup)
+        entries = [(each.key, each.flags, each.value, each.session_id) for each in backup.registry.keys.entries(prefix)]
     rows = [
-        {"key": each.key, "flags": each.flags, "value": base64.b64encode(each.value).decode()} for each in permanent
+        {"key": key, "flags": flags, "value": base64.b64encode(value).decode()}
+        for key, flags, value, session in entries
+        if session is None
     ]
+    if left_out := len(entries) - len(rows):
+        warn(f"Left out {_count(left_out)} that a session owns.")
     click.echo(json.dumps(rows, indent="\t"))
 
 
@@ -240,10 +260,22 @@ def _write(path: str, body: dict[str, Any], expected_revision: int | None, reque
         body["expected_revision"] = expected_revision
     result = dict(write(path, body, request_id).content)
     if not result["succeeded"]:
-        revision = result["failed"][0]["revision"]
-        actual = f"has revision {revision}" if revision else "does not exist"
-        raise CommandError(f"the key {body['key']!r} {actual}; nothing was changed", code="condition-failed")
+        raise _condition_error(body["key"], result["failed"][0]["revision"])
     return result
+
+
+def _condition_error(key: str, revision: int) -> CommandError:
+    actual = f"has revision {revision}" if revision else "does not exist"
+    return CommandError(f"the key {key!r} {actual}; nothing was changed", code="condition-failed")
+
+
+def _existing_entry(key: str, revision: int | None) -> KeyEntry:
+    with connect() as client:
+        entry = client.keys.get(key, revision=revision)
+    if entry is None:
+        message = f"there is no key {key!r}" if revision is None else f"there was no key {key!r} at revision {revision}"
+        raise CommandError(message, code="not-found")
+    return entry
 
 
 def _read_input(path: Path, bytes_max: int) -> bytes:

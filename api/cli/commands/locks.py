@@ -14,7 +14,7 @@ import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
 from artemis.api.cli.commands.completion import service_names
-from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_older, table_with_actors
+from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, table_with_actors
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
 from artemis.api.cli.wrapper import programs
@@ -164,7 +164,7 @@ def locks(
             for each in result["events"]
         ]
         show(result, table_with_actors(("TIME", "LOCK", "EVENT", "OWNER", "TOKEN", "REASON"), rows, result["events"]))
-        hint_older(result)
+        hint_extent(result)
     else:
         result = _read_all("locks", "name", prefix=prefix)
         rows = [row for each in result["locks"] for row in _claim_rows(each)]

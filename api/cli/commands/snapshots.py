@@ -80,7 +80,7 @@ def inspect(file: str) -> None:
     """
     from artemis import backup
 
-    found, size_bytes = _read(file)
+    found, size_bytes = read_backup(file)
     summary = _describe(backup.summarize(found.label, found.registry), size_bytes)
     show(summary, [f"{name:<18}{printable(str(value))}" for name, value in summary.items()])
 
@@ -141,7 +141,7 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
     from artemis.consensus.storage.restore import restore as write
     from artemis.errors import ArtemisError, InvalidInput
 
-    found, _ = _read(file, spool_dir=config.data_dir)
+    found, _ = read_backup(file, spool_dir=config.data_dir)
     digest = backup.digest(found.registry)
     beginning = backup.initial_state(found)
     del found
@@ -304,7 +304,7 @@ def _save_to_stream(response: httpx.Response, stream: BinaryIO) -> dict[str, obj
     return {"size_bytes": size_bytes} if summary is None else _describe(summary, size_bytes)
 
 
-def _read(file: str, spool_dir: Path | None = None) -> tuple[Backup, int]:
+def read_backup(file: str, spool_dir: Path | None = None) -> tuple[Backup, int]:
     """Decode a backup. Returns it with its size in bytes."""
     from artemis import backup
     from artemis.errors import DataDamaged

@@ -25,7 +25,7 @@ from artemis.api.service.coordination.limits import OPERATIONS_MAX
 from artemis.api.service.coordination.wakeups import Topic, Wait
 from artemis.api.service.discovery.consistency import ReadResult
 from artemis.api.service.discovery.watches import NOW, Since
-from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict, WatchCompacted
+from artemis.api.service.errors import NotFound, NotRetained, PermissionDenied, StateConflict, WatchCompacted
 from artemis.api.service.operations import Operation
 from artemis.api.service.slicing import slices
 from artemis.api.service.text import shown, whole_number
@@ -42,6 +42,7 @@ _STATUSES = (
     (NotFound, HTTPStatus.NOT_FOUND),
     (StateConflict, HTTPStatus.CONFLICT),
     (WatchCompacted, HTTPStatus.GONE),
+    (NotRetained, HTTPStatus.GONE),
 )
 _encoder = msgspec.json.Encoder()
 

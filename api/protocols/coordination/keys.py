@@ -29,7 +29,7 @@ class KeyRoutes:
 
     async def delete(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyDelete)
-        operation, conditions = _deletion(body.key, body.prefix, ""), []
+        operation, conditions = parse_deletion(body.key, body.prefix, ""), []
         if body.expected_revision is not None:
             if body.key is None:
                 raise bad_request("expected_revision: cannot be combined with prefix")
@@ -45,7 +45,10 @@ class KeyRoutes:
     def _written(self, result: KeyResult) -> ApiResponse:
         index = result.failed_condition
         failed = [] if index is None else [schemas.FailedCondition(index, result.actual_revision)]
-        response = self._codec.respond(schemas.KeyWriteResponse(result.revision, not failed, failed, result.deleted))
+        body = schemas.KeyWriteResponse(result.revision, not failed, failed, result.deleted)
+        if result.deleted:
+            body.undoable = self._keys.undoable(result.revision)
+        response = self._codec.respond(body)
         if failed:
             response.outcome = "condition-failed"
         return response
@@ -81,10 +84,11 @@ class KeyRoutes:
         read, query = await self._codec.read(request, schemas.KeyHistoryQuery)
         topic = parse_topic(query.prefix, "key", query.key)
         wanted = EventFilter(query.until, query.actor, parse_position(query.before, length=2))
-        events, older = await self._keys.history(request.principal, topic, query.limit, wanted)
-        return self._codec.respond(
-            schemas.KeyHistoryResponse(read.revision, events, format_position(older)), read.level
+        page = await self._keys.history(request.principal, topic, query.limit, wanted)
+        body = schemas.KeyHistoryResponse(
+            read.revision, page.events, page.complete_after, page.versions_since, format_position(page.older)
         )
+        return self._codec.respond(body, read.level)
 
 
 def _condition(sent: schemas.TransactionCondition, path: str) -> KeyCondition:
@@ -101,13 +105,13 @@ def _operation(sent: schemas.TransactionOperation, path: str) -> KeyOperation:
         if getattr(sent, field) is not None:
             raise bad_request(f"{path}{field}: is not a field of {sent.op}")
     if sent.op == "delete":
-        return _deletion(sent.key, sent.prefix, path)
+        return parse_deletion(sent.key, sent.prefix, path)
     if sent.key is None or sent.value is None:
         raise bad_request(f"{path}{'key' if sent.key is None else 'value'}: is required")
     return PutKey(sent.key, sent.value, sent.flags or 0, sent.session)
 
 
-def _deletion(key: str | None, prefix: str | None, path: str) -> DeleteKey | DeletePrefix:
+def parse_deletion(key: str | None, prefix: str | None, path: str) -> DeleteKey | DeletePrefix:
     if key is not None and prefix is None:
         return DeleteKey(key)
     if prefix is not None and key is None:

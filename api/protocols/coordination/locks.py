@@ -98,7 +98,10 @@ class LockRoutes:
         wanted = EventFilter(query.until, query.actor, parse_position(query.before, length=1))
         events, older = await self._locks.history(request.principal, topic, query.limit, wanted)
         return self._codec.respond(
-            schemas.LockHistoryResponse(read.revision, events, format_position(older)), read.level
+            schemas.LockHistoryResponse(
+                read.revision, events, self._locks.history_complete_after, format_position(older)
+            ),
+            read.level,
         )
 
 

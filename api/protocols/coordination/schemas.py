@@ -19,6 +19,9 @@ from artemis.api.service.coordination.views import (
     Revision,
     SessionInfo,
     Time,
+    Undoable,
+    UndoStep,
+    VersionsSince,
 )
 from artemis.api.service.validation import INT64_MAX
 
@@ -39,6 +42,7 @@ Until = Annotated[Count, Meta(description="Only events up to this time, in milli
 ActorName = Annotated[str, Meta(description="Only changes by this token, or by this subject of a JWT.")]
 Before = Annotated[str, Meta(description="The `older` value of the previous page.")]
 Older = Annotated[str, Meta(description="The `before` of the next page. Absent on the last page.")]
+CompleteAfter = Annotated[Revision, Meta(description="The history has every event after this revision.")]
 Prefix = Annotated[str, Meta(description="Only names that start with this text.")]
 Exact = Annotated[str, Meta(description="Only this name. Cannot be combined with `prefix`.")]
 SinceText = Annotated[str, Meta(description="The last revision that was seen, or `now`.")]
@@ -179,6 +183,7 @@ class LocksResponse(Struct):
 class LockHistoryResponse(Struct):
     revision: Revision
     events: list[LockEvent]
+    complete_after: CompleteAfter
     older: Older | UnsetType = UNSET
 
 
@@ -284,6 +289,26 @@ class KeyHistoryQuery(Request, frozen=True):
     before: Before = ""
 
 
+class KeyVersionQuery(Request, frozen=True):
+    key: Annotated[str, Meta(description="The key.")]
+    revision: Annotated[Positive, Meta(description="Any past revision of the cluster.")]
+
+
+class KeyDeletionQuery(Request, frozen=True):
+    prefix: Prefix | None = None
+    key: Exact | None = None
+
+
+class KeyUndo(Request, frozen=True):
+    revision: Annotated[Positive, Meta(description="The revision of the write to revert.")]
+    prefix: Prefix = ""
+    partial: Annotated[bool, Meta(description="Skip the keys that cannot be reverted, instead of failing.")] = False
+
+
+class KeyPurge(Request, frozen=True):
+    key: str
+
+
 class FailedCondition(Struct):
     index: int
     revision: Annotated[Revision, Meta(description="The key's revision at the response. 0 if absent, or for a lock.")]
@@ -294,6 +319,7 @@ class KeyWriteResponse(Struct):
     succeeded: bool
     failed: Annotated[list[FailedCondition], Meta(description="The first condition that did not hold.")]
     deleted: int
+    undoable: Undoable | UnsetType = UNSET
 
 
 class KeyResponse(Struct):
@@ -316,9 +342,36 @@ class KeyChangesResponse(Struct):
 
 
 class KeyHistoryResponse(Struct):
+    """`versions_since` is null if the cluster retains no versions."""
+
     revision: Revision
     events: list[KeyEvent]
+    complete_after: CompleteAfter
+    versions_since: VersionsSince | None
     older: Older | UnsetType = UNSET
+
+
+class KeyDeletionPreview(Struct):
+    revision: Revision
+    deleted: int
+    undoable: Undoable
+
+
+class KeyUndoResponse(Struct):
+    revision: Revision
+    restored: Annotated[int, Meta(description="Keys that get their earlier value back.")]
+    deleted: Annotated[int, Meta(description="Keys that the undone revision had created.")]
+    skipped: Annotated[int, Meta(description="Keys that cannot be reverted.")]
+
+
+class KeyUndoPreview(KeyUndoResponse):
+    steps: Annotated[list[UndoStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
+
+
+class KeyPurgeResponse(Struct):
+    revision: Revision
+    purged: Annotated[int, Meta(description="Earlier values that were erased.")]
+    exists: Annotated[bool, Meta(description="Whether the key has a current value, which stays.")]
 
 
 class CoordinationFault(Struct, omit_defaults=True):
@@ -329,4 +382,4 @@ class CoordinationFault(Struct, omit_defaults=True):
     error: str
     message: str
     path: str
-    code: Literal["session-not-found", "stale-attempt", "quota", "conflict", "compacted"] | None = None
+    code: Literal["session-not-found", "stale-attempt", "quota", "conflict", "compacted", "not-retained"] | None = None

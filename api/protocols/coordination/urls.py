@@ -11,6 +11,7 @@ from artemis.api.http.routing import GET, POST, ApiRoute
 from artemis.api.protocols.common.routing import RouteSpec, prefixes
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.coordination.codec import Codec
+from artemis.api.protocols.coordination.key_versions import KeyVersionRoutes
 from artemis.api.protocols.coordination.keys import KeyRoutes
 from artemis.api.protocols.coordination.locks import LockRoutes, PrimaryRoutes, SessionRoutes
 from artemis.api.service.coordination import operations
@@ -21,6 +22,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     codec = Codec(deps)
     sessions, locks = SessionRoutes(deps, codec), LockRoutes(deps, codec)
     primaries, keys = PrimaryRoutes(deps, codec), KeyRoutes(deps, codec)
+    versions = KeyVersionRoutes(deps, codec)
     specs = (
         RouteSpec(GET, "/sessions", sessions.page, operations.LIST_SESSIONS),
         RouteSpec(POST, "/sessions/create", sessions.create, operations.CREATE_SESSION),
@@ -44,6 +46,11 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(POST, "/keys/transaction", keys.transaction, operations.WRITE_KEYS, fast=True),
         RouteSpec(GET, "/keys/watch", keys.watch, operations.WATCH_KEYS),
         RouteSpec(GET, "/keys/history", keys.history, operations.GET_KEY_HISTORY),
+        RouteSpec(GET, "/keys/version", versions.get, operations.GET_KEY_VERSION),
+        RouteSpec(GET, "/keys/preview-delete", versions.preview_deletion, operations.PREVIEW_KEY_DELETION),
+        RouteSpec(GET, "/keys/preview-undo", versions.preview_undo, operations.PREVIEW_KEY_UNDO),
+        RouteSpec(POST, "/keys/undo", versions.undo, operations.UNDO_KEYS),
+        RouteSpec(POST, "/keys/purge", versions.purge, operations.PURGE_KEY),
     )
     for prefix in prefixes(deps.settings):
         yield Mount(f"{prefix}/api", routes=[_route(spec, codec) for spec in specs])

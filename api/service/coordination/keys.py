@@ -11,12 +11,13 @@ from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
 from artemis.api.service.coordination import limits
+from artemis.api.service.coordination.key_history import KeyHistoryPage, read_history
 from artemis.api.service.coordination.sessions import SessionService
-from artemis.api.service.coordination.views import KeyChange, KeyEvent, KeyInfo
+from artemis.api.service.coordination.views import KeyChange, KeyInfo, Undoable, undoable
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.discovery.watches import Since, WatchService
 from artemis.api.service.errors import PermissionDenied, WatchCompacted
-from artemis.api.service.history import EventFilter, Position
+from artemis.api.service.history import EventFilter
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.writes.commit import commit
@@ -110,6 +111,11 @@ class KeyService:
         deleted = sum(step.deleted for step in outcome.outcomes if isinstance(step, KeysWritten))
         return KeyResult(outcome.revision, None, deleted)
 
+    def undoable(self, revision: int) -> Undoable:
+        """Which keys of a write that was just committed an undo can restore."""
+        write = self._node.registry.key_versions.table.writes.get(revision)
+        return "none" if write is None else undoable(write.versions.values())
+
     def check_operation(self, principal: Principal | None, operation: KeyOperation, path: str = "") -> None:
         """Raise unless a write is within the limits and permitted. ``path`` precedes the field in errors."""
         if isinstance(operation, DeletePrefix):
@@ -194,23 +200,10 @@ class KeyService:
 
     async def history(
         self, principal: Principal | None, topic: Topic, limit: int, wanted: EventFilter
-    ) -> tuple[list[KeyEvent], Position | None]:
-        """The last retained writes of some keys, the oldest first, and where the page of older ones starts."""
+    ) -> KeyHistoryPage:
+        """The last retained writes of some keys."""
         self._check_read(principal, topic)
-        found: list[KeyEvent] = []
-        oldest = None
-        slicer = Slicer()
-        for change in reversed(self._node.registry.keys.changes.copy()):
-            for index in reversed(range(len(change.writes))):
-                write = change.writes[index]
-                key = write if isinstance(write, str) else write.key
-                if topic.covers(key) and wanted.matches((change.revision, index), change.at_ms, change.actor):
-                    if len(found) == limit:
-                        return found[::-1], oldest
-                    found.append(KeyEvent.of(change, write))
-                    oldest = change.revision, index
-                await slicer.spend()
-        return found[::-1], None
+        return await read_history(self._node.registry, topic, limit, wanted)
 
     async def watch(self, call: CallContext, topic: Topic, since: Since, wait: Wait) -> tuple[list[KeyChange], int]:
         """The changes of some keys after revision ``since``, and the revision up to which they are complete.
@@ -248,6 +241,8 @@ async def _first_batch(changes: Sequence[KeysChanged], topic: Topic, revision: i
                 if topic.covers(write):
                     found.append(KeyChange("delete", write, change.revision, None))
             elif topic.covers(write.key):
+                if write.is_erased:
+                    raise WatchCompacted("since: the value of a later change was purged; list the keys again")
                 found.append(KeyChange("put", write.key, change.revision, KeyInfo.of(write)))
                 size += write.size
             await slicer.spend()

@@ -187,6 +187,11 @@ class LockService:
                     await pause()
         return found, False
 
+    @property
+    def history_complete_after(self) -> int:
+        """The revision after which ``history`` has every event."""
+        return self._node.registry.sessions.events.oldest
+
     async def history(
         self, principal: Principal | None, topic: Topic, limit: int, wanted: EventFilter
     ) -> tuple[list[LockEvent], Position | None]:

@@ -120,3 +120,21 @@ GET_KEY_HISTORY = Operation(
 PUT_KEY = _key_write("put-key", "putKey")
 DELETE_KEYS = _key_write("delete-keys", "deleteKeys")
 WRITE_KEYS = _key_write("write-keys", "writeKeys")
+PURGE_KEY = _key_write("purge-key", "purgeKey")
+UNDO_KEYS = Operation(
+    name="undo-keys",
+    permission="write-keys",
+    read_limit="unaffected",
+    writes=True,
+    audit_subject=("undone_revision",),
+    openapi="undoKeys",
+)
+GET_KEY_VERSION = Operation(
+    name="get-key-version", permission="write-keys", read_limit="unaffected", openapi="getKeyVersion"
+)
+PREVIEW_KEY_DELETION = Operation(
+    name="preview-key-deletion", permission="write-keys", read_limit="unaffected", openapi="previewKeyDeletion"
+)
+PREVIEW_KEY_UNDO = Operation(
+    name="preview-key-undo", permission="write-keys", read_limit="unaffected", openapi="previewKeyUndo"
+)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -11,7 +12,9 @@ from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.history import ActorInfo
 from artemis.auth.scopes import ServiceScope
 from artemis.coordination.model import Claim, ClaimState, EventType, RevocationReason, elected_service
-from artemis.keys.model import KeyEntry, KeysChanged
+from artemis.key_versions import Obstacle
+from artemis.keys.model import KeyEntry
+from artemis.keys.version_table import Version, Withheld
 
 _INT64 = {"format": "int64"}
 Revision = Annotated[int, Meta(extra_json_schema=_INT64)]
@@ -153,6 +156,12 @@ class KeyChange(Struct, gc=False):
     entry: KeyInfo | None
 
 
+ReplacedState = Annotated[
+    Literal["retained", "absent", "dropped", Withheld],
+    Meta(description="The previous value is `retained`, or was `absent`. Anything else says why it cannot be read."),
+]
+
+
 class KeyEvent(Struct, gc=False):
     """A write of one key, without its value."""
 
@@ -162,11 +171,33 @@ class KeyEvent(Struct, gc=False):
     key: str
     size: int | None
     address: str | None
+    replaced: ReplacedState
     actor: EventActor | UnsetType = UNSET
 
-    @classmethod
-    def of(cls, change: KeysChanged, write: KeyEntry | str) -> KeyEvent:
-        actor = EventActor.of(change.actor)
-        if isinstance(write, str):
-            return cls(change.revision, change.at_ms, "delete", write, None, change.address, actor)
-        return cls(change.revision, change.at_ms, "put", write.key, len(write.value), change.address, actor)
+
+class VersionsSince(Struct, gc=False):
+    """No version of a write after this revision was dropped. Both fields are 0 if that holds from the beginning."""
+
+    revision: Revision
+    at: Time
+
+
+class UndoStep(Struct, gc=False):
+    """What an undo does to one key. `reason` says why it is skipped."""
+
+    key: str
+    action: Literal["restore", "delete", "skip"]
+    reason: Obstacle | None
+
+
+Undoable = Annotated[
+    Literal["all", "some", "none"], Meta(description="The keys that an undo can restore. `some` requires `partial`.")
+]
+
+
+def undoable(versions: Iterable[Version]) -> Undoable:
+    """Which keys an undo can restore, right after the write that has left these versions."""
+    reasons = {version.withheld for version in versions} - {"receipt"}
+    if None not in reasons:
+        return "none"
+    return "all" if len(reasons) == 1 else "some"

@@ -17,6 +17,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.limits import TRANSACTION_BYTES_MAX
+from artemis.api.service.coordination.views import Undoable
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, Objects, SetName, label_of
 from artemis.api.service.declarative.describing import FieldChange
 from artemis.api.service.declarative.planning import Comparison, ObjectPlanner, Services
@@ -35,7 +36,7 @@ from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.keys.model import WriteKeys
 from artemis.management.edits import Manage, RoutesAre
 from artemis.management.model import Author
-from artemis.outcomes import RefusalReason, Refused, Transacted
+from artemis.outcomes import KeysWritten, RefusalReason, Refused, Transacted
 from artemis.ownership import (
     ABSENT,
     GenerationIs,
@@ -94,6 +95,13 @@ class Change(Struct):
     """The cluster cannot tell whether the old values came from variables. Version 0.4.0 never can, and omits this."""
 
 
+class KeyDeletion(Struct):
+    """The revision at which an apply has deleted keys."""
+
+    revision: int
+    undoable: Undoable
+
+
 class ApplyResult(Struct, kw_only=True):
     succeeded: bool = True
     problems: list[Problem] = []
@@ -108,6 +116,7 @@ class ApplyResult(Struct, kw_only=True):
     """An earlier attempt with this request id was applied. ``changes`` are what it has left to do."""
     records_variables: bool = False
     """Every member accepts ``ApplyRequest.variables``."""
+    key_deletion: KeyDeletion | UnsetType = UNSET
 
 
 _Holders = tuple[str | None, frozenset[str] | None]
@@ -433,7 +442,9 @@ class ApplyService:
         changes = [each.change for each in batch if each.change is not None]
         described = {**call.describe(), "changes": [f"{each.action} {each.object}" for each in changes]}
         call.describe = lambda: described
-        await self._commit(call, registry, plan, batch, key)
+        for step in (await self._commit(call, registry, plan, batch, key)).outcomes:
+            if isinstance(step, KeysWritten) and step.deleted:
+                result.key_deletion = KeyDeletion(step.revision, self._services.keys.undoable(step.revision))
         for change in changes:
             change.applied = True
         result.more = len(batch) < len(plan.operations)
@@ -441,7 +452,7 @@ class ApplyService:
 
     async def _commit(
         self, call: CallContext, registry: Registry, plan: _Plan, batch: Sequence[_Operation], key: RequestId | None
-    ) -> None:
+    ) -> Transacted:
         """Commit a batch, or raise ``Outdated``. An apply of another set costs a new proposal, but no new plan."""
         for _ in range(ATTEMPTS_MAX):
             if self._node.registry is not registry or plan.is_outdated(batch):
@@ -450,8 +461,7 @@ class ApplyService:
             if registry.failed_condition(transaction) is not None:
                 break
             with contextlib.suppress(Outdated):
-                await commit(self._node, call, transaction, Transacted, key)
-                return
+                return await commit(self._node, call, transaction, Transacted, key)
         raise Outdated
 
 

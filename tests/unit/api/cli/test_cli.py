@@ -124,6 +124,7 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "quota_bytes": "8",
         "quota_keys": "10",
         "quota_key_bytes": "11",
+        "key_versions_bytes": "0",
         "quota_sessions": "12",
         "quota_instance_bytes": "9",
         "push_session_ms": "1020",

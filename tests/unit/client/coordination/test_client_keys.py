@@ -141,3 +141,25 @@ def test_keys_work_with_asyncio(running):
             return view["a"].value
 
     assert asyncio.run(use()) == "ü".encode()
+
+
+def test_the_example_of_versions_runs_as_it_stands(running, monkeypatch, capsys):
+    monkeypatch.setattr(artemis.client, "ArtemisClient", lambda _nodes: running.client())
+    exec(re.search(r"```python\n(.*?)```", (ROOT / "docs/key-versions.md").read_text("utf-8"), re.DOTALL)[1], {})
+    assert capsys.readouterr().out == "b'50'\n1\n"
+
+
+def test_dry_runs_change_nothing_and_a_follower_sees_an_undo_and_survives_a_purge(client):
+    client.keys.put("k/a", b"1")
+    view = client.keys.follow("k/")
+    revision = client.keys.transaction([Delete("k/a"), Put("k/b", b"secret")])
+    assert client.keys.delete_prefix("k/", dry_run=True) == 1
+    steps = client.keys.undo(revision, dry_run=True).steps
+    assert [(each.key, each.action) for each in steps] == [("k/a", "restore"), ("k/b", "delete")]
+    until(lambda: list(view) == ["b"])
+    client.keys.undo(revision)
+    assert client.keys.purge("k/b") == 1
+    until(lambda: list(view) == ["a"])
+    assert [each.value for each in next(client.keys.watch("k/", since=0)).entries] == [b"1"]
+    page = client.keys.history("k/a", exact=True, limit=2)
+    assert len(client.keys.history("k/a", before=page.older).events) == 1

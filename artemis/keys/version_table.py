@@ -1,0 +1,193 @@
+"""The retained versions of keys, indexed by key, by revision and by the account that pays for them."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from heapq import heapify, heappop, heappush
+from typing import Literal
+
+import msgspec
+
+from artemis.auth.actor import Actor
+from artemis.keys.gaps import Gaps
+from artemis.keys.model import KeyEntry
+
+# These bounds are part of the log format.
+VERSIONS_PER_KEY = 10
+RETENTION_DAYS = 7
+RETENTION_MS = RETENTION_DAYS * 86_400_000
+DROPS_MAX = 20_000
+"""After this many versions, one log entry drops no further write. The next entry continues."""
+VERSION_BYTES = 400
+"""The memory that a version takes in addition to its key and value."""
+
+Withheld = Literal["session", "receipt", "variable", "purged"]
+"""Why a version lacks its value: a session owned the key, the key is a receipt of the bridge, ``artemis apply`` took
+the value from an environment variable, or the key was purged."""
+
+
+class Version(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """What the write at ``revision`` replaced in one key."""
+
+    key: str
+    revision: int
+    position: int
+    """The index in ``KeysChanged.writes``, which orders the history."""
+    written_bytes: int | None
+    """Size of the new value. None for a deletion."""
+    replaced: KeyEntry | None
+    """None if the write created the key."""
+    withheld: Withheld | None
+    size: int
+    """Bytes that count towards the budget."""
+
+
+class Write(msgspec.Struct, frozen=True, gc=False):
+    """One revision that changed keys."""
+
+    revision: int
+    at_ms: int
+    address: str | None
+    actor: Actor | None
+    account: str
+    key_count: int
+    size: int
+    """Bytes that count towards the budget, without those of the versions."""
+    versions: dict[str, Version]
+    """Those that are still retained, in no defined order. Empty only if the write was too large to retain."""
+
+
+class _Account:
+    __slots__ = ("size_bytes", "writes")
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self.writes = OrderedDict[int, Write]()
+
+
+def low_watermark(budget: int) -> int:
+    """The size to which a full table is reduced. The margin spares most writes the ranking of the accounts."""
+    return budget - budget // 64
+
+
+class VersionTable:
+    """The versions and their totals. The public attributes are read only."""
+
+    def __init__(self) -> None:
+        self.by_key: dict[str, tuple[Version, ...]] = {}
+        """The oldest first. Tuples, so that a snapshot needs only a shallow copy."""
+        self.writes = OrderedDict[int, Write]()
+        """By revision, the oldest first."""
+        self._accounts: dict[str, _Account] = {}
+        self.gaps = Gaps()
+        self.size_bytes = 0
+        self.version_count = 0
+        self.checksum = 0
+
+    def has_room(self, account: str, size: int, budget: int) -> bool:
+        """Whether a new write of ``size`` bytes would outlast ``shrink``, which also reduces all larger accounts."""
+        target = low_watermark(budget)
+        if self.size_bytes + size <= budget or size <= budget - target:
+            return True
+        others = sum([min(each.size_bytes, size) for name, each in self._accounts.items() if name != account])
+        return others + size <= target
+
+    def add_write(self, write: Write) -> None:
+        """Add a write that is newer than all others. Its versions are added afterwards."""
+        account = self._accounts.get(write.account)
+        if account is None:
+            account = self._accounts[write.account] = _Account()
+        self.writes[write.revision] = account.writes[write.revision] = write
+        account.size_bytes += write.size
+        self.size_bytes += write.size
+
+    def add(self, write: Write, version: Version) -> None:
+        """Add the newest version of a key, and drop the oldest if the key has too many."""
+        key = version.key
+        versions = self.by_key.get(key, ())
+        if len(versions) >= VERSIONS_PER_KEY:
+            self._drop_version(self.writes[versions[0].revision], key)
+            versions = versions[1:]
+        self.by_key[key] = (*versions, version)
+        write.versions[key] = version
+        self._count(write, version, 1)
+
+    def purge(self, key: str) -> set[int]:
+        """Erase the values in the versions of a key. Returns the revisions at which they had been written."""
+        erased = set()
+        versions = []
+        for version in self.by_key.get(key, ()):
+            if version.replaced is not None and version.withheld is None:
+                erased.add(version.replaced.revision)
+                write = self.writes[version.revision]
+                self._count(write, version, -1)
+                size = version.size - len(version.replaced.value)
+                version = msgspec.structs.replace(
+                    version, replaced=version.replaced.without_value(), withheld="purged", size=size
+                )
+                write.versions[key] = version
+                self._count(write, version, 1)
+            versions.append(version)
+        if versions:
+            self.by_key[key] = tuple(versions)
+        return erased
+
+    def expire(self, now_ms: int) -> int:
+        """Drop the writes that are older than ``RETENTION_MS``. Returns the number of dropped rows."""
+        dropped = 0
+        while self.writes and dropped < DROPS_MAX:
+            oldest = next(iter(self.writes.values()))
+            if now_ms - oldest.at_ms < RETENTION_MS:
+                break
+            dropped += self._drop_write(oldest)
+        return dropped
+
+    def shrink(self, budget: int) -> int:
+        """Drop the oldest write of the largest account until there is room. Returns the number of dropped rows."""
+        largest_first = [(-account.size_bytes, name) for name, account in self._accounts.items()]
+        heapify(largest_first)
+        target = low_watermark(budget)
+        dropped = 0
+        while self.size_bytes > target and dropped < DROPS_MAX:
+            _, name = heappop(largest_first)
+            account = self._accounts[name]
+            dropped += self._drop_write(next(iter(account.writes.values())))
+            if account.writes:
+                heappush(largest_first, (-account.size_bytes, name))
+        return dropped
+
+    def _drop_write(self, write: Write) -> int:
+        keys = list(write.versions)
+        for key in keys:
+            versions = self.by_key[key]
+            if len(versions) == 1:
+                del self.by_key[key]
+            else:
+                self.by_key[key] = tuple([each for each in versions if each.revision != write.revision])
+            self._drop_version(write, key)
+        if not keys:
+            self._remove_write(write)
+        return 1 + len(keys)
+
+    def _drop_version(self, write: Write, key: str) -> None:
+        """Remove a version from its write, and the write with its last version. The caller updates ``by_key``."""
+        self._count(write, write.versions.pop(key), -1)
+        self.gaps.add_key(key, (write.revision, write.at_ms))
+        if not write.versions:
+            self._remove_write(write)
+
+    def _remove_write(self, write: Write) -> None:
+        account = self._accounts[write.account]
+        del self.writes[write.revision], account.writes[write.revision]
+        account.size_bytes -= write.size
+        self.size_bytes -= write.size
+        if not account.writes:
+            del self._accounts[write.account]
+
+    def _count(self, write: Write, version: Version, sign: int) -> None:
+        size = sign * version.size
+        self._accounts[write.account].size_bytes += size
+        self.size_bytes += size
+        self.version_count += sign
+        if version.replaced is not None:
+            self.checksum += sign * version.replaced.checksum

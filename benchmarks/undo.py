@@ -1,0 +1,77 @@
+"""``python -m benchmarks undo``: the largest deletion that can be undone, and memory under an endless writer."""
+
+from __future__ import annotations
+
+import time
+from itertools import count
+
+import click
+
+from artemis.client import ArtemisClient, Delete, Put
+from artemis.key_versions import UNDO_KEYS_MAX
+from benchmarks.node_facts import WORK_LAG, Metrics, longest, memory_mb
+from benchmarks.report import machine
+from benchmarks.scratch import scratch
+from jepsen_lite.cluster import Cluster
+
+VALUE_BYTES = 1_150
+"""``UNDO_KEYS_MAX`` such values nearly fill the default budget."""
+OTHER_KEYS = 180_000
+"""The rest of the default quota."""
+BATCH_KEYS = 125
+ROUNDS = 5
+
+
+@click.command()
+@click.option("--seconds", type=click.IntRange(1, 3_600), default=120, show_default=True, help="Of the endless writer.")
+def main(seconds: int) -> None:
+    """Measure the versions of keys on three nodes."""
+    with scratch("undo") as directory:
+        click.echo(machine(directory, "one Python client"))
+        with Cluster(directory / "largest") as cluster, _client(cluster) as client:
+            largest_undo(cluster, client)
+        with Cluster(directory / "endless") as cluster, _client(cluster) as client:
+            endless_writer(cluster, client, seconds)
+
+
+def _client(cluster: Cluster) -> ArtemisClient:
+    return ArtemisClient([cluster.addresses[cluster.leader()].url])
+
+
+def fill(client: ArtemisClient, prefix: str, keys: int, value_bytes: int) -> None:
+    """Write ``keys`` keys, a multiple of ``BATCH_KEYS``."""
+    for first in range(0, keys, BATCH_KEYS):
+        numbers = range(first, first + BATCH_KEYS)
+        client.keys.transaction([Put(f"{prefix}{number:06}", bytes(value_bytes)) for number in numbers])
+
+
+def largest_undo(cluster: Cluster, client: ArtemisClient) -> None:
+    """Delete and restore the largest prefix, in a store at its quota of keys and with a full budget."""
+    fill(client, "config/other/", OTHER_KEYS, 20)
+    fill(client, "config/large/", UNDO_KEYS_MAX, VALUE_BYTES)
+    before = {node: Metrics(cluster, node) for node in cluster.ids}
+    for _ in range(ROUNDS):
+        started = time.perf_counter()
+        revision = client.keys.transaction([Delete("config/large/", prefix=True)])
+        deleted = time.perf_counter()
+        restored = client.keys.undo(revision).restored
+        undo_s = time.perf_counter() - deleted
+        click.echo(f"{restored:,} keys: deleted in {deleted - started:.2f} s, restored in {undo_s:.2f} s")
+    for node, earlier in before.items():
+        later = Metrics(cluster, node)
+        elections = later.value("artemis_raft_term") - earlier.value("artemis_raft_term")
+        pause_s = longest(earlier.buckets(WORK_LAG), later.buckets(WORK_LAG))
+        click.echo(f"{node}: {elections:.0f} elections, longest pause under {pause_s * 1000:.0f} ms")
+
+
+def endless_writer(cluster: Cluster, client: ArtemisClient, seconds: int) -> None:
+    """Write and delete keys whose names never repeat, so that only the budget bounds their versions."""
+    batches = count(1)
+    for sixth in range(1, 7):
+        until = time.monotonic() + seconds / 6
+        while time.monotonic() < until:
+            batch = next(batches)
+            fill(client, f"jobs/{batch}/", BATCH_KEYS, 256)
+            client.keys.delete_prefix("jobs/")
+        largest = max(memory_mb(process.pid) for process in cluster.nodes.values())
+        click.echo(f"after {sixth * seconds / 6:.0f} s and {batch * BATCH_KEYS:,} keys: {largest:.0f} MB")

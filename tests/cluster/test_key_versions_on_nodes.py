@@ -1,0 +1,89 @@
+"""Versions of keys on real nodes, and beside a real etcd."""
+
+import random
+import shutil
+from base64 import b64decode
+
+import httpx
+import pytest
+
+from artemis.client import ArtemisClient, Delete, KeyChanges, Put, Refused
+from benchmarks import undo
+from benchmarks.etcd import Etcd
+from jepsen_lite.cluster import Cluster
+from tests.support.coordination import encoded, succeeded
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+KEYS = [f"{folder}/{name}" for folder in ("pay", "payroll", "shop") for name in "abcd"]
+
+
+def client_of(cluster):
+    return ArtemisClient([address.url for address in cluster.addresses.values()])
+
+
+def random_steps(rng):
+    if rng.random() < 0.15:
+        return [Delete(rng.choice(["pay", "pay/", "shop/"]), prefix=True)]
+    keys = rng.sample(KEYS, rng.randint(1, 3))  # etcd refuses a key twice in one transaction
+    return [Put(key, rng.randbytes(rng.randrange(4))) if rng.random() < 0.75 else Delete(key) for key in keys]
+
+
+def for_etcd(step):
+    key = {"key": encoded(step.key.encode())}
+    if isinstance(step, Put):
+        return {"requestPut": {**key, "value": encoded(step.value)}}
+    return {"requestDeleteRange": {**key, "range_end": encoded(step.key.encode() + b"\xff") if step.prefix else ""}}
+
+
+@pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd")
+def test_past_reads_agree_with_etcd_after_a_crash(tmp_path):
+    rng = random.Random(1)
+    with Cluster(tmp_path / "a") as cluster, Etcd(tmp_path / "e", 0) as peer, client_of(cluster) as client:
+        with httpx.Client(base_url=peer.addresses[peer.leader()].url, trust_env=False, timeout=30) as etcd:
+            ours = {}
+            for _ in range(70):
+                steps = random_steps(rng)
+                header = succeeded(etcd.post("/v3/kv/txn", json={"success": list(map(for_etcd, steps))}))["header"]
+                ours[header["revision"]] = client.keys.transaction(steps) or 1
+            cluster.kill(*cluster.ids)
+            cluster.heal()
+            cluster.wait_ready()
+
+            def read(key, revision):
+                query = {"key": encoded(key.encode()), "revision": revision}
+                for row in succeeded(etcd.post("/v3/kv/range", json=query)).get("kvs", []):
+                    return b64decode(row.get("value", "")), ours[row["create_revision"]], ours[row["mod_revision"]]
+                return None
+
+            compared = 0
+            for key in KEYS:
+                later_writes, later_state = 0, read(key, 0)
+                for theirs in reversed(ours):
+                    expected = read(key, theirs)
+                    if expected != later_state:
+                        later_writes, later_state = later_writes + 1, expected
+                    if later_writes > 10:
+                        with pytest.raises(Refused, match="not retained"):
+                            client.keys.get(key, revision=ours[theirs])
+                        break
+                    entry = client.keys.get(key, revision=ours[theirs])
+                    assert (entry and (entry.value, entry.create_revision, entry.revision)) == expected
+                    compared += 1
+            assert compared > 500
+
+
+def test_the_largest_deletion_is_undone_in_one_change_that_followers_see(tmp_path):
+    with Cluster(tmp_path) as cluster, client_of(cluster) as client:
+        undo.fill(client, "large/", undo.UNDO_KEYS_MAX, 20)
+        view = client.keys.follow("large/")
+        deletion = client.keys.transaction([Delete("large/", prefix=True)])
+        until(lambda: not view)
+        result = client.keys.undo(deletion)
+        event = next(client.keys.watch("large/", since=deletion))
+        assert isinstance(event, KeyChanges)
+        assert [each.revision for each in event.changes] == [result.revision] * undo.UNDO_KEYS_MAX
+        until(lambda: len(view) == undo.UNDO_KEYS_MAX)
+        client.keys.put("large/one-more", b"")
+        assert client.request("/api/keys/delete", body={"prefix": "large/"}).content["undoable"] == "none"
