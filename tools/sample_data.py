@@ -93,7 +93,8 @@ def _coordinate(client: httpx.Client) -> None:
         call("locks/acquire", name="reports/nightly", session=session, value=b64encode(b"job %d" % copy).decode())
         call("locks/acquire", name="imports/slots", session=session, limit=2)
     call("primaries/enable", service_id="cart")
-    for key, value in KEYS.items():
+    earlier = KEYS["config/orders/limits"].replace(b"50", b"40")
+    for key, value in [("config/orders/limits", earlier), *KEYS.items()]:
         call("keys/put", key=key, value=b64encode(value).decode())
 
 

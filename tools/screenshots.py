@@ -59,6 +59,7 @@ FOR_REVIEW = {
     "move-primary": "move-primary?service=orders",
     "keys": "keys?prefix=config/",
     "key": "keys?key=config/orders/limits",
+    "key-history": "keys?prefix=config/&history=1",
     "key-binary": "keys?key=config/logo",
     "edit-key": "edit-key?key=config/orders/limits",
     "new-key": "edit-key?prefix=config/",
