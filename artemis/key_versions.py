@@ -25,7 +25,7 @@ from artemis.keys.part import KeyLedger, Keys
 from artemis.keys.version_table import VERSION_BYTES, Version, VersionTable, Withheld, Write
 from artemis.outcomes import Configured, KeyPurged, KeysReverted, Outcome, Refused
 from artemis.ownership import ObjectRef, Ownership
-from artemis.part import Command, Part, Plan, Section, SectionReader, State
+from artemis.part import Command, Part, Section, SectionReader, State
 from artemis.sorted_names import common_prefix
 
 # These bounds are part of the log format.
@@ -328,10 +328,9 @@ class KeyVersions(Part):
 
 def exceeds_quota(operations: Sequence[StoreKey | DeleteKey], state: State) -> bool:
     """Whether the quota of keys refuses the operations of an undo."""
-    ledger = KeyLedger()
-    for operation in operations:
-        ledger.note(operation)
-    return ledger.refusal(Plan(), state) is not None
+    stored = state.part(Keys).by_name
+    replaced = [stored[each.key] for each in operations if each.key in stored]
+    return not KeyLedger.fits([each for each in operations if isinstance(each, StoreKey)], replaced, state)
 
 
 def _write_size(version_count: int, actor: Actor | None) -> int:

@@ -6,9 +6,9 @@ share of the digest. ``artemis.parts`` lists all parts.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, Never, Protocol, TypeVar
+from typing import ClassVar, NamedTuple, Never, Protocol, TypeVar
 
 import msgspec
 
@@ -17,9 +17,6 @@ from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Outcome, RefusalReason, StepOutcome
 from artemis.region_ids import ReservedIds
 from artemis.ring import E, Ring
-
-if TYPE_CHECKING:
-    from artemis.keys.model import KeyEntry, KeysChanged
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Part")
@@ -179,8 +176,8 @@ class Part:
     def on_node_changed(self, name: str, *, removed: bool) -> None:
         """Called after a change of a Consul node (canonical name). ``removed``: it was deregistered as a whole."""
 
-    def on_keys_written(self, change: KeysChanged, replaced: Sequence[KeyEntry | None], state: State) -> None:
-        """Called after a change of keys. ``replaced`` has the former entry for each of its writes."""
+    def on_keys_written(self, change: Never, replaced: Never, state: State) -> None:
+        """Called with each ``KeysChanged``, and the former ``KeyEntry`` or None for each of its writes."""
 
     # Taking part in transactions
 

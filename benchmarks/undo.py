@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import click
@@ -47,7 +48,9 @@ def fill(client: ArtemisClient, prefix: str, keys: int, value_bytes: int) -> Non
 
 def largest_undo(cluster: Cluster, client: ArtemisClient) -> None:
     """Delete and restore the largest prefix, in a store at its quota of keys and with a full budget."""
-    fill(client, "config/other/", OTHER_KEYS, 20)
+    others = [f"config/other-{number}/" for number in range(OTHER_KEYS // UNDO_KEYS_MAX)]
+    for prefix in others:
+        fill(client, prefix, UNDO_KEYS_MAX, 20)
     fill(client, "config/large/", UNDO_KEYS_MAX, VALUE_BYTES)
     before = {node: Metrics(cluster, node) for node in cluster.ids}
     for _ in range(ROUNDS):
@@ -57,6 +60,15 @@ def largest_undo(cluster: Cluster, client: ArtemisClient) -> None:
         restored = client.keys.undo(revision).restored
         undo_s = time.perf_counter() - deleted
         click.echo(f"{restored:,} keys: deleted in {deleted - started:.2f} s, restored in {undo_s:.2f} s")
+    _report_pauses(cluster, before)
+
+    with ThreadPoolExecutor(len(others)) as pool:
+        total = sum(pool.map(client.keys.delete_prefix, others))
+    click.echo(f"{total:,} keys deleted by {len(others)} concurrent requests")
+    _report_pauses(cluster, before)
+
+
+def _report_pauses(cluster: Cluster, before: dict[str, Metrics]) -> None:
     for node, earlier in before.items():
         later = Metrics(cluster, node)
         elections = later.value("artemis_raft_term") - earlier.value("artemis_raft_term")

@@ -286,7 +286,7 @@ class Keys(Part):
             self.changes.add(change, change.size)
             self.write_count += len(writes)
             for part in state.key_parts:
-                part.on_keys_written(change, replaced, state)
+                part.on_keys_written(change, replaced, state)  # type: ignore[arg-type]
 
     # Digests, snapshots and backups
 
@@ -346,14 +346,14 @@ class KeyLedger(Ledger):
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         keys, puts = state.part(Keys), self._puts.values()
         # Far from the limits, the puts need not be compared with what they replace.
-        if self._fits(list(puts), [], state):
+        if self.fits(list(puts), [], state):
             return None
         names = {*self._puts, *self._deleted}.union(*map(keys.names.with_prefix, self._prefixes))
         removed = list(filter(None, map(keys.by_name.get, names)))
-        return None if self._fits(list(puts), removed, state) else "key-quota"
+        return None if self.fits(list(puts), removed, state) else "key-quota"
 
     @staticmethod
-    def _fits(added: list[PutKey], removed: list[KeyEntry], state: State) -> bool:
+    def fits(added: list[PutKey], removed: list[KeyEntry], state: State) -> bool:
         """Whether every total stays within its limit, or does not grow."""
         keys, quota = state.part(Keys), state.part(Sessions).quota
         more_keys = len(added) - len(removed)

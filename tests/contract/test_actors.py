@@ -222,9 +222,10 @@ def test_commands_show_the_actor_last_and_say_how_to_continue(command, monkeypat
     def run(*options):
         assert tools.main([*command.split(), *options]) == 0
         out, err = capsys.readouterr()
-        return [line.split()[-1] for line in out.splitlines()], err.split()[-2:]
+        return [line.split()[-1] for line in out.splitlines()], err.split()[-2:] if "--before" in err else []
 
-    monkeypatch.setattr(f"artemis.api.cli.commands.{command.split()[0]}.read", read)
+    for module in "history", "kv_versions", "locks":
+        monkeypatch.setattr(f"artemis.api.cli.commands.{module}.read", read)
     column, next_page = run("--until", "2023-11-14T22:13:20Z")
     assert column == ["ACTOR", "bob"]
     assert run(*next_page) == run("--actor", "ann") == (["ACTOR", "ann"], [])

@@ -28,4 +28,5 @@ COORDINATION_CODES = {
     "quota": "The write would exceed a quota of keys, sessions or locks.",
     "conflict": "The current state does not allow the request; the message says why.",
     "compacted": "The requested changes are no longer retained. Read the current state, and watch from its revision.",
+    "not-retained": "An earlier value of a key is gone, or was never retained; the message says why.",
 }

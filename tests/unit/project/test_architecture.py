@@ -82,6 +82,7 @@ LAYERS = {
         "transactions",
         "parts",
         "ownership losses",
+        "key_versions",
         "keys",
         "coordination",
         "regions",
