@@ -39,9 +39,6 @@ _RESTORES_MAX = 100
 _SESSIONS_ACCOUNT = "/sessions"
 """Pays for the writes of keys that sessions own, so that the turnover of locks displaces no earlier value."""
 
-_WriteRow = tuple[int, int, str | None, Actor | None, str, int, int]
-"""A ``Write`` in a snapshot. Its versions have rows of their own."""
-
 Missing = Literal[Withheld, "dropped", "restored"]
 """Why a past value is unknown. ``restored``: the revision came after the backup from which the cluster was restored."""
 Obstacle = Literal[Withheld, "changed"]
@@ -309,7 +306,7 @@ class KeyVersions(Part):
         self.settings, self._has_begun, self._restores, write_count, version_count, gap_count = head
         table = self.table
         for _ in range(write_count):
-            fields = reader.row(_WriteRow)
+            fields = reader.row(tuple[int, int, str | None, Actor | None, str, int, int])
             table.add_write(Write(*fields, {}))
         for _ in range(version_count):
             version = reader.row(Version)
