@@ -42,6 +42,8 @@ class Attempt:
     """Duration in seconds."""
     reached: bool = True
     """False if no connection was established."""
+    status: int | None = None
+    """The HTTP status of a response that asked for another attempt, or else None."""
 
     def __str__(self) -> str:
         return f"{self.node} after {self.took_s:.2f} s: {self.reason}" + ("" if self.definite else " (outcome unknown)")

@@ -13,15 +13,15 @@ from typing import Any, NamedTuple
 
 from artemis.api.mirror.backoff import Backoff
 from artemis.api.mirror.status import BaseStatus, Problem, Role
-from artemis.client import ArtemisError, AsyncArtemisClient, InvalidInput, LockLost, Refused
+from artemis.client import ArtemisError, AsyncArtemisClient, ClusterUnavailable, InvalidInput, LockLost, Refused
 from artemis.client.coordination.locks import AsyncLock
 
 TTL_S_MIN, TTL_S_MAX = 2.0, 10.0
 ALONE_RETRY_S = 30.0
 RELEASE_S = 2.0
 """How long a stopping process tries to hand over its lock, which otherwise expires."""
-_TOO_OLD = ("require version 0.4.0", "runs an older version")
-"""Parts of the errors from a cluster that has no locks yet. Like an outage, that is reported as ``Unavailable``."""
+_OLDER_MEMBER = "runs an older version"
+"""A node that has locks says this while another member is older than 0.4.0. Its error code is that of any outage."""
 _NO_LOCKS = ("http-401", "http-403", "http-404", "no-permission")
 
 Work = Callable[[], Coroutine[Any, Any, object]]
@@ -38,7 +38,9 @@ def is_lock_unsupported(error: ArtemisError) -> bool:
     """Whether the token or the cluster's version allows no lock. A full quota or an outage only delays one."""
     if isinstance(error, Refused):
         return error.code in _NO_LOCKS
-    return isinstance(error, InvalidInput) or any(text in str(error) for text in _TOO_OLD)
+    if isinstance(error, ClusterUnavailable) and any(attempt.status == 404 for attempt in error.attempts):
+        return True  # a node without the routes of locks
+    return isinstance(error, InvalidInput) or _OLDER_MEMBER in str(error)
 
 
 class Leadership:

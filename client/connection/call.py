@@ -347,7 +347,9 @@ class Call(Generic[T_co]):
                 raise self._with_definite(result)
             case Retryable():
                 self._session.retry_after.note(self._node, self._operation.path, response.headers, now, self._rng)
-                return self._on_failure(result.reason, is_not_applied(response), now, reached=True)
+                return self._on_failure(
+                    result.reason, is_not_applied(response), now, reached=True, status=response.status
+                )
 
     def _replace_token(self, refusal: HttpResponse) -> bool:
         """Change to another token, usually the one that the file has now. Return False if there is none."""
@@ -382,22 +384,26 @@ class Call(Generic[T_co]):
         error.definite = error.definite and self.definite
         return error
 
-    def _record_attempt(self, reason: str, definite: bool, now: float, *, reached: bool) -> None:
+    def _record_attempt(
+        self, reason: str, definite: bool, now: float, *, reached: bool, status: int | None = None
+    ) -> None:
         """Record a failed attempt. Raises the HTTP 401 error once no node is left that might accept the token."""
         took_s = max(0.0, now - self.attempt_started_at)
         definite = definite or not self._operation.changes
         self._attempts.append(
-            Attempt(node=self._node, reason=reason, definite=definite, took_s=took_s, reached=reached)
+            Attempt(node=self._node, reason=reason, definite=definite, took_s=took_s, reached=reached, status=status)
         )
         logger.debug("%s at %s: %s", self._operation.path, self._node, reason)
         unreachable = {attempt.node for attempt in self._attempts if not attempt.reached}
         if self._token_rejections and unreachable.union(self._token_rejections).issuperset(self._nodes.nodes):
             raise self._with_definite(next(iter(self._token_rejections.values())))
 
-    def _on_failure(self, reason: str, definite: bool, now: float, *, reached: bool) -> Action[T_co]:
+    def _on_failure(
+        self, reason: str, definite: bool, now: float, *, reached: bool, status: int | None = None
+    ) -> Action[T_co]:
         self._nodes.failed(self._node, now)
         self._session.timeouts.failed(self._base_timeouts, now - self.attempt_started_at, reached=reached)
-        self._record_attempt(reason, definite, now, reached=reached)
+        self._record_attempt(reason, definite, now, reached=reached, status=status)
         failures = len(self._attempts) - len(self._token_rejections)
         if failures >= self._policy.attempts_max:
             self._give_up(f"all {self._policy.attempts_max} attempts have failed", now)

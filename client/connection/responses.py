@@ -124,6 +124,8 @@ class FailedInstance:
         if self.is_conflict:
             present = self.present or InstanceVersion(0, 0)
             return ConditionFailed(self.code, self.message, revision=present.revision, epoch=present.epoch)
+        # Like the Java server, whose clients expect it, nodes report an invalid field as internal-service-error.
+        # Only the message tells that from a real internal error.
         found = _FIELD_RULE.search(self.message)
         if found and self.code in ("internal-service-error", "bad-request"):
             return InvalidInput(found[1], found[2])

@@ -57,9 +57,10 @@ def cluster_error(exc: ArtemisError) -> CommandError:
     error = to_command_error(exc)
     if error.code in ("http-404", "http-405"):
         return CommandError(OLD_NODE, EXIT_UNAVAILABLE)
-    if error.code == "http-413" or "http-413" in error.message:
+    if error.code == "http-413":
         return CommandError(f"the set is too large for one request ({error.message}); split it", EXIT_USAGE)
-    if "requires version" in error.message:
+    # While a member is older than 0.4.0, nodes refuse with the code of any invalid request.
+    if error.exit_code == EXIT_USAGE and "requires version" in error.message:
         return CommandError(error.message.removeprefix("bad-request: "), EXIT_UNAVAILABLE)
     return CommandError(error.message, EXIT_UNAVAILABLE, error.code) if error.exit_code == EXIT_NO else error
 
