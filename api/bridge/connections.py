@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
@@ -22,6 +21,7 @@ from artemis.api.bridge.http import Http, TokenFile
 from artemis.api.bridge.java import JavaAdapter
 from artemis.api.bridge.settings import Settings, Status
 from artemis.api.mirror.probes import serve_probes
+from artemis.api.mirror.signals import stop_event
 from artemis.client import AsyncArtemisClient, InvalidInput
 from artemis.client.connection.certificates import tls_context
 from artemis.text_files import decode_text
@@ -114,9 +114,7 @@ async def open_bridge(
 
 async def serve(bridge: Bridge, status: Status, probe_address: tuple[str, int] | None) -> None:
     """Run the bridge until SIGTERM or SIGINT."""
-    stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    stop = stop_event()
     with ExitStack() as stack:
         if probe_address is not None:
             try:

@@ -73,5 +73,5 @@ def user_name() -> str:
     """The default of ``--by``."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container may run as a user without a name
-        return f"uid {os.getuid()}"
+    except (ImportError, KeyError, OSError):  # a container may run as a user without a name
+        return f"uid {os.getuid()}" if hasattr(os, "getuid") else "unknown"

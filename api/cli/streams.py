@@ -61,6 +61,13 @@ def open_source(file: str, spool_dir: Path | None = None) -> Iterator[ByteSource
 
 
 def source_of(file: BinaryIO) -> ByteSource:
-    """Return the content of an open, regular file."""
-    descriptor = file.fileno()
-    return ByteSource(lambda offset, length: os.pread(descriptor, length, offset), os.fstat(descriptor).st_size)
+    """Return the content of an open, regular file. Reading it leaves the file's position as it was."""
+
+    def read(offset: int, length: int) -> bytes:  # Windows has no os.pread
+        position = file.tell()
+        file.seek(offset)
+        data = file.read(length)
+        file.seek(position)
+        return data
+
+    return ByteSource(read, os.fstat(file.fileno()).st_size)

@@ -33,7 +33,7 @@ from artemis.api.cli.commands.token import token, whoami
 from artemis.api.cli.commands.traffic import bring_back, pull_out, traffic
 from artemis.api.cli.commands.watch import watch
 from artemis.api.cli.convert.command import convert_config
-from artemis.api.cli.extras import MissingExtra
+from artemis.api.cli.extras import CannotRun
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
 from artemis.api.cli.xds.command import xds_bootstrap
@@ -110,7 +110,7 @@ def main(args: Sequence[str] | None = None) -> int:
         return EXIT_USAGE
     except click.ClickException as exc:
         error = CommandError(exc.format_message(), EXIT_USAGE)
-    except MissingExtra as exc:
+    except CannotRun as exc:
         error = CommandError(str(exc), EXIT_USAGE)
     except CommandError as exc:
         error = exc

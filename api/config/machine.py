@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
@@ -59,6 +58,8 @@ class Machine(NamedTuple):
 @cache
 def this_machine() -> Machine:
     """Measure the machine once, so that a reload derives the same defaults as the start did."""
+    import resource  # not at the top, because artemis.client.testing imports this module on Windows too
+
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if hard == resource.RLIM_INFINITY:

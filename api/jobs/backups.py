@@ -52,16 +52,17 @@ def write(path: Path, pieces: Iterable[bytes], check: Callable[[BinaryIO], T]) -
                 # With a directory descriptor Python calls linkat, which can follow the link. The kernel ignores the
                 # descriptor, because the path is absolute.
                 os.link(f"{_DESCRIPTORS}/{unnamed}", temporary, src_dir_fd=unnamed, follow_symlinks=True)
-        temporary.rename(path)
+        temporary.replace(path)
     except BaseException:
         with suppress(OSError):
             temporary.unlink()
         raise
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    if hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory
+        directory = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
     return result
 
 

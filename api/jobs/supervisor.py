@@ -28,8 +28,6 @@ SILENT_TICKS_MAX = 10
 START_TICKS_MAX = 60
 REPORTED_SECONDS = 300.0
 """How long a failure is reported. A process that crashes repeatedly is up most of the time."""
-NODE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""Signals that only the node handles, although a terminal or a service manager sends them to the whole group."""
 
 
 @dataclass(eq=False)
@@ -77,7 +75,8 @@ class ChildProcess(ChildState):
         # PYTHONPATH and the user's site-packages, where this package or a discovery filter may be installed.
         command = (sys.executable, "-P", "-m", self._module, *arguments)
         # The child inherits the signal mask and keeps it, which protects it from its first instruction on.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, NODE_SIGNALS)
+        # Only the node handles these, although a terminal or a service manager sends them to the whole group.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
         try:
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, pass_fds=pass_fds, env={**os.environ, **(environment or {})}

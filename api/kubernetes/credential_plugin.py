@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from subprocess import DEVNULL
-from tempfile import NamedTemporaryFile
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import httpx2
@@ -146,10 +146,11 @@ class CredentialPlugin(httpx2.Auth):
         try:
             credential = msgspec.json.decode(output, type=_Output).status
             if credential.client_certificate_data:
-                with NamedTemporaryFile("w") as file:  # OpenSSL reads them only from a path
-                    file.write(f"{credential.client_certificate_data}\n{credential.client_key_data}")
-                    file.flush()
-                    self._tls.load_cert_chain(file.name, password="")
+                # OpenSSL reads them only from a path, and on Windows only after the file has been closed.
+                with TemporaryDirectory() as directory:
+                    path = Path(directory, "client.pem")
+                    path.write_text(f"{credential.client_certificate_data}\n{credential.client_key_data}", "utf-8")
+                    self._tls.load_cert_chain(path, password="")
         except (msgspec.DecodeError, ValueError, RecursionError, ssl.SSLError):
             raise invalid from None  # the cause could quote the credential
         token = credential.token or ""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import signal
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
@@ -20,6 +19,7 @@ from artemis.api.kubernetes.status import Status
 from artemis.api.kubernetes.writer import DryRunWriter, Writer
 from artemis.api.mirror.leadership import Leadership
 from artemis.api.mirror.registry import DryRunRegistry, Registry
+from artemis.api.mirror.signals import stop_event
 from artemis.client import ArtemisError, AsyncArtemisClient
 
 logger = logging.getLogger("artemis.kubernetes")
@@ -80,9 +80,7 @@ class Sync:
 
     async def run_until_signal(self) -> None:
         """Sync until SIGTERM or SIGINT."""
-        stop = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        stop = stop_event()
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(self.run())
             await stop.wait()

@@ -16,7 +16,6 @@ further requests is disconnected.
 
 from __future__ import annotations
 
-import resource
 from asyncio import Transport
 from http import HTTPStatus
 from typing import Final, NamedTuple
@@ -68,6 +67,8 @@ class ConnectionLimiter:
     """Tracks the HTTP and WebSocket connections of one server."""
 
     def __init__(self, resources: ResourceLimits, connections_max: int) -> None:
+        import resource  # not at the top, because artemis.client.testing imports this module on Windows too
+
         self._resources = resources
         self.memory = resources.memory
         self._connections = resources.add("connections_max", connections_max)

@@ -31,8 +31,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-_CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-CLOCK: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK_ID)
+_CLOCK_ID: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+CLOCK: Final[Callable[[], float]] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 """A monotonic clock that also counts the time in which the host is suspended, if the system has one."""
 
 GAP_SECONDS: Final = 0.13

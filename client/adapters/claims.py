@@ -12,8 +12,14 @@ from contextlib import suppress
 
 from artemis.model import Instance
 
-if sys.platform != "win32":
+try:
     import fcntl
+except ImportError:  # Windows
+    _IS_UNIX = False
+else:
+    _IS_UNIX = True
+
+_HAS_ABSTRACT_SOCKETS = _IS_UNIX and sys.platform == "linux"
 
 HOLDERS_MAX = 256
 """Further holders of one claim are visible only through its lock file."""
@@ -66,7 +72,7 @@ class Claim:
         return self._is_bound_by_other() or self._is_locked_by_other()
 
     def _bind(self) -> None:
-        if sys.platform != "linux":
+        if not _HAS_ABSTRACT_SOCKETS:
             return
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as own:
             for slot in range(HOLDERS_MAX):
@@ -77,7 +83,7 @@ class Claim:
                     return
 
     def _is_bound_by_other(self) -> bool:
-        if sys.platform != "linux":
+        if not _HAS_ABSTRACT_SOCKETS:
             return False
         # Connecting a datagram socket sends nothing.
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
@@ -86,7 +92,7 @@ class Claim:
         return False
 
     def _open_file(self) -> int | None:
-        if sys.platform == "win32" or self._file_subject is None:
+        if not _IS_UNIX or self._file_subject is None:
             return None
         try:
             path = os.path.join(tempfile.gettempdir(), f"artemis-{_digest((os.getuid(), self._file_subject))}.lock")
@@ -119,5 +125,5 @@ def _release_inherited() -> None:
         claim.release()
 
 
-if sys.platform != "win32":
+if _IS_UNIX:
     os.register_at_fork(after_in_child=_release_inherited)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import connect, servers
-from artemis.api.cli.extras import require_extra
+from artemis.api.cli.extras import require_extra, require_unix
 from artemis.api.cli.options import FILE, CliGroup, combine
 from artemis.api.cli.output import EXIT_USAGE, CommandError, printable, show, table, to_command_error
 from artemis.errors import ArtemisError
@@ -80,6 +80,7 @@ def print_settings(file: Path | None, config_file: Path | None) -> None:
 
     Example: artemis config print /etc/artemis/member.toml | grep -v default
     """
+    require_unix("config print", "run it on the node's machine, which decides some defaults")
     from artemis.api.config.table import flatten, format_value
 
     found, given = _read(file, config_file)

@@ -15,10 +15,10 @@ import click
 from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, table_with_actors
+from artemis.api.cli.extras import require_unix
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
-from artemis.api.cli.wrapper import programs
-from artemis.api.cli.wrapper.relay import SignalRelay
+from artemis.api.cli.wrapper import flags
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
@@ -47,17 +47,17 @@ RETRY_S = 1.0
 )
 @click.option(
     "--leftovers",
-    type=programs.LEFTOVER_POLICIES,
+    type=flags.LEFTOVER_POLICIES,
     help="What to do with the background jobs of COMMAND when it exits. [default: wait until idle for a minute]",
 )
-@programs.SAME_JOB
+@flags.SAME_JOB
 def lock(
     name: str,
     command: tuple[str, ...],
     ttl: float,
     wait: float | None,
     limit: int,
-    leftovers: programs.LeftoverPolicy | None,
+    leftovers: flags.LeftoverPolicy | None,
     same_job: bool,
 ) -> int:
     """Wait for the lock NAME, run COMMAND, and release the lock.
@@ -70,8 +70,11 @@ def lock(
 
     Example: artemis lock reports/nightly -- ./report.sh
     """
+    require_unix("lock", "use the locks of the Python client")
+    from artemis.api.cli.wrapper import programs
     from artemis.api.cli.wrapper.guard import EXIT_LOCK_LOST, GuardedProgram
     from artemis.api.cli.wrapper.leftovers import after_lock
+    from artemis.api.cli.wrapper.relay import SignalRelay
     from artemis.client import exit_on_sigterm
 
     with SignalRelay(is_same_job=same_job) as signals:
@@ -97,6 +100,7 @@ def _wait_for_lock(
     client: ArtemisClient, stack: ExitStack, name: str, ttl_ms: int, wait_s: float | None, limit: int
 ) -> Lock:
     """Acquire a lock until ``stack`` is closed. Unlike the client, wait also while its queue cannot be joined."""
+    from artemis.api.cli.wrapper import programs
     from artemis.client import ClusterUnavailable, LockTimeout, Refused
 
     give_up_at = time.monotonic() + (math.inf if wait_s is None else wait_s)

@@ -14,10 +14,10 @@ from artemis.api.cli.api_client import connect
 from artemis.api.cli.commands.checks import check_fields, check_options
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.register import instance_fields, instance_options
+from artemis.api.cli.extras import require_unix
 from artemis.api.cli.options import CliCommand, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError
-from artemis.api.cli.wrapper import programs
-from artemis.api.cli.wrapper.relay import SignalRelay
+from artemis.api.cli.wrapper import flags
 
 
 @click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
@@ -40,11 +40,11 @@ from artemis.api.cli.wrapper.relay import SignalRelay
 @click.option("--primary", is_flag=True, help="Compete to be the primary of SERVICE, and run COMMAND only while it is.")
 @click.option(
     "--leftovers",
-    type=programs.LEFTOVER_POLICIES,
+    type=flags.LEFTOVER_POLICIES,
     help="With --primary: what to do with the other processes of COMMAND when it exits. A wait ends within a minute."
     " [default: wait if COMMAND succeeded]",
 )
-@programs.SAME_JOB
+@flags.SAME_JOB
 def run(
     service: str,
     command: tuple[str, ...],
@@ -52,7 +52,7 @@ def run(
     ttl: float,
     drain: float,
     primary: bool,
-    leftovers: programs.LeftoverPolicy | None,
+    leftovers: flags.LeftoverPolicy | None,
     same_job: bool,
     **given: Any,
 ) -> int:
@@ -67,10 +67,13 @@ def run(
 
     Example: artemis run orders --port 8080 -- gunicorn orders:app
     """
+    require_unix("run", "use artemis register, or register from the program with the Python client")
     # Here, so that other commands start faster. Not later, because an upgrade may replace the files while we run.
+    from artemis.api.cli.wrapper import programs
     from artemis.api.cli.wrapper.candidate import Candidate
     from artemis.api.cli.wrapper.readiness import Readiness
     from artemis.api.cli.wrapper.registered import RegisteredProcess
+    from artemis.api.cli.wrapper.relay import SignalRelay
     from artemis.client import Check, Instance
 
     if leftovers is not None and not primary:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 
 from artemis.api.cli.output import CommandError, hint, printable, warn
-from artemis.api.cli.wrapper import guard, leftovers, programs
+from artemis.api.cli.wrapper import flags, guard, leftovers, programs
 from artemis.api.cli.wrapper.readiness import Readiness
 from artemis.api.cli.wrapper.relay import ENDING, SignalRelay
 from artemis.client import ArtemisClient, Campaign, Check, Instance, Registration
@@ -35,7 +35,7 @@ class Candidate:
     _instance: Instance
     _ttl_ms: int
     _checks: Sequence[Check] = ()
-    _leftovers: programs.LeftoverPolicy | None = None
+    _leftovers: flags.LeftoverPolicy | None = None
     _registration: Registration = field(init=False)
     _terms: SimpleQueue[threading.Event] = field(default_factory=SimpleQueue)
     """One event for each election, which the main thread sets when the program of that term is gone."""

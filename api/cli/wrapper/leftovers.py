@@ -10,8 +10,8 @@ import math
 import signal
 
 from artemis.api.cli.output import warn
+from artemis.api.cli.wrapper.flags import LeftoverPolicy
 from artemis.api.cli.wrapper.guard import GuardedProgram, is_daemon, names
-from artemis.api.cli.wrapper.programs import LeftoverPolicy
 from artemis.api.cli.wrapper.watchdog import Process
 from artemis.client.runtime import clock
 

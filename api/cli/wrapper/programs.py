@@ -8,9 +8,6 @@ import os
 import signal
 import subprocess
 from collections.abc import Sequence
-from typing import Literal, get_args
-
-import click
 
 from artemis.api.cli.options import options
 from artemis.api.cli.output import CommandError
@@ -21,14 +18,6 @@ from artemis.errors import ArtemisError, Unavailable
 
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
 """The exit codes that shells use."""
-
-LeftoverPolicy = Literal["stop", "wait", "leave"]
-LEFTOVER_POLICIES = click.Choice(get_args(LeftoverPolicy))
-SAME_JOB = click.option(
-    "--same-job",
-    is_flag=True,
-    help="Let COMMAND inherit the caller's process group and all ignored signals, as if the caller had started it.",
-)
 
 
 def start(command: Sequence[str], signals: SignalRelay) -> subprocess.Popen[bytes]:
