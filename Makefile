@@ -31,16 +31,19 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run run-regions demo example screenshots docs test-docs test test-slow test-tools test-rest test-interpreter test-repeats upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
+.PHONY: help links pyright-stubs .venv run run-regions demo example screenshots docs test-docs test test-slow test-tools test-rest test-interpreter test-repeats upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 .venv: $(INSTALLED)  ## the virtual environment, rebuilt when pyproject.toml or requirements/ change
 
+links:  ## restore the symbolic links in artemis/, if the checkout has none
+	@$(PYTHON) tools/links.py
+
 # If the environment is activated, PYTHON would be its own interpreter, which the rebuild deletes.
 $(RUNTIME) $(INSTALLED): export PATH := $(subst $(abspath $(BIN)):,,$(PATH))
-$(RUNTIME): pyproject.toml requirements/run.txt
+$(RUNTIME): pyproject.toml requirements/run.txt | links
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "artemis needs Python 3.11 or later: " + sys.version)'
 	$(PYTHON) -m venv --clear $$($(PYTHON) -c 'import pip' 2>/dev/null && echo --without-pip) $(VENV)
 	$(PIP) --python $(BIN)/python install --quiet --disable-pip-version-check "$$(grep -o '^uv==[^ ]*' requirements/dev.txt)"
@@ -48,7 +51,10 @@ $(RUNTIME): pyproject.toml requirements/run.txt
 	@$(BIN)/artemis-node --version >/dev/null  # compiles it once, and not three nodes at a time
 	@touch $@
 
-$(INSTALLED): $(RUNTIME) requirements/dev.txt
+pyright-stubs: $(RUNTIME)
+	@$(BIN)/python -m tools.pyright_stubs
+
+$(INSTALLED): $(RUNTIME) requirements/dev.txt | pyright-stubs
 	@$(INSTALL) --requirement requirements/dev.txt
 	@touch $@
 
