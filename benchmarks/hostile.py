@@ -1,8 +1,8 @@
 """``python -m benchmarks hostile``: search for the request that costs a node most, for each endpoint.
 
 A node alone in its cluster measures its own work (``metered_node``). First it gets writes that amplify reads
-(``hostile_amplifiers``), every route is read once, and small writes change all of it. Then
- a new node gets 100,000 instances. The search starts from
+(``hostile_amplifiers``), every route is read once, and small writes change all of it. Another node gets the largest
+valid registrations. Then a third gets 100,000 instances. The search starts from
 an ordinary request for each route (``hostile_routes``), draws others from a grammar (``hostile_grammar``), keeps those
 that cost most time or memory, and changes them. ``--load`` is ``hostile_load``.
 """
@@ -23,16 +23,25 @@ import click
 import msgspec
 
 from benchmarks import hostile_load
-from benchmarks.hostile_amplifiers import NAME, Write, amplifying_writes, fan_out_writes
+from benchmarks.hostile_amplifiers import NAME, Write, amplifying_writes, bulk_writes, fan_out_writes
 from benchmarks.hostile_grammar import Grammar, Hostile, body_of, from_example, head_of, target_of
 from benchmarks.hostile_routes import NEW_SESSION, Example, Target, example_for, position_of
-from benchmarks.metered_node import ALLOCATED, ENVIRONMENT, LONGEST, SETTLE_S, SLOWEST_ENTRY, VARIABLE, WORK, Meter
+from benchmarks.metered_node import (
+    ALLOCATED,
+    ENVIRONMENT,
+    LONGEST,
+    LONGEST_WITH_ENTRIES,
+    SETTLE_S,
+    VARIABLE,
+    WORK,
+    Meter,
+)
 from benchmarks.registry_load import HOUR_MS
 from benchmarks.report import as_text, machine
 from benchmarks.scale_load import batches, items, write_all
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import HOST, Cluster, ClusterError
+from jepsen_lite.cluster import HOST, Cluster, ClusterError, free_ports
 from jepsen_lite.registry import REGISTER, instance
 
 INSTANCES = 50_000
@@ -41,8 +50,8 @@ TURN_MS_MAX = 50.0
 """No read may hold the event loop for longer."""
 WRITE_TURN_MS_MAX = 150.0
 """No write may, apart from applying its entry. Its body is decoded in one step."""
-ENTRY_MS_MAX = 1_000.0
-"""No entry may take longer to apply. The members allow each other that time, so it causes no election."""
+PAUSE_MS_MAX = 1_000.0
+"""No event-loop iteration may take longer with its log entries. Members allow each other that without an election."""
 PEAK_BYTES_MAX = 128 * 1024 * 1024
 """No request may take more memory: it is one client's share of ``held_bytes_max``."""
 READ_S = 3.0
@@ -70,8 +79,8 @@ class Cost(NamedTuple):
     work_ms: float
     turn_ms: float
     """Of the longest turn of the event loop."""
-    entry_ms: float
-    """Of the slowest log entry, which ``turn_ms`` leaves out."""
+    pause_ms: float
+    """Of the longest event-loop iteration including its log entries, which ``turn_ms`` leaves out."""
     peak_bytes: int
     """By how much the resident memory rose."""
     kept_bytes: int
@@ -90,7 +99,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     tried: int
     work_ms: float
     turn_ms: float
-    entry_ms: float
+    pause_ms: float
     peak_bytes: int
     sent_bytes: int
     answer: str
@@ -109,7 +118,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
         if self.failing is not None:
             return False
         turn_ms_max = WRITE_TURN_MS_MAX if self.writes else TURN_MS_MAX
-        return self.turn_ms <= turn_ms_max and self.entry_ms <= ENTRY_MS_MAX and self.peak_bytes <= PEAK_BYTES_MAX
+        return self.turn_ms <= turn_ms_max and self.pause_ms <= PAUSE_MS_MAX and self.peak_bytes <= PEAK_BYTES_MAX
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
@@ -146,21 +155,24 @@ def search(seconds: float, seed: int, only: str = "") -> Findings:
         about, rng = machine(directory, "one node and one client"), random.Random(seed)
         with _metered(directory / "amplified") as (_, probe):
             rows = _amplified(probe, _targets(probe, only), rng)
+        rows += measure_bulk_writes(directory / "bulk", only, rng)
         with _metered(directory / "large") as (cluster, probe):
             _fill(cluster)
             probe.meter.settled()
             rows += _search(probe, _targets(probe, only), seconds, rng)
-    rows.sort(key=lambda row: (row.is_within_bounds, -row.turn_ms))
+    rows.sort(key=lambda row: (row.is_within_bounds, -row.pause_ms))
     return Findings(machine=about, seconds=seconds, seed=seed, rows=rows)
 
 
 @contextlib.contextmanager
-def _metered(directory: Path) -> Iterator[tuple[Cluster, Probe]]:
+def _metered(directory: Path, *flags: str) -> Iterator[tuple[Cluster, Probe]]:
     directory.mkdir()
     meter = Meter(directory / "meter")
     command = [sys.executable, "-m", "benchmarks.metered_node"]
     environment = ENVIRONMENT | {VARIABLE: str(directory / "meter")}
-    with Cluster(directory, size=1, command=command, arguments=ARGUMENTS, environment=environment) as cluster:
+    with Cluster(
+        directory, size=1, command=command, arguments=(*ARGUMENTS, *flags), environment=environment
+    ) as cluster:
         token = (cluster.data_dir("n1") / "admin-token").read_text().strip()
         yield cluster, Probe(meter, cluster.addresses["n1"].http_port, cluster.nodes["n1"].pid, token)
 
@@ -187,6 +199,22 @@ def _amplified(probe: Probe, targets: Sequence[Target], rng: random.Random) -> l
         hunt = _Hunt(Target(write.path, write.method, write.path, [write.path], writes=True), probe, rng, NAME)
         hunt.attempt(_as_request(write))
         rows.append(hunt.row(repeats=0))  # a repetition would change nothing
+    return rows
+
+
+def measure_bulk_writes(directory: Path, only: str, rng: random.Random) -> list[Row]:
+    """Measure the largest valid writes. They get their own node, because its probes would disturb other figures."""
+    (port,) = free_ports(1)
+    writes = list(bulk_writes(port))
+    if not any(only in write.path for _, write in writes):
+        return []
+    rows = []
+    with _metered(directory, f"--check-networks={HOST}", "--request-timeout-ms=30000") as (_, probe):
+        for name, write in writes:
+            target = Target(name, write.method, f"{write.path} ({name})", [write.path], writes=True)
+            hunt = _Hunt(target, probe, rng, NAME)
+            hunt.attempt(_as_request(write), answer_s=SETTLE_S)
+            rows.append(hunt.row(repeats=0))
     return rows
 
 
@@ -219,8 +247,8 @@ def _turn(tried: _Tried) -> float:
     return tried[0].turn_ms
 
 
-def _entry(tried: _Tried) -> float:
-    return tried[0].entry_ms
+def _pause(tried: _Tried) -> float:
+    return tried[0].pause_ms
 
 
 def _peak(tried: _Tried) -> float:
@@ -268,16 +296,16 @@ class _Hunt:
             )
         self.attempt(request)
 
-    def attempt(self, request: Hostile) -> None:
+    def attempt(self, request: Hostile, answer_s: float = ANSWER_S) -> None:
         """Measure ``request``, and keep it if it is among the worst."""
         self._tried += 1
-        cost = self._probe.cost(self._target.method, request)
+        cost = self._probe.cost(self._target.method, request, answer_s)
         if cost.answer == "500":
             self._failing = request
         known = [*self._best, (cost, request)]
         worst = [
             found
-            for measure in (_turn, _entry, _work, _peak, _memory)
+            for measure in (_turn, _pause, _work, _peak, _memory)
             for found in sorted(known, key=measure, reverse=True)[:KEPT]
         ]
         self._best = list({id(found): found for found in worst}.values())
@@ -301,7 +329,7 @@ class _Hunt:
             name=self._target.route.replace("$", self._name),
             method=method,
             writes=self._target.writes,
-            entry_ms=max(map(_entry, self._best)),
+            pause_ms=max(map(_pause, self._best)),
             peak_bytes=int(max(map(_peak, self._best))),
             tried=self._tried,
             work_ms=slow.work_ms,
@@ -338,22 +366,22 @@ class Probe:
             raise BenchmarkError(f"{request.path}: {head[9:12].decode()} {body[:300]!r}")
         return body
 
-    def cost(self, method: str, request: Hostile) -> Cost:
+    def cost(self, method: str, request: Hostile, answer_s: float = ANSWER_S) -> Cost:
         """Send ``request`` on a connection of its own, and wait until the node has nothing to do."""
         self._sent += 1
         salt = f"u{self._sent}"
         data = _websocket(request, salt) if method == "WS" else _http(method, request, salt, self._token, self._session)
         numbers = self.meter.numbers
-        numbers[LONGEST] = numbers[SLOWEST_ENTRY] = 0.0
+        numbers[LONGEST] = numbers[LONGEST_WITH_ENTRIES] = 0.0
         (self._process / "clear_refs").write_text("5")  # resets the peak of the resident memory; see proc(5)
         resident_bytes = self._peak_bytes()
         work_s, allocated = numbers[WORK], numbers[ALLOCATED]
-        answer = self._exchange(data)
+        answer = self._exchange(data, answer_s)
         self.meter.settled()
         return Cost(
             work_ms=1000 * (numbers[WORK] - work_s),
             turn_ms=1000 * numbers[LONGEST],
-            entry_ms=1000 * numbers[SLOWEST_ENTRY],
+            pause_ms=1000 * numbers[LONGEST_WITH_ENTRIES],
             peak_bytes=self._peak_bytes() - resident_bytes,
             kept_bytes=int(numbers[ALLOCATED] - allocated),
             sent_bytes=len(data),
@@ -363,10 +391,10 @@ class Probe:
     def _peak_bytes(self) -> int:
         return 1024 * int((self._process / "status").read_text().partition("VmHWM:")[2].split()[0])
 
-    def _exchange(self, data: bytes) -> str:
+    def _exchange(self, data: bytes, answer_s: float) -> str:
         """The status of the answer, which is read to its end or for ``READ_S``."""
         head, deadline = b"", time.monotonic() + READ_S
-        with socket.create_connection((HOST, self._port), timeout=ANSWER_S) as connection:
+        with socket.create_connection((HOST, self._port), timeout=answer_s) as connection:
             with contextlib.suppress(OSError):  # cut, or no answer in time
                 connection.sendall(data)
                 head = connection.recv(65_536)
@@ -421,18 +449,18 @@ CLOSE = _frame(0x88, b"")
 
 
 def shown(findings: Findings) -> str:
-    """The findings as a table: those beyond a bound, and then by their longest turn."""
+    """The findings as a table: those beyond a bound, and then by their longest pause."""
     lines = [
         findings.machine,
         f"{findings.seconds:g} s, seed {findings.seed}; CPU time of the event loop's thread; ! is beyond a bound",
         "",
-        f"  {'route':<60}{'tried':>6}{'turn ms':>9}{'once':>7}{'entry ms':>9}{'work ms':>9}{'sent kB':>9}{'status':>7}"
+        f"  {'route':<60}{'tried':>6}{'turn ms':>9}{'once':>7}{'pause ms':>9}{'work ms':>9}{'sent kB':>9}{'status':>7}"
         f"{'peak MB':>9}{'kept kB':>9}  request",
     ]
     for row in findings.rows:
         lines.append(
             f"{' ' if row.is_within_bounds else '!'} {row.method + ' ' + row.name:<60}{row.tried:>6}{row.turn_ms:>9.1f}"
-            f"{row.once_ms:>7.1f}{row.entry_ms:>9.1f}{row.work_ms:>9.1f}{row.sent_bytes / 1000:>9.1f}{row.answer:>7}"
+            f"{row.once_ms:>7.1f}{row.pause_ms:>9.1f}{row.work_ms:>9.1f}{row.sent_bytes / 1000:>9.1f}{row.answer:>7}"
             f"{row.peak_bytes / 1e6:>9.1f}{row.kept_bytes / 1000:>9.1f}  {row.request[:400]}"
         )
         if row.tried > 1 and row.kept_bytes > KEPT_BYTES_SHOWN:

@@ -1,14 +1,17 @@
-"""Small writes that cause much work, for ``benchmarks hostile``. All are about the service, node and key ``NAME``."""
+"""Writes that cause much work, for ``benchmarks hostile``. Most are about the service, node and key ``NAME``."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from artemis.health.definitions import INSTANCE_CHECKS_MAX
 from benchmarks.hostile_routes import SESSION
 
 NAME = "amplified"
 HOUR_MS = 3_600_000
+BULK_INSTANCES = 4_600
+"""With four checks each, they nearly fill the 1 MiB that one write may take in the log."""
 
 
 class Write(NamedTuple):
@@ -84,3 +87,24 @@ def fan_out_writes() -> Iterator[Write]:
     yield Write("PUT", "/v1/catalog/deregister", {"Node": NAME})
     yield Write("POST", "/api/sessions/close", {"id": SESSION})
     yield Write("POST", "/api/keys/delete", {"prefix": NAME})
+
+
+def bulk_writes(port: int) -> Iterator[tuple[str, Write]]:
+    """Named writes of as many instances and checks as one request may have. ``port`` is the local port to probe.
+
+    Random changes do not find these: nearly all make a request invalid, and the cost depends on the previous write.
+    """
+    keys = [{"region_id": "lab", "service_id": f"s{number}", "instance_id": "i"} for number in range(BULK_INSTANCES)]
+    for kind in ("ttl", "tcp", "http"):
+        for version, action in enumerate(("register", "replace")):
+            items = []
+            for number, key in enumerate(keys):
+                # Each instance has its own service and its own definitions, so that the node can share no work.
+                period_ms = HOUR_MS - 2 * number - version
+                check = {"type": kind, "ttl_ms" if kind == "ttl" else "interval_ms": period_ms}
+                if kind == "http":
+                    check["url"] = "/"
+                checks = [check | {"name": f"{version}{each}"} for each in range(INSTANCE_CHECKS_MAX)]
+                items.append(key | {"ip": "127.0.0.1", "port": port, "checks": checks})
+            yield f"{action} {kind} checks", Write("POST", "/api/registry/register", {"instances": items})
+        yield f"remove {kind} checks", Write("POST", "/api/registry/unregister", {"instance_keys": keys})

@@ -36,15 +36,15 @@ SETTLE_S = 120.0
 QUIET_S = 0.002
 """Work between two questions when nothing else is done."""
 
-WORK, LONGEST, ASKED, TOLD, ALLOCATED, SLOWEST_ENTRY, LONGEST_WITH_ENTRIES = range(7)
-_SIZE = 8 * 7
+WORK, LONGEST, ASKED, TOLD, ALLOCATED, LONGEST_WITH_ENTRIES = range(6)
+_SIZE = 8 * 6
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 class Meter:
-    """The numbers of a node: seconds of work, the longest turn, the slowest log entry, and allocated bytes."""
+    """The numbers of a node: seconds of work, the longest turn without and with log entries, and allocated bytes."""
 
     def __init__(self, path: Path) -> None:
         if not path.exists():
@@ -102,7 +102,6 @@ class _Selector(selectors.DefaultSelector):
             self._began += seconds
             self._applying_s += seconds
             self._numbers[WORK] += seconds
-            self._numbers[SLOWEST_ENTRY] = max(self._numbers[SLOWEST_ENTRY], seconds)
 
         return timed
 

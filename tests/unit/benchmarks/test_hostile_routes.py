@@ -5,9 +5,10 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from artemis.api.config.settings import HttpSettings
+from artemis.api.config.addresses import IpNetwork
+from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.api.http.routing import walk
-from benchmarks.hostile_amplifiers import amplifying_writes, fan_out_writes
+from benchmarks.hostile_amplifiers import amplifying_writes, bulk_writes, fan_out_writes
 from benchmarks.hostile_grammar import body_of, from_example, target_of
 from benchmarks.hostile_routes import (
     EXAMPLES,
@@ -24,8 +25,8 @@ from tests.support.loopback import LoopbackCluster
 HEADERS = {"x-artemis-replication": "1", **ADMIN}
 
 
-def new_api():
-    return Api(LoopbackCluster("n1")["n1"], HttpSettings(consul=True, rate_limiting=False, region_id="lab"))
+def new_api(**settings):
+    return Api(LoopbackCluster("n1")["n1"], HttpSettings(consul=True, rate_limiting=False, region_id="lab", **settings))
 
 
 def new_session(api):
@@ -73,3 +74,15 @@ def test_the_node_accepts_the_amplifying_writes():
         content = orjson.dumps(write.body).replace(SESSION.encode(), session.encode())
         response = api.send(write.method, write.path, content=content, headers=HEADERS)
         assert is_accepted(response), (write.path, response.text[:300])
+
+
+@pytest.mark.tools
+def test_the_node_accepts_the_bulk_writes_but_none_that_is_a_tenth_larger():
+    api = new_api(checks=CheckSettings(networks=(IpNetwork("127.0.0.0/8"),)), request_timeout_ms=30_000)
+    for name, write in bulk_writes(port=20_000):
+        response = api.send(write.method, write.path, body=write.body, headers=HEADERS)
+        assert is_accepted(response), (name, response.text[:300])
+        if name.startswith("replace"):
+            items = write.body["instances"]
+            larger = items + [item | {"instance_id": "j"} for item in items[:400]]
+            assert "bytes in the log" in api.send("POST", write.path, body={"instances": larger}, headers=HEADERS).text
