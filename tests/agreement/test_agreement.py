@@ -124,6 +124,7 @@ def test_protection_holds_a_new_lease_after_its_first_heartbeat():
         assert [row.state for row in scenario.rules["us"].own("orders")] == ["held", "held"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["permanent", "consul-agent"])
 def test_protection_holds_no_check_that_expires_on_a_failing_node(kind):
     with Scenario(observed=["us"], only=["java_lookup", "held_marks"]) as scenario:

@@ -107,6 +107,7 @@ def test_a_name_that_is_not_utf_8_is_refused(artemis, arguments):
     assert (code, "valid Unicode" in error) == (2, True)
 
 
+@pytest.mark.slow
 def test_a_revoked_lock_stops_the_program(start, artemis, client, service, tmp_path):
     wrapper = start("lock", service, "--", "sh", "-c", 'sleep 300 & echo $! > "$0"; wait', tmp_path / "pid")
     grandchild = pid_in(tmp_path / "pid")
@@ -142,6 +143,7 @@ def test_run_moves_the_program_with_the_primary(start, artemis, client, service,
     until(lambda: view.primary is not None and view.primary.instance_id == "a")
 
 
+@pytest.mark.slow
 def test_a_program_without_a_port_runs_once_also_on_one_machine(start, artemis, client, service, tmp_path):
     def candidate(name):
         return start("run", service, "--primary", "--", "sh", "-c", 'echo $$ > "$0"; exec sleep 300', tmp_path / name)

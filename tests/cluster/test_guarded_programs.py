@@ -203,6 +203,7 @@ def test_a_chain_of_short_lived_processes_is_ended_on_a_machine_with_many_proces
 # Processes that the program leaves behind
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["lock", pytest.param("run", marks=slow)])
 def test_output_through_a_process_substitution_is_whole_before_the_lock_is_free(
     start, client, service, tmp_path, command
@@ -290,7 +291,7 @@ def test_a_daemon_does_not_end_the_wait_for_a_chain_of_short_lived_processes(sta
     assert (tmp_path / "log").read_text() == "0\n"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "policy", "survivors"),
     [
@@ -331,7 +332,7 @@ def test_a_primary_hands_over_in_a_fixed_time_whatever_it_leaves_behind(start, c
     assert (is_running(worker), wrapper.wait(60)) == (False, 0)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["finish", "revoke"])
 def test_a_primary_is_unlisted_and_keeps_its_lock_while_leftovers_finish(start, client, service, tmp_path, end):
     def listed():

@@ -132,6 +132,7 @@ def random_history(rng, log_format):
     return node, Caller(Api(node).app)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("seed", "log_format"), [(1, 9), (2, 9), (3, 8)])
 @pytest.mark.parametrize("collapse", ["true", "false"])
 def test_pages_and_filters_agree_with_the_whole_history(seed, log_format, collapse, monkeypatch):
@@ -171,6 +172,7 @@ def test_removals_keep_their_place_when_they_leave_the_change_log():
     assert events == [(each.instance_id, "bob") for each in reversed(gone)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1_100, pytest.param(20_000, marks=pytest.mark.slow)])
 def test_the_console_finds_a_drain_after_many_registrations(count):
     console = Console()

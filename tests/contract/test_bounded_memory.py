@@ -8,6 +8,7 @@ import gzip
 
 import httpx
 import orjson
+import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.dns import responder
@@ -85,6 +86,7 @@ def test_eureka_does_not_find_an_instance_of_a_large_service_that_it_cannot_show
         assert [api.get(path + name).status_code for name in ("i0", "portless", "none")] == [200, 404, 404]
 
 
+@pytest.mark.slow
 def test_the_rows_behind_a_rules_shares_count_towards_held_bytes_max():
     node = large_service(1_000)
     rule = {"service_id": "web", "rule": "r", "groups": [{"group_id": "g", "weight": 1}], "reason": "r", "by": "me"}

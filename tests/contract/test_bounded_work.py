@@ -96,6 +96,7 @@ def test_a_costly_filter_stops_at_the_request_timeout(searches):
     assert len(searches) < 64
 
 
+@pytest.mark.slow
 def test_a_match_that_could_take_seconds_is_refused(searches):
     expression = quote('Service.Meta.pad matches "(a?){1000}(b?){900}c"')
     response = Api(padded_node(), CONSUL).get(f"/v1/health/service/web?filter={expression}")
@@ -103,6 +104,7 @@ def test_a_match_that_could_take_seconds_is_refused(searches):
     assert "too complex for a value of 60000 bytes" in response.text
 
 
+@pytest.mark.slow
 def test_a_costly_filter_delays_no_other_and_ends_when_its_client_leaves(searches, monkeypatch):
     monkeypatch.setattr(work, "HALF_CLOSED_S", 0.05)
     node = padded_node()
@@ -203,6 +205,7 @@ def test_a_streamed_response_equals_a_collected_one(path, monkeypatch):
     story()
 
 
+@pytest.mark.slow
 def test_streams_count_towards_held_bytes_max_and_unread_ones_make_room():
     node, settings = node_with_metadata(500), HttpSettings(consul=True, held_bytes_max=8 * MB, rate_limiting=False)
 

@@ -116,6 +116,7 @@ def omissions(linked, query=""):
     return [each["text"] for each in reasons if each["code"] == "omitted"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("address", "views", "explanation"),
     [

@@ -73,6 +73,7 @@ def test_the_sick_instances_of_a_service_are_found_among_many() -> None:
     assert "No instance matches the filters." in console.get(link).text
 
 
+@pytest.mark.slow
 def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyPatch) -> None:
     console = Console()
     for name in "abc":
@@ -124,6 +125,7 @@ def test_each_page_names_the_command_and_the_json_that_say_the_same(name: str) -
     assert_command_exists(page)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "page",
     [
@@ -143,7 +145,7 @@ def test_the_commands_of_filtered_lists_and_actions_exist(page: str) -> None:
     assert_command_exists(Console().get(page))
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["--server=http://127.0.0.1:9", "-q", "a'b $(c)"])
 @pytest.mark.parametrize("page", ["history", "why", "checks", "traffic", "listeners", "unregister", "pull-out"])
 def test_an_id_stays_an_argument_of_the_command(page: str, name: str) -> None:
@@ -359,6 +361,7 @@ def test_all_who_look_at_a_page_share_it(monkeypatch: pytest.MonkeyPatch) -> Non
     assert rendered == ["services"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("reader", "status"),
     [
@@ -462,6 +465,7 @@ def test_no_link_leaves_the_path_prefix_of_a_proxy(page: str) -> None:
         assert name in (*PAGES, *ACTIONS, "log-in", "log-out", page) or name.startswith(("static/", "api/")), url
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("given", ["https://evil.test/", "javascript:alert(1)", "\\\\evil.test", "../api/tokens", ""])
 def test_logging_in_never_redirects_out_of_the_console(given: str) -> None:
     console = Console(access=AccessSettings(mode="enforce"))

@@ -69,6 +69,7 @@ def test_a_canary_is_set_raised_rolled_back_and_deleted(console):
     assert (shares(console), looked_up(console)) == ({}, ["a", "b", "c"])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("percent", ["101", "-1", "nan", "ten"])
 def test_a_wrong_share_is_named_and_changes_nothing(console, percent):
     page = preview(console, percent)

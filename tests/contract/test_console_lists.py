@@ -39,6 +39,7 @@ def test_each_state_has_its_own_mark(shop):
     assert shop.get("services").column("Problems and pull-outs") == ["", "1 down 1 failing 1 pulled out"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("query", "instances", "services"),
     [
@@ -77,6 +78,7 @@ def test_a_wrong_filter_is_named_and_stays_text(shop):
     assert [attributes.get("value") for _, attributes in page.found].count(HOSTILE) == 6
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("sort", "order"),
     [

@@ -158,6 +158,7 @@ def test_protection_holds_nodes_that_fall_silent_together(a, cluster):
     assert 10 < len(addresses(a.api)) < 20
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("log_format", [6, 7])
 @pytest.mark.parametrize(
     ("path", "node"), [("health/service/db", "ext"), ("catalog/node/ext", "ext"), ("catalog/nodes", "empty")]
@@ -223,6 +224,7 @@ SHOP_WRITES = {
 }
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("billing_first", [True, False])
 @pytest.mark.parametrize("billing", BILLING)
 @pytest.mark.parametrize("write", SHOP_WRITES)
@@ -322,6 +324,7 @@ def test_a_check_from_format_6_keeps_its_scope_when_a_token_updates_it():
 SHOP_DISK = {"Node": A, "CheckID": "disk", "ServiceID": "shop"}
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("is_updated", [False, True])
 @pytest.mark.parametrize(
     ("path", "body", "status"),
@@ -445,6 +448,7 @@ def changes_per_entry(cluster):
     return counts
 
 
+@pytest.mark.slow
 def test_a_large_node_is_removed_by_one_command_over_several_entries(a, cluster):
     commit(
         cluster, Register(tuple(Registration(instance("web", str(n), machine_name="big"), 9_000) for n in range(5_000)))
@@ -470,6 +474,7 @@ def test_a_removal_that_is_not_finished_is_not_reported_as_not_applied(a, cluste
     assert [each["instance_id"] for each in listed(a.api)] == ["599"]
 
 
+@pytest.mark.slow
 def test_a_node_is_stored_once_and_its_address_reaches_its_services_in_bounded_steps(a, cluster):
     node = {"Node": "ext", "Address": C, "NodeMeta": {f"k{number}": "v" * 500 for number in range(60)}}
 
@@ -499,6 +504,7 @@ def restored(cluster):
     return new
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("source", ["log", "snapshot", "backup"])
 def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source):
     cluster, host = populated(log_format=6)

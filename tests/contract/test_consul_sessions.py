@@ -122,6 +122,7 @@ def written_check(status, service_id=""):
     return "catalog/register", {"Node": HOST, "Address": HOST, "Check": check}
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("check", "event", "survives"),
     [

@@ -71,7 +71,7 @@ def failing(node, number):
     return attempts
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("log_format", [6, 7])
 @pytest.mark.parametrize("name", WRITES)
 def test_the_reported_outcome_is_true_whichever_proposal_fails(name, log_format):
@@ -93,6 +93,7 @@ def test_the_reported_outcome_is_true_whichever_proposal_fails(name, log_format)
             assert view_of(host) == after
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", WRITES)
 def test_a_retry_at_another_member_gets_the_first_result_and_writes_nothing(name):
     cluster, host = populated()
@@ -179,6 +180,7 @@ def test_the_audit_line_of_a_removed_node_counts_its_instances_and_names_some(tm
 # The state decides whose service a call reaches
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("path", ["service/deregister/web-1", "check/fail/service:web-1"])
 @pytest.mark.parametrize("first", [A, B])
 @pytest.mark.parametrize("departures_max", [4, 20_000])
@@ -254,6 +256,7 @@ def test_a_new_service_gets_the_address_that_its_node_has_when_it_is_stored():
 # Services from version 0.2.0
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("log_format", [6, 7])
 @pytest.mark.parametrize("percent", [35, 100])
 def test_no_report_fails_for_the_quota(log_format, percent):
@@ -294,6 +297,7 @@ IN_VERSION_0_2 = {
 }
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", WRITES)
 def test_in_format_5_a_write_works_as_in_version_0_2_or_is_refused_whole(name):
     cluster = LoopbackCluster(log_format=5)

@@ -48,6 +48,7 @@ def test_a_long_poll_is_compacted(clusters) -> None:
     assert (response.json().get("compacted"), response.json()["revision"]) == (True, second.revision)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("consistency", ["linearizable", "session"])
 @pytest.mark.parametrize("path", ["/api/discovery/services-delta.json", "/api/discovery/services-delta"])
 def test_a_delta_is_compacted(clusters, path: str, consistency: str) -> None:

@@ -88,6 +88,7 @@ def test_the_audit_line_of_every_write_names_its_subject_and_no_secret(node):
             assert not re.search("AA==|artemis_|s{20}", str(line)), write
 
 
+@pytest.mark.slow
 def test_a_write_with_an_unknown_outcome_is_audited_as_such_with_its_subject(node):
     node.member.propose = node.member.change_members = AsyncMock(side_effect=Unavailable("no quorum", definite=False))
     for write in (*WRITES, CHANGE_MEMBERS):
@@ -98,6 +99,7 @@ def test_a_write_with_an_unknown_outcome_is_audited_as_such_with_its_subject(nod
             assert re.search(subject_of(write), node.subject_in(line, write)), (write, line)
 
 
+@pytest.mark.slow
 def test_a_write_without_a_leader_is_audited_with_what_is_known_of_its_subject(node):
     node.cluster.leader_id = None
     for write in (*WRITES, CHANGE_MEMBERS):

@@ -276,6 +276,7 @@ def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_a_new_process_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         node = LoopbackCluster()["n1"]

@@ -134,6 +134,7 @@ def test_if_match_and_if_none_match_say_it_for_one_instance() -> None:
     assert "etag" not in absent.headers
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("headers", "named"),
     [

@@ -419,6 +419,7 @@ def test_any_host_deregisters_an_instance_of_an_earlier_release(api, a):
 # Refusals and tokens
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
@@ -466,6 +467,7 @@ def test_empty_fields_of_later_versions_are_accepted(a):
     assert a.get("agent/service/web-1")["Locality"] == {"Region": "", "Zone": "z"}
 
 
+@pytest.mark.slow
 def test_a_token_in_the_query_counts_only_for_consul_and_is_not_logged(caplog):
     site = Site(http=HttpSettings(consul=True))
     secret = site.token("register", "web")

@@ -230,6 +230,7 @@ def test_a_request_id_makes_a_retry_return_the_first_result(api):
     assert "a different request" in sent("POST", ORDERS, "a", {"instance": INSTANCE | {"ipAddr": "10.0.0.1"}}).text
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("method", "path"),
     [

@@ -80,6 +80,7 @@ def clock(monkeypatch):
     return now
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "path",
     [

@@ -239,6 +239,7 @@ def test_a_bad_option_of_a_read_is_told(name: str, value: str, allowed: str) -> 
     assert cluster["n1"].barriers == 0
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("path", [REGISTER, HEARTBEAT, UNREGISTER])
 @pytest.mark.parametrize(
     ("name", "value"),

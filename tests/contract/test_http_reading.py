@@ -75,6 +75,7 @@ def test_a_long_number_is_no_port_and_a_deep_body_is_refused() -> None:
     assert (answer.status_code, answer.json()["message"]) == (400, "body: not valid JSON: nested too deeply")
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("sent", "stored"),
     [

@@ -54,6 +54,7 @@ def test_of_two_copies_in_one_request_the_last_wins() -> None:
     assert found(api) == [camel_instance(instanceId="I1", port=2)]
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(
     ("changed", "text"),
@@ -222,6 +223,7 @@ def _late(cluster: LoopbackCluster) -> None:
     cluster.order_delay_ms = 10_000
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(
     ("trouble", "outcome"),

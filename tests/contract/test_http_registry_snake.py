@@ -29,6 +29,7 @@ def found(api: Api, service_id: str = "test-service") -> list[dict[str, Any]] | 
     return instances
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("suffix", ["", ".json"])
 def test_the_steps_of_the_earlier_cluster_script(suffix: str) -> None:
     cluster = LoopbackCluster("n1", "n2", "n3")
@@ -87,6 +88,7 @@ def test_instances_are_accepted_in_place_of_keys_and_failures_are_bare_instances
     assert found(api) is None
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("changed", "message"),
     [

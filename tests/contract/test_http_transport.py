@@ -49,6 +49,7 @@ def test_compressed_bodies_are_inflated(encoding: str, content: bytes) -> None:
     assert cluster["n1"].registry.instance_count == 1
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress, raw_deflate])
 @pytest.mark.parametrize("beyond", [-1, 0, 1])
 def test_a_large_body_is_inflated_in_parts(pack: Callable[[bytes], bytes], beyond: int) -> None:
@@ -141,6 +142,7 @@ def test_the_largest_body_allowed_is_accepted() -> None:
         assert smaller.status == 413
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("encoding", ["gzip", "deflate"])
 def test_a_small_body_that_inflates_beyond_the_bound_is_refused(encoding: str) -> None:
     bomb = b" " * 50_000_000
@@ -220,6 +222,7 @@ def test_accept_that_includes_json_is_served(accept: str) -> None:
     assert answer.status_code == 200
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("content", "message"),
     [
@@ -277,6 +280,7 @@ def test_a_malformed_write_names_the_field_and_what_is_allowed_and_changes_nothi
     assert cluster["n1"].proposed == []
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("path", "body", "message"),
     [

@@ -77,6 +77,7 @@ INVALID = [
 ]
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(("reason", "make"), INVALID)
 def test_an_invalid_jwt_gets_its_reason_and_appears_nowhere(shared, caplog, reason, make):
     caplog.set_level(logging.DEBUG, "artemis")
@@ -179,6 +180,7 @@ def test_issuers_with_one_url_keep_their_tokens_and_sessions_apart(site):
     assert [site.call(each, "sessions/renew", session).status_code for each in callers] == [200, 403, 403, 403]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("change", "status"),
     [
@@ -253,6 +255,7 @@ def allowed(site, secret):
     return found | ({"permanent"} if site.registers(secret, "a", "fixed", permanent=True) else set())
 
 
+@pytest.mark.slow
 @given(GRANTS, GRANTS)
 @example(
     {"right": "register", "services": ["a"], "locks": ["job", "primary/"]}, {"right": "operate", "services": ["b"]}

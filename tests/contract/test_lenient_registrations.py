@@ -40,6 +40,7 @@ def warnings_of(response):
     return " ".join(response.headers.get_list("warning"))
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("fields", "warning"),
     [
@@ -117,6 +118,7 @@ def test_later_consul_calls_tolerate_what_they_did(api, host):
     assert "WriteRequest: has no effect" in warnings_of(asyncio.run(host.sending("PUT", "catalog/register", body)))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("fields", "warning", "shown"),
     [
@@ -180,6 +182,7 @@ def test_a_consul_service_with_a_sidecar_is_registered_without_a_proxy(host, sid
     assert set(host.get("catalog/services")) == {"consul", "plain", "ttl", "http", "catalog", "txn"}
 
 
+@pytest.mark.slow
 def test_a_check_is_found_by_a_long_id_that_was_never_shortened(host):
     check_id = "c" * 255
     host.register(Check=TTL | {"CheckID": check_id})

@@ -101,6 +101,7 @@ def marked(rows):
     }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("register", [native, consul_agent, consul_catalog, eureka])
 def test_only_the_holder_is_the_primary_and_own_tags_return_afterwards(register):
     orders = Orders(register, "blue,primary")

@@ -306,6 +306,7 @@ def test_the_mode_warn_only_logs(caplog):
     assert re.search(r"would refuse.*zqorders", caplog.text)
 
 
+@pytest.mark.slow
 def test_what_teams_share_does_not_name_the_other_service():
     world = World(has_twins=True)
     instance = {"service_id": "zqorders", "instance_id": "a"}

@@ -75,6 +75,7 @@ def test_held_instances_are_held_in_the_importer_and_the_next_region_is_added(wo
     assert us.node.registry.failover.needed_regions("orders", ["eu", "ap"], 1) == ["eu"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("where", ["eu", "us"])
 def test_a_mark_survives_a_pull_out(world, where):
     _, us, _ = dying_region(world)
@@ -87,6 +88,7 @@ def test_a_mark_survives_a_pull_out(world, where):
         assert len(held(us, "orders")) == len(us.ids("orders@eu")) == count
 
 
+@pytest.mark.slow
 def test_an_exporter_without_marks_clears_those_of_the_copy(world):
     _, us, _ = dying_region(world)
     world.until(lambda: len(held(us, "orders")) == 100, seconds=3)
@@ -146,6 +148,7 @@ def test_a_critical_node_fails_its_instances_in_every_region_and_causes_a_failov
         assert (eu.ids("orders"), us.ids("orders@eu")) == (in_eu, in_us)
 
 
+@pytest.mark.slow
 def test_marks_are_limited_to_the_exported_services(world):
     eu, _, _ = dying_region(world)
     secret = world.invitation(eu, world.region("sa"), "billing")["token"]

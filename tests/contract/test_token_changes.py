@@ -104,6 +104,7 @@ def test_concurrent_changes_are_all_kept(site, monkeypatch):
     assert (token["locks"], token["services"]) == (["x"], ["x"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 2)), min_size=1, max_size=5))
 @settings(max_examples=15, deadline=None)
 def test_a_secret_works_until_the_first_overlap_ends_that_began_after_it(shared, rotations):
@@ -237,6 +238,7 @@ def test_during_an_upgrade_only_what_older_members_would_ignore_has_to_wait():
 KEY_NAMES = st.text("ab/", min_size=1, max_size=4)
 
 
+@pytest.mark.slow
 @given(
     st.sets(KEY_NAMES, min_size=1, max_size=12), st.lists(KEY_NAMES, min_size=1, max_size=4), st.sampled_from(["", "/"])
 )

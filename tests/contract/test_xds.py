@@ -160,6 +160,7 @@ async def test_a_name_with_a_port_is_a_service_of_its_own_and_is_reported_if_it_
     assert "'orders:50051', which has no instances; xds:/// targets take no port" in finding.message
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 async def test_an_endpoint_stays_in_its_locality_and_has_the_weight_that_envoy_gets(site, seed):
     rng = random.Random(seed)
@@ -238,6 +239,7 @@ async def test_an_ipv4_mapped_address_is_sent_as_ipv4(site):
     assert await site.stream().follow("orders") == [{"10.0.0.1:80": 2}]
 
 
+@pytest.mark.slow
 async def test_one_connection_carries_the_streams_of_many_targets(site):
     await site.register(instance(1))
     with grpc.insecure_channel(f"127.0.0.1:{site.port}") as channel, contextlib.ExitStack() as stack:
@@ -497,6 +499,7 @@ async def test_responses_are_split_and_an_oversized_one_is_refused(site, monkeyp
     assert await stream.status() == ("RESOURCE_EXHAUSTED", "the response for 'orders' exceeds 1000 bytes")
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_delays_nobody_and_skips_to_the_newest_state(site):
     await site.register(*(instance(number, port=1 + number, ip="10.1.0.1") for number in range(1_000, 2_000)))
     slow, fast = site.stream(**{"grpc.http2.bdp_probe": 0}), site.stream()

@@ -238,7 +238,7 @@ def _quick_retries(monkeypatch):
 
 
 @pytest.mark.ci_sample(8)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("_quick_retries")
 @pytest.mark.parametrize("seed", SEEDS)
 @bridged(MockConsul, MockNewerConsul, MockEureka, MockJava)

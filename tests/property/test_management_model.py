@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -155,6 +156,7 @@ def test_look_ups_and_changes_show_what_is_in_traffic(log: list[Step], restarts_
     assert frozen_bytes(again.registry) == frozen_bytes(replica.registry), "a restart changes nothing"
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(60), deadline=None)
 @given(st.lists(steps, max_size=25))
 @example(STORY[:6])

@@ -145,7 +145,7 @@ def test_a_write_costs_the_same_in_a_small_and_in_a_large_registry(
     assert 0 < 0.99 * executed[0] <= executed[1] <= executed[0], "a small registry may have to create an index bucket"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", EDITS, ids=lambda edit: type(edit).__name__)
 def test_a_management_command_costs_the_same_beside_many_other_services(edit: Edit) -> None:
     command = Manage((edit,), Author())
@@ -171,7 +171,7 @@ def test_a_freeze_of_the_services_copies_no_instance() -> None:
     assert bytecodes(registry.frozen_services) < 100
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_after_a_freeze_copies_its_own_service_only(write: Callable[[Replica], None]) -> None:
     replica = many_services(LARGE)

@@ -87,7 +87,7 @@ def test_the_probe_passes_without_a_quorum_until_the_node_restarts():
 
 
 @pytest.mark.ci_sample(2)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_new_addresses_among_other_faults(seed):
     faults = ("new-address", "new-address", "new-address", "one-way", "kill", "snapshot")

@@ -67,6 +67,7 @@ def start(request):
 # Promise 2: two members must see a failure
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("result", [REFUSED, SILENT], ids=["refused", "silent"])
 def test_one_member_with_a_broken_route_hides_nothing_and_loses_its_checks(start, result):
     scenario = start()
@@ -86,6 +87,7 @@ def test_a_single_voter_needs_no_confirmation(start):
     scenario.expect("failing", ALL, within=QUICK.hidden_within_s)
 
 
+@pytest.mark.slow
 def test_it_takes_the_threshold_at_one_member_and_one_probe_at_another(start):
     timing = QUICK._replace(failures=3, passes=3)
     scenario = start(timing)
@@ -105,6 +107,7 @@ def test_it_takes_the_threshold_at_one_member_and_one_probe_at_another(start):
     scenario.expect_no_revision(1.9)
 
 
+@pytest.mark.slow
 def test_a_check_warns_between_its_two_thresholds(start):
     timing = QUICK._replace(failures=5)
     scenario = start(timing, warning_failures=2)
@@ -185,6 +188,7 @@ def test_a_new_instance_is_listed_within_a_second(start, broken):
     scenario.expect("passing", range(101, 121), within=1)
 
 
+@pytest.mark.slow
 def test_one_member_with_a_broken_route_keeps_nothing_hidden(start):
     scenario = start()
     scenario.routes["n1"] = SILENT
@@ -208,6 +212,7 @@ def test_members_that_disagree_about_a_warning_do_not_flap(start):
 # Promise 5: only transitions reach the log
 
 
+@pytest.mark.slow
 def test_steady_results_cost_one_empty_report_per_member_in_two_seconds(start):
     scenario = start()
     scenario.set_results(ALL[:8], REFUSED)
@@ -239,6 +244,7 @@ def test_only_the_checks_of_a_dead_member_move(start):
 # Promise 6: verdicts are kept
 
 
+@pytest.mark.slow
 def test_registrations_elections_and_restarts_keep_the_verdicts(start):
     scenario = start()
     cluster = scenario.cluster
@@ -288,6 +294,7 @@ def test_an_outage_of_the_whole_network_hides_nothing_when_it_ends(start):
     assert not any(report.results for report in scenario.reports)
 
 
+@pytest.mark.slow
 def test_with_one_prober_of_three_voters_checks_pass_but_never_fail(start):
     scenario = start()
     for member in ("n1", "n2"):
@@ -345,7 +352,7 @@ def test_mass_silence_is_held_without_further_reports_until_an_answer(start):
 
 
 @pytest.mark.ci_sample(3)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_under_random_faults_healthy_instances_stay_listed_and_all_converge(start, seed):
     scenario = start(members=3 + 2 * (seed % 2))

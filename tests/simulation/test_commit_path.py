@@ -98,6 +98,7 @@ def test_events_that_leave_no_work_get_no_step():
     assert follower.count("step") <= WRITES + 3
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("is_renewal", "pause_s", "is_announced"),
     [

@@ -146,6 +146,7 @@ def test_a_waiter_whose_session_has_expired_does_not_get_the_lock(script):
     assert "Session" not in script.entry(node, "lock")
 
 
+@pytest.mark.slow
 def test_a_session_expires_although_elections_are_frequent(script):
     """etcd-io/etcd#9888"""
     began = script.world.now
@@ -160,7 +161,7 @@ def test_a_session_expires_although_elections_are_frequent(script):
     assert script.world.now >= began + LIFETIME_S
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("behavior", ["release", "delete"])
 def test_a_lock_key_and_its_session_may_end_in_either_order(script, behavior):
     """etcd-io/etcd#6093"""
@@ -186,7 +187,7 @@ def test_a_lock_key_and_its_session_may_end_in_either_order(script, behavior):
         ]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_holder_on_a_member_that_is_cut_off_stops_before_another_gets_the_lock(script, role):
     """hashicorp/consul#1843. The holder acts as ``consul lock``, which repeats a failed query three times."""
@@ -214,6 +215,7 @@ def test_a_holder_on_a_member_that_is_cut_off_stops_before_another_gets_the_lock
     assert len([at for at in failures if at < taken_at]) >= 4
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_costs_no_holder_its_lock(script):
     """hashicorp/consul#1290. A holder takes any status but 200 and 500 for the loss of its lock."""
     own = script.followers[0]

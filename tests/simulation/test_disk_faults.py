@@ -55,6 +55,7 @@ def test_what_was_promised_before_the_fault_survives_a_power_cut_after_it(cluste
     converge(cluster, "i0", "i1", "i2", "i3", "i4", "during")
 
 
+@pytest.mark.slow
 def test_a_leader_whose_write_does_not_return_makes_way(cluster: Cluster) -> None:
     leader = leader_of(cluster)
     other = next(name for name in cluster.members if name != leader)

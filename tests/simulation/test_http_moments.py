@@ -179,6 +179,7 @@ def test_a_client_that_goes_after_its_request_has_still_written(script: Script) 
     script.until(lambda: not script.run.frontends.servers[script.followers[0]].open)
 
 
+@pytest.mark.slow
 def test_a_client_that_vanishes_in_the_middle_of_a_request_does_not_keep_its_connection(script: Script) -> None:
     server = script.run.frontends.servers[script.leader]
     request = registration("x")
@@ -194,6 +195,7 @@ def test_a_client_that_vanishes_in_the_middle_of_a_request_does_not_keep_its_con
     assert script.seen(script.leader) == frozenset()
 
 
+@pytest.mark.slow
 def test_a_connection_that_is_used_again_and_again_stays_open(script: Script) -> None:
     exchange = script.ask(script.leader, look_up({}))
     first = exchange.connection
@@ -295,6 +297,7 @@ def test_every_node_announces_its_address_and_names_the_others(script: Script) -
     script.until(known)
 
 
+@pytest.mark.slow
 def test_a_connection_left_open_is_closed_by_the_node(script: Script) -> None:
     exchange = script.ask(script.leader, look_up({}))
     assert exchange.reusable

@@ -162,6 +162,7 @@ def test_a_node_of_another_cluster_does_not_depose_the_leader():
     converge(cluster, "a")
 
 
+@pytest.mark.slow
 def test_a_running_member_is_not_stopped_by_a_quorum_of_foreign_nodes():
     disks = {name: disk_of_a_former_cluster(name) for name in ("n2", "n3")}
     cluster = cluster_of("outnumbered")

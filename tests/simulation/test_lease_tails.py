@@ -132,7 +132,7 @@ def test_no_lease_ends_early_or_late_whatever_happens_to_leaders(
     assert max(each.leader_changes for each in ended) >= changes_at_least, "too little happened"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [pause_all, cut_all, kill_all])
 def test_an_outage_longer_than_the_ttl_ends_no_lease_whose_holder_goes_on(
     fault: Callable[[Cluster, str], None],
@@ -213,7 +213,7 @@ def test_a_leader_that_was_paused_for_five_ttls_ends_no_lease_that_was_renewed_e
     assert max(each.late for each in ended) <= LATE_SECONDS_MAX
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("back", [False, True], ids=["silent for good", "back in time"])
 def test_mass_silence_is_held_over_changes_of_leader_and_ends_by_itself(back: bool) -> None:
     """Sixty leases of a service of sixty come due at once. They are held on every node, whoever leads, and end when

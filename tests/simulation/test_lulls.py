@@ -22,6 +22,7 @@ def test_a_burst_then_a_lull_and_again() -> None:
     assert Settings().span(60.0) == 60.0
 
 
+@pytest.mark.slow
 def test_nothing_begins_in_a_lull() -> None:
     settings = Settings(
         burst=2.0, lull=8.0, lease_owners=0, timing=RARE_STEPS, think=0.1, faults=("isolate", "kill"), fault_pause=0.3
@@ -45,6 +46,7 @@ def test_draws_without_short_leases_live_long() -> None:
     assert not any(run.owners for run in long)
 
 
+@pytest.mark.slow
 def test_a_lull_costs_a_few_steps_per_second(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also with registrations: a step of the lease clock that is longer than the clock counts at once must be taken
     when it is due, or the leader's timer rings at every period."""

@@ -127,6 +127,7 @@ def test_one_member_grows_to_three() -> None:
     converge(cluster, "a", "b")
 
 
+@pytest.mark.slow
 def test_the_configuration_survives_a_restart_from_the_log_and_from_a_snapshot() -> None:
     cluster = cluster_of("restart", limits=SMALL_LOG)
     join(cluster, "n4")
@@ -377,7 +378,7 @@ def test_a_new_leader_does_not_guess_how_far_a_dead_member_is_behind() -> None:
     assert [member.node_id for member in members if member.behind is None] == [dead]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("lost", [("n5", "n1"), ("n1", "n5"), ("n4", "n5")], ids="-".join)
 @pytest.mark.parametrize("together", [False, True], ids=["one after the other", "together"])
 def test_members_with_different_settings_rejoin(lost: tuple[str, ...], together: bool) -> None:

@@ -10,16 +10,16 @@ from tests.simulation.harness.overload.run import simulate
 from tests.simulation.harness.overload.scenarios import SCENARIOS, Scenario, capped, drawn
 from tests.simulation.harness.world import World
 
-FAST = ("cap-0.6",)
-SLOW = ("cap-0.4", "failover-tls", "consul-0.4", "slow-follower", "bursts", "full-disk", "read-flood")
+SLOW = ("cap-0.6", "cap-0.4", "failover-tls", "consul-0.4", "slow-follower", "bursts", "full-disk", "read-flood")
 """All other scenarios are repetitions."""
 
 
 def case(name):
-    marks = []
-    if name not in FAST:
-        marks.append(pytest.mark.slow if name in SLOW else pytest.mark.repetition)
-    return pytest.param(name, marks=marks)
+    return pytest.param(name, marks=pytest.mark.slow if name in SLOW else pytest.mark.repetition)
+
+
+def test_a_small_fleet_keeps_all_promises_under_a_quota():
+    assert simulate(Scenario(capped(0.6, 25), applications=100, sessions=5)).violations == {}
 
 
 @pytest.mark.parametrize("name", [case(name) for name in SCENARIOS])

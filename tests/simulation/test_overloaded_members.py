@@ -77,6 +77,7 @@ def test_a_slow_member_evicts_nobody_and_the_hold_ends_with_the_overload(members
     assert cluster.world.run_until_true(lambda: not application.is_listed(), within=2 * TTL_S)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("log_format", "evidence", "causes"),
     [

@@ -170,6 +170,7 @@ class Partitions(RuleBasedStateMachine):
             self.run.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.hypothesis
 def test_no_sequence_of_partitions_and_crashes_breaks_a_promise() -> None:
     run_state_machine_as_test(Partitions, settings=SEARCH)

@@ -67,6 +67,7 @@ def test_nobody_ever_sees_a_part_of_a_request() -> None:
     assert sizes == {7}
 
 
+@pytest.mark.slow
 def test_wall_clocks_that_differ_by_years_change_no_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node starts, and starts again, with a wall clock of its own."""
     cluster = Cluster(World("wall clocks"), Settings(clock_drift=0.0))

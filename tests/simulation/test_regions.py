@@ -56,6 +56,7 @@ def test_a_region_restarts_serves_its_copy_and_writes_while_its_link_is_cut() ->
         assert len(copy_of(run.us.registry, "eu")) == len(copy) + 1
 
 
+@pytest.mark.slow
 def test_a_stalled_member_cannot_commit_its_old_page() -> None:
     run = RegionsRun("paused", RegionSettings())
     with run.linked():

@@ -70,7 +70,7 @@ def test_a_client_that_retries_promptly_survives_an_outage(outage: str, outage_s
     assert expired_after(outage, outage_s, interval_s=8, retry_s=1) == set()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("outage", "outage_s"), OUTAGES)
 def test_a_client_that_does_neither_can_lose_its_lease(outage: str, outage_s: float) -> None:
     assert expired_after(outage, outage_s, interval_s=8)

@@ -67,6 +67,7 @@ def test_members_that_were_restored_from_one_backup_found_a_cluster() -> None:
     assert names_on(cluster, "n3") == {"saved", "new"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("other", ["empty", "another backup"])
 def test_members_without_this_backup_are_waited_for(other: str) -> None:
     """Two of them would be a majority without the state."""
@@ -109,6 +110,7 @@ def test_a_member_of_the_former_cluster_cannot_join() -> None:
     assert "data_dir belongs to another cluster" in machine.stop_reason
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("upgraded_at", [float("inf"), 0.0], ids=["without ids", "with ids"])
 def test_clusters_that_began_with_the_same_backup_are_told_apart(caplog, upgraded_at):
     """Their logs have other entries in the same places. Here a member of the other one has the longer log."""
@@ -162,7 +164,7 @@ def test_a_restored_cluster_changes_its_members_and_is_saved_again() -> None:
     assert names_on(again, "n1") == {"saved", "new"}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 8, 12])
 def test_a_restored_cluster_keeps_the_promises_under_faults(seed: int) -> None:
     """Runs with operators, because of the others the log is checked from revision 0."""
@@ -186,6 +188,7 @@ def test_restored_data_does_not_join_a_cluster_that_runs() -> None:
     assert all(cluster.machines[name].running for name in ("n1", "n2", "n3"))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("snapshots", ["none", "one"])
 def test_a_survivor_begins_a_new_cluster_that_others_join(snapshots: str) -> None:
     """Also with a write that only it had stored when the disks of the others were lost."""

@@ -114,6 +114,7 @@ def test_a_leader_without_a_majority_gives_up_within_an_election_timeout() -> No
     assert engine_of(cluster, leader).core.role != "leader"
 
 
+@pytest.mark.slow
 def test_a_returning_node_does_not_depose_a_healthy_leader() -> None:
     """It asked for pre-votes all the while; its term must not have grown."""
     cluster = started()
@@ -160,6 +161,7 @@ def test_linearizable_reads_work_however_long_a_round_trip_takes() -> None:
     assert answers == [None]
 
 
+@pytest.mark.slow
 def test_a_follower_catches_up_while_snapshots_are_taken_faster_than_one_travels() -> None:
     limits = Limits(snapshot_log_entries=20, snapshot_trailing_entries=1, snapshot_chunk_bytes=64)
     cluster = started(Settings(limits=limits))

@@ -34,7 +34,7 @@ def fresh_seeds(count: int) -> list[int]:
     return [rng.getrandbits(31) for _ in range(count)]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "seed", [*FIXED_SEEDS, *(pytest.param(seed, marks=pytest.mark.repetition) for seed in fresh_seeds(10))]
 )
@@ -65,5 +65,6 @@ def test_the_same_seed_is_the_same_run_under_any_hash_seed() -> None:
         assert printed_with(hash_seed, "-c", REPLAY).strip() == here
 
 
+@pytest.mark.slow
 def test_different_seeds_are_different_runs() -> None:
     assert simulate(1, 3.0).digest != simulate(2, 3.0).digest

@@ -125,6 +125,7 @@ def test_a_forward_that_waited_for_a_slow_entry_has_no_effect(monkeypatch):
     assert (names_on(cluster, follower), terms(cluster)) == ({"next"}, before)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_leader_survives_its_own_short_stalls(seed):
     cluster = quick_cluster(f"stalls {seed}")
@@ -151,6 +152,7 @@ def test_small_writes_pass_large_ones_which_fail_as_not_applied(monkeypatch):
     assert all(error.definite and error.message == BUSY for error in errors)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("renewal", LARGE_RENEWALS, ids=lambda command: type(command).__name__)
 def test_large_renewals_pass_large_writes(monkeypatch, renewal):
     cluster = slow_cluster(monkeypatch, "renewals", 0.6, 0.6)

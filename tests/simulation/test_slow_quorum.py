@@ -187,6 +187,7 @@ def test_a_quorum_makes_progress_under_generated_slowness(seed: int, members: in
     SlowRun(seed, members).run(15)
 
 
+@pytest.mark.slow
 def test_a_hung_disk_does_not_pile_up_messages_and_its_recovery_causes_no_election() -> None:
     cluster = quick_cluster("hung follower", 3)
     leader = leader_of(cluster)

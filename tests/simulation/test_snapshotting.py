@@ -63,6 +63,7 @@ def test_a_follower_that_was_away_gets_a_snapshot_and_then_the_rest(cluster: Clu
     assert engine.readiness.status().snapshot_index > 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("power", [False, True], ids=["killed", "power cut"])
 def test_a_crash_at_any_disk_operation_of_an_install_is_survived(cluster: Cluster, power: bool) -> None:
     """From the first received chunk to the journal that begins with the snapshot."""
@@ -82,6 +83,7 @@ def test_a_crash_at_any_disk_operation_of_an_install_is_survived(cluster: Cluste
     converge(cluster, *names(12))
 
 
+@pytest.mark.slow
 def test_the_state_that_a_snapshot_replaced_goes_piece_by_piece_with_the_entries_behind_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,6 +189,7 @@ def test_a_restarted_node_applies_a_long_log_in_slices_and_becomes_ready() -> No
     converge(cluster, *names(50))
 
 
+@pytest.mark.slow
 def test_the_log_in_memory_is_bounded_in_bytes_and_by_the_snapshot_behind_it() -> None:
     log_bytes = 4_000
     cluster = settled_cluster("bytes", limits=Limits(snapshot_log_bytes=log_bytes, snapshot_trailing_entries=1_000))

@@ -27,6 +27,7 @@ def failures(cluster, seconds):
     return [problem for problem in send_requests(cluster, seconds) if "not ready" not in problem]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("round_trip", [2.0, 0.3])
 def test_distant_members_elect_a_leader_in_one_term(round_trip):
     cluster = quick_cluster("distant")
@@ -91,6 +92,7 @@ def test_all_requests_succeed_while_a_slower_leader_gives_way(own, others, membe
     assert leader_of(cluster) != slow
 
 
+@pytest.mark.slow
 def test_a_recovered_disk_counts_for_the_next_change_of_leader():
     cluster = quick_cluster("slowness moves")
     for _ in range(2):
@@ -125,7 +127,7 @@ def test_the_first_write_after_an_idle_period_succeeds_on_slow_disks():
     assert not write(cluster, leader_of(cluster), "with a timeout of its own", 1800)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [20, 21, 22, 23])
 def test_a_short_lease_survives_the_start_and_the_end_of_a_slow_period(seconds):
     cluster = quick_cluster("short lease")

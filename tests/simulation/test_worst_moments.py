@@ -76,6 +76,7 @@ def test_what_was_forwarded_for_another_term_is_not_taken() -> None:
     assert isinstance(answers[0], Registered)
 
 
+@pytest.mark.slow
 def test_a_new_leader_does_not_vouch_for_what_it_has_not_applied() -> None:
     """Restarted and elected it has applied nothing yet; a majority answers it before its first entry is on its disk.
     Which disk is how slow decides whether it comes to that: in nearly every second run."""
@@ -159,6 +160,7 @@ def test_a_forward_that_waited_for_a_stopped_leader_has_no_effect(origin_stops: 
     converge(cluster, "new")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("leases", [(), ("other",)], ids=["empty registry", "with a lease"])
 @pytest.mark.parametrize("link", ["cut", "slow"])
 def test_a_forward_that_the_network_held_back_has_no_effect(

@@ -98,6 +98,7 @@ def test_a_key_that_the_next_start_would_refuse_is_rejected(tmp_path):
     assert "chmod 600" in member.reload()
 
 
+@pytest.mark.slow
 def test_the_ca_is_replaced_in_the_advised_steps_and_not_at_once(tmp_path):
     old, new = CA.issue("n1", [HOST]), OTHER_CA.issue("n1", [HOST])
     member = Member(tmp_path, old)
@@ -108,6 +109,7 @@ def test_the_ca_is_replaced_in_the_advised_steps_and_not_at_once(tmp_path):
         assert member.reload() is None
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("setting", "value"), [("tls_members", "accept"), ("advertise", "https://other.test")])
 def test_a_setting_that_the_certificate_does_not_cover_is_rejected(tmp_path, setting, value):
     member = Member(tmp_path, CA.issue("web", [HOST]), tls_members="off")
@@ -135,6 +137,7 @@ def test_a_certificate_behind_a_proxy_or_of_an_unknown_ca_stays_renewable(tmp_pa
     assert member.reload() is None
 
 
+@pytest.mark.slow
 def test_an_expired_certificate_is_replaced_but_only_by_a_good_one(tmp_path):
     member = Member(tmp_path, altered(days=(-2, -1)))
     member.install(CA.issue("n1"))

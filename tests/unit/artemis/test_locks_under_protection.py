@@ -88,6 +88,7 @@ class Fleet(CheckedReplica):
         return {name for name in has if has[name]}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @settings(max_examples=8)
 @given(
@@ -124,6 +125,7 @@ def test_a_living_holder_keeps_everything_although_one_prober_reaches_nobody(kin
     assert fleet.owned() == EVERYTHING
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("successor", ["returns", "arrives"])
 @pytest.mark.parametrize("election", ["cluster", "lock"])
 @pytest.mark.parametrize("kind", KINDS)

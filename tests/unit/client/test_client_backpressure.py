@@ -95,7 +95,7 @@ def test_a_lease_survives_nodes_that_are_slower_than_the_timeouts(connect_s, rea
     client.keep_leases(until=120)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("nodes", [NODES[:1], NODES])
 @pytest.mark.parametrize("ttl_s", [1, 20, 300])
 @pytest.mark.parametrize("policy", [RetryPolicy(), RetryPolicy(budget_s=600, backoff_base_s=500, backoff_max_s=500)])
@@ -115,6 +115,7 @@ def test_a_heartbeat_honours_a_retry_after_that_its_lease_can_afford():
     assert client.sent[1][0] - client.sent[0][0] >= 2
 
 
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("failures", [1, 10])
 def test_a_lease_reaches_the_one_node_that_works_whatever_the_client_has_learned(seed, failures):

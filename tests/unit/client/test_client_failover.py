@@ -9,6 +9,7 @@ from tests.support.client_drivers import ORDERS, Driver
 from tests.support.fake_cluster import NODES, FakeCluster, Trouble
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("trouble", ["refused", "lost-request", "unavailable", "http-503", "slow", "garbage"])
 def test_a_node_in_trouble_is_left_for_another(driver: Driver, cluster: FakeCluster, trouble: Trouble) -> None:
     driver.lookup("orders")
@@ -58,6 +59,7 @@ def test_a_refused_connection_everywhere_is_a_definite_failure_within_the_budget
         assert node in caught.value.__notes__[0]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("trouble", ["lost-answer", "lost-request", "slow", "unavailable-unknown", "http-503"])
 def test_one_unknown_attempt_makes_a_write_unknown(driver: Driver, cluster: FakeCluster, trouble: Trouble) -> None:
     cluster.down("refused")
@@ -74,6 +76,7 @@ def test_a_read_that_fails_is_always_definite(driver: Driver, cluster: FakeClust
     assert caught.value.definite
 
 
+@pytest.mark.sample(1)
 def test_retries_in_an_outage_stay_within_the_retry_budget(driver: Driver, cluster: FakeCluster) -> None:
     cluster.down("refused")
     began = driver.time.now

@@ -207,6 +207,7 @@ def test_only_what_a_majority_confirmed_is_kept(new_app: NewApp, cluster: Pollin
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("damage", ["cut", "flipped", "other", "empty", "folder"])
 def test_a_damaged_file_is_ignored_with_one_line(
     new_app: NewApp, cluster: PollingCluster, tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture

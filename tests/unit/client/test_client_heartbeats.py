@@ -53,6 +53,7 @@ def test_a_forgotten_instance_is_registered_again_at_once(driver: Driver, cluste
     assert cluster.bodies("register.json")[-1]["instances"][0]["leaseTtlMs"] == 20_000
 
 
+@pytest.mark.sample(1)
 def test_an_outage_longer_than_the_ttl_is_told_and_recovered_from(driver: Driver, cluster: FakeCluster) -> None:
     told: list[str] = []
     registration = driver.register(
@@ -94,6 +95,7 @@ def test_a_lost_heartbeat_answer_costs_one_failover(driver: Driver, cluster: Fak
     assert registration.last_renewed - before <= TTL_S / 2
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("error", [ZeroDivisionError, SystemExit, asyncio.CancelledError, GeneratorExit])
 def test_a_callback_that_raises_is_logged_and_heartbeats_go_on(
     driver: Driver, cluster: FakeCluster, caplog: pytest.LogCaptureFixture, error: type[BaseException]

@@ -69,6 +69,7 @@ def simulation(request, monkeypatch):
     return found
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("fault", [HANGS, FAILS])
 @pytest.mark.parametrize(
     ("strategy", "callers"), [("round-robin", 1), ("round-robin", 10), ("random", 4), ("least-requests", 50)]

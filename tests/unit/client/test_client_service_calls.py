@@ -151,6 +151,7 @@ def echo(request):
 # Which URL goes where
 
 
+@pytest.mark.sample(2)
 def test_a_name_leads_to_each_instance_in_turn(caller, cluster, instance):
     a, b = instance("a"), instance("b", path="")
     responses = [caller.get("http://orders/api/7?x=%261") for _ in range(4)]
@@ -163,6 +164,7 @@ def test_a_name_leads_to_each_instance_in_turn(caller, cluster, instance):
     assert len(cluster.sent("lookup.json")) == 1
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("base", "asked", "sent"),
     [
@@ -180,6 +182,7 @@ def test_the_url_of_the_instance_comes_first(caller, cluster, server, base, aske
     assert [(request.path, request.headers["authorization"]) for request in a.received] == [(sent, None)]
 
 
+@pytest.mark.sample(2)
 def test_a_service_id_need_not_be_a_host_name(shop, new_caller, server):
     memory, operator, _, _ = shop
     hosts = {"orders@eu": "orders%40eu", "My_Orders": "my_ORDERS", "shop.orders": "shop.orders", "größe": "größe"}
@@ -196,12 +199,14 @@ def test_an_instance_may_have_an_ipv6_address(caller, instance):
     assert a.received[0].headers["host"] == f"[::1]:{a.port}"
 
 
+@pytest.mark.sample(2)
 def test_an_address_is_called_directly(caller, cluster, server):
     a, b = server("a"), server("b", host="::1")
     assert [caller.get(url).text for url in (a.url, b.url, f"http://loopback.test:{a.port}")] == ["a", "b", "a"]
     assert cluster.requests == []
 
 
+@pytest.mark.sample(2)
 def test_an_instance_without_a_usable_url_is_passed_over(caller, cluster, instance):
     register(cluster, "", "u", "127.0.0.1:8080", "ftp://a/", "http://", "http://a:99999/", "http://a:0/")
     instance("b")
@@ -266,6 +271,7 @@ def shop(stack, server):
     return memory, operator, servers, instances
 
 
+@pytest.mark.sample(2)
 def test_the_canary_applies_unless_another_rule_is_named(shop, new_caller):
     memory, operator, _, _ = shop
     for rule, percent in (("canary", 20), ("other", 50)):
@@ -292,6 +298,7 @@ def test_errors_move_calls_away_from_a_canary_but_not_to_it(shop, new_caller, fr
     assert [caller.get().text for _ in range(40)][30:].count("n1") == canary_calls
 
 
+@pytest.mark.sample(2)
 def test_no_request_fails_when_an_instance_is_drained_and_stopped(shop, new_caller):
     memory, operator, servers, instances = shop
     caller = new_caller(memory)
@@ -340,6 +347,7 @@ def test_a_post_is_not_sent_on_a_connection_that_the_instance_has_closed(new_cal
     assert caller.post(body=b"order").text == "b"
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("body", [b"one two", [b"one ", b"two"]], ids=["bytes", "generator"])
 def test_a_refused_connection_is_tried_at_another_instance_with_the_same_body(new_caller, instance, body):
     instance("a", zone="z1").stop()
@@ -367,6 +375,7 @@ def test_if_all_refuse_each_address_is_tried_once_for_all_its_workers(caller, cl
     assert "attempt 2: " in str(raised.value)
 
 
+@pytest.mark.sample(2)
 def test_only_a_safe_request_is_sent_again_when_its_connection_breaks(caller, instance):
     servers = [instance(name) for name in "abc"]
     for method in ("GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"):
@@ -390,6 +399,7 @@ def test_a_body_from_a_generator_is_not_sent_again(caller, instance):
     assert len(a.received + b.received) == 1
 
 
+@pytest.mark.sample(2)
 def test_an_instance_that_has_failed_is_avoided(caller, instance, frozen_backoff):
     a, _ = instance("a"), instance("b")
     a.respond = disconnect
@@ -401,7 +411,7 @@ def test_an_instance_that_has_failed_is_avoided(caller, instance, frozen_backoff
     ("status", "options", "errors"),
     [(503, {}, 5), (404, {}, 8), (503, {"error_statuses": ()}, 8), (429, {"error_statuses": [429]}, 5)],
 )
-@pytest.mark.sample(5)
+@pytest.mark.sample(2)
 def test_an_error_status_is_returned_and_counts_against_its_instance(
     new_caller, instance, frozen_backoff, status, options, errors
 ):
@@ -485,6 +495,7 @@ def test_with_one_bad_instance_of_four_under_2_percent_of_calls_fail(caller, ins
     assert max(Counter(request.body for each in servers for request in each.received).values()) == 1
 
 
+@pytest.mark.sample(3)
 @only("async-httpx", "aiohttp")
 @pytest.mark.parametrize(("is_late", "content_type"), [(False, "a/b"), (True, "a/b"), (True, "text/event-stream")])
 def test_only_a_late_cancellation_of_a_finite_response_counts(caller, instance, monkeypatch, is_late, content_type):
@@ -502,6 +513,7 @@ def test_only_a_late_cancellation_of_a_finite_response_counts(caller, instance, 
     assert (health.score > 0, health.calls) == (is_late and content_type == "a/b", set())
 
 
+@pytest.mark.sample(2)
 def test_least_requests_avoids_an_instance_until_its_call_has_ended(new_caller, instance):
     def respond(request):
         if request.path == "/slow":
@@ -528,6 +540,7 @@ def refuse(request):
     return 421, {MISDIRECTED_HEADER: request.headers[TARGET_HEADER]}, b""
 
 
+@pytest.mark.sample(2)
 def test_a_post_that_another_service_refuses_goes_to_the_next_instance(new_caller, cluster, server, instance):
     billing = server("billing")
     billing.respond = refuse
@@ -542,6 +555,7 @@ def test_a_post_that_another_service_refuses_goes_to_the_next_instance(new_calle
     assert [(request.body, request.headers[TARGET_HEADER]) for request in b.received] == [(b"order", None)]
 
 
+@pytest.mark.sample(2)
 def test_any_other_421_reaches_the_caller(caller, cluster, server):
     a = server()
     register(cluster, a.url, metadata={TARGET_KEY: "orders a:1"})
@@ -550,6 +564,7 @@ def test_any_other_421_reaches_the_caller(caller, cluster, server):
         assert caller.post().status == 421
 
 
+@pytest.mark.sample(2)
 def test_a_target_that_is_no_header_value_is_not_sent(caller, cluster, server):
     a = server()
     for target in ("a\r\nInjected: 1", "größe", " ", "x" * 9000):
@@ -561,6 +576,7 @@ def test_a_target_that_is_no_header_value_is_not_sent(caller, cluster, server):
 # Redirects, cookies and credentials
 
 
+@pytest.mark.sample(2)
 def test_a_redirect_to_the_same_instance_goes_by_name(caller, instance):
     a = instance(path="/shop/")
     for location, shown in {
@@ -576,6 +592,7 @@ def test_a_redirect_to_the_same_instance_goes_by_name(caller, instance):
         assert caller.get("http://orders/old").headers["location"] == shown
 
 
+@pytest.mark.sample(2)
 def test_a_followed_redirect_keeps_the_credentials_only_within_the_service(caller, instance, server):
     a, other = instance(path="/shop"), server("other")
     locations = {"/shop/api": f"{a.url}/shop/api/", "/shop/api/": other.url}
@@ -589,6 +606,7 @@ def test_a_followed_redirect_keeps_the_credentials_only_within_the_service(calle
     ]
 
 
+@pytest.mark.sample(2)
 def test_cookies_belong_to_the_service(caller, cluster, instance, server):
     a, b, stock = instance("a"), instance("b"), server("stock")
     register(cluster, stock.url, serviceId="stock")
@@ -601,6 +619,7 @@ def test_cookies_belong_to_the_service(caller, cluster, instance, server):
 # Proxies
 
 
+@pytest.mark.sample(2)
 def test_the_environments_proxy_is_not_used_for_services(library, new_caller, instance, server, monkeypatch):
     a, proxy = instance(), server("proxy")
     a.respond = lambda request: (307, {"Location": "/new"}, b"") if request.path == "/" else (200, {}, b"a")
@@ -637,6 +656,7 @@ def tls(authority, tmp_path):
     return Tls(str(tmp_path / "ca.pem"))
 
 
+@pytest.mark.sample(2)
 def test_https_is_never_weakened(new_caller, instance, authority, tls):
     plain = instance("plain")
     caller = new_caller(tls=tls)
@@ -649,6 +669,7 @@ def test_https_is_never_weakened(new_caller, instance, authority, tls):
     assert {caller.get("http://orders/").text for _ in range(4)} == {"plain", "secure"}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_a_certificate_is_checked_for_the_address_unless_a_name_is_given(new_caller, instance, authority, tls, scheme):
     named = instance("named", tls=server_side(authority, "orders"), zone="z1")
@@ -661,6 +682,7 @@ def test_a_certificate_is_checked_for_the_address_unless_a_name_is_given(new_cal
     assert new_caller(tls=tls, server_name="orders").post(f"{scheme}://orders/").text == "named"
 
 
+@pytest.mark.sample(2)
 def test_a_client_certificate_is_presented(new_caller, instance, authority, tls, tmp_path):
     context = server_side(authority)
     context.verify_mode = ssl.CERT_REQUIRED
@@ -676,6 +698,7 @@ def test_a_client_certificate_is_presented(new_caller, instance, authority, tls,
 # Connections, threads and forks
 
 
+@pytest.mark.sample(2)
 def test_connections_to_many_instances_are_reused(caller, instance):
     servers = [instance(str(number)) for number in range(12)]
     began = time.monotonic()
@@ -694,6 +717,7 @@ def test_an_idle_connection_is_dropped_before_uvicorn_would_close_it(caller, ins
     assert a.received[0].client_port != a.received[1].client_port
 
 
+@pytest.mark.sample(2)
 def test_concurrent_calls_get_their_own_responses(caller, instance):
     instance("dead").stop()
     instance("a").respond = instance("b").respond = echo

@@ -136,6 +136,7 @@ async def test_a_node_that_ignores_the_header_is_polled(client_type):
         await until(lambda: s.stream is not None)
 
 
+@pytest.mark.sample(1)
 @played
 async def test_behind_buffering_proxies_the_client_polls_and_tries_again_later(client_type, monkeypatch):
     monkeypatch.setattr(service_cache, "FIRST_WAIT_S", 0.05)

@@ -27,6 +27,7 @@ def authority() -> trustme.CA:
     return trustme.CA()
 
 
+@pytest.mark.sample(1)
 @both_clients
 def test_only_certificates_of_a_known_authority_are_accepted(register: Register, authority: trustme.CA) -> None:
     cluster = FakeCluster()
@@ -62,6 +63,7 @@ def test_the_authority_may_be_a_file_or_named_by_the_environment(
         register(address)
 
 
+@pytest.mark.sample(1)
 @both_clients
 def test_a_client_shows_its_certificate(register: Register, authority: trustme.CA, tmp_path: Path) -> None:
     tls = server_side(authority)

@@ -345,7 +345,7 @@ async def follow(events: AsyncIterator[WatchEvent], copy: dict[InstanceKey, Inst
     return kinds
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("changes_max", [10_000, 5])
 def test_a_watch_over_nodes_that_come_and_go_holds_what_a_read_gives(changes_max: int) -> None:
     async def story() -> set[str]:

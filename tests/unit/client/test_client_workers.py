@@ -150,6 +150,7 @@ def test_a_short_lived_second_worker_does_not_delay_the_removal(fleet):
     assert fleet.listed() == ()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("overlap_s", [0, TTL_S])
 def test_a_rolling_restart_keeps_the_instance_and_the_new_data(fleet, overlap_s):
     new = ORDERS.replace(metadata={"version": "2"})
@@ -163,6 +164,7 @@ def test_a_rolling_restart_keeps_the_instance_and_the_new_data(fleet, overlap_s)
     assert fleet.listed() == (new,)
 
 
+@pytest.mark.sample(1)
 def test_the_instance_survives_the_crash_of_the_latest_worker(fleet):
     first = fleet.start()
     fleet.kill(fleet.start())
@@ -171,6 +173,7 @@ def test_the_instance_survives_the_crash_of_the_latest_worker(fleet):
     assert first.registration._lease.workers is None, "it has stopped looking for other workers"
 
 
+@pytest.mark.sample(1)
 def test_workers_that_register_in_the_background_or_with_another_ttl(fleet):
     first = fleet.start()
     second = fleet.start(ttl_s=12, wait=False)

@@ -78,6 +78,7 @@ async def test_a_move_and_its_way_back_do_not_wait_for_the_cache_of_eureka(world
     assert await world.listed() == {"web/new": 4}
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_originals_on_both_sides_are_left_alone_until_one_leaves(world):
     await pair(world, renew_s=0.02)
@@ -156,6 +157,7 @@ async def test_two_bridges_do_not_keep_each_others_copies_alive(world):
     await world.agree({})
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_other_side(world):
     bridge = await pair(world)
@@ -224,6 +226,7 @@ async def test_eureka_registrations_keep_their_form_in_both_directions(world):
         assert {name: copy[name] for name in fields} == fields
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_a_blind_bridge_only_renews(world):
     world.old.start("web", "gone", 3)
@@ -239,6 +242,7 @@ async def test_a_blind_bridge_only_renews(world):
     assert await world.listed() == {"web/old": 1}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("restarts", [False, True])
 @bridged(*BOTH)
 async def test_an_empty_or_restarted_registry_is_not_believed_until_it_has_settled(world, restarts):
@@ -313,6 +317,7 @@ async def test_copies_at_the_old_registry_are_renewed_while_artemis_is_down(worl
         await world.stop()
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_a_restart_or_takeover_changes_nothing_and_a_dead_bridge_leaves_nothing(world):
     first = await pair(world)
@@ -410,6 +415,7 @@ async def test_retry_after_is_honoured(world):
     assert times[1] - times[0] >= 0.99
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_check_dry_run_and_clean(world):
     world.old.start("web", "old", 1)

@@ -86,6 +86,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("path", ["catalog/services", "health/state/critical", "health/service/web"])
 def test_an_unusable_response_fails_the_listing_and_loses_no_change(path, fault, monkeypatch):

@@ -57,6 +57,7 @@ def write_unrelated_keys(world):
 # Lost keys
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
 @pytest.mark.parametrize("loss", ["restart", "restore"])
 @bridged(*ONE_VERSION)
@@ -90,6 +91,7 @@ async def test_keys_that_consul_has_lost_stay_although_others_write(world, loss,
     await has_keys(world, "b", "dir/c")
 
 
+@pytest.mark.slow
 @bridged(*ONE_VERSION)
 async def test_after_a_restore_deletions_arrive_and_lost_keys_outlive_a_takeover(world):
     await copied_keys(world, "a", "a10", "b")
@@ -109,6 +111,7 @@ async def test_after_a_restore_deletions_arrive_and_lost_keys_outlive_a_takeover
     assert await has_keys_now(world, "a", "a1", "b")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_last_write", [False, True], ids=["then a write", "as the last write"])
 @bridged(*ONE_VERSION)
 async def test_the_deletion_of_other_keys_after_a_restore_takes_no_lost_key_with_it(world, is_last_write):
@@ -129,6 +132,7 @@ async def test_the_deletion_of_other_keys_after_a_restore_takes_no_lost_key_with
     assert await has_keys_now(world, "kept", *lost)
 
 
+@pytest.mark.slow
 @bridged(*ONE_VERSION)
 async def test_deletions_arrive_whenever_they_were_made(world):
     left = {"a", "b", "c", "one/a", "one/b", "two/a", "two/b", "three/a", "y", "z"}
@@ -158,6 +162,7 @@ async def test_deletions_arrive_whenever_they_were_made(world):
     await eventually(has_no_receipts)
 
 
+@pytest.mark.slow
 @bridged(*ONE_VERSION)
 async def test_an_emptied_prefix_looks_like_a_restore_until_the_next_write(world):
     await copied_keys(world, "a")
@@ -208,6 +213,7 @@ async def test_a_copy_that_was_written_with_its_own_value_survives_the_tidying_o
     assert await has_keys_now(world, "native", "set", "cas", "txn")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("adopt", [False, True])
 @bridged(MockConsul)
 async def test_a_copy_that_was_applied_survives_the_tidying_of_consul(world, adopt):
@@ -241,6 +247,7 @@ async def test_check_lists_a_key_that_differs(world):
 # Permissions
 
 
+@pytest.mark.sample(1)
 @bridged(*ALL_VERSIONS)
 async def test_check_fails_while_anything_may_be_hidden(world):
     async def check(*hidden):
@@ -268,6 +275,7 @@ async def test_check_fails_while_anything_may_be_hidden(world):
     assert "session_prefix" in await check(("session", None))
 
 
+@pytest.mark.sample(1)
 @bridged(*ALL_VERSIONS)
 async def test_without_a_token_no_command_says_that_it_is_done(world):
     await world.start("web", "new", 2)
@@ -285,7 +293,7 @@ async def test_without_a_token_no_command_says_that_it_is_done(world):
     assert await world.bridge().clean() == (0, 1)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("hidden", [("service", None), ("node", None), ("service", "web"), ("node", "a")], ids=str)
 @bridged(*ALL_VERSIONS)
 async def test_a_bridge_that_loses_permissions_removes_nothing_and_recovers(world, hidden):
@@ -319,6 +327,7 @@ async def is_listed(world, expected):
     return await world.listed() == expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("hidden", [("service", "web"), ("node", "a")], ids=str)
 @bridged(*ONE_VERSION)
 async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world, hidden):
@@ -336,6 +345,7 @@ async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world, hidd
     assert await world.listed() == {"web/a": 1}
 
 
+@pytest.mark.sample(1)
 @bridged(*ALL_VERSIONS)
 async def test_hidden_keys_stay_and_the_others_follow(world):
     bridge = await copied_keys(world, "a", "b", "c")
@@ -387,6 +397,7 @@ async def test_a_standby_without_permissions_is_not_ready(world):
 # Instances
 
 
+@pytest.mark.slow
 @bridged(*ONE_VERSION)
 async def test_instances_that_a_restore_has_lost_stay_while_consul_settles(world):
     world.old.start("web", "a", 1)

@@ -50,6 +50,7 @@ MALFORMED = [
 ]
 
 
+@pytest.mark.sample(1)
 @bridged(MockEureka, MockJava)
 async def test_a_bad_listing_changes_nothing(world):
     responses = [httpx.Response(200, content=each) for each in MALFORMED]
@@ -195,6 +196,7 @@ def test_credentials_are_sent_and_never_shown(command, tmp_path):
     assert sent == [basic, basic, "Bearer pass-word-of-twenty-chars"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

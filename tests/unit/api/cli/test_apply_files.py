@@ -122,6 +122,7 @@ def test_every_error_is_reported_with_its_line_and_field(suffix, line_end):
     ]
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     ("name", "text", "expected"),
     [

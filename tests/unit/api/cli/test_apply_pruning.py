@@ -72,6 +72,7 @@ def test_a_file_of_a_config_map_counts_before_it_has_its_link(site):
     site.assert_matches("-f team --prune")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("target", ["a.json", "new.json", "sub/new.json"])
 @pytest.mark.parametrize("vanishes", [False, True])
 def test_an_object_that_moves_while_the_files_are_read_is_not_pruned(site, monkeypatch, target, vanishes):
@@ -139,6 +140,7 @@ def answer_in_terminal(monkeypatch, text):
     monkeypatch.setattr(pruning, "_wait_for_input", lambda timeout_s: timeout_s > 0)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("ci", ["", "true"])
 @pytest.mark.parametrize("typed", [b"", b"\x04"], ids=["silent", "ended"])
 def test_without_an_answer_only_a_mass_deletion_outside_ci_fails(site, monkeypatch, mishap, ci, typed):
@@ -158,6 +160,7 @@ def test_without_an_answer_only_a_mass_deletion_outside_ci_fails(site, monkeypat
             assert len(site.keys()) == 9 - deletions
 
 
+@pytest.mark.sample(2)
 def test_a_prune_waits_for_the_end_of_an_answer_that_has_begun(site, monkeypatch, mishap):
     is_typing = pruning._is_typing
 
@@ -177,6 +180,7 @@ def test_a_prune_waits_for_the_end_of_an_answer_that_has_begun(site, monkeypatch
         assert "not confirmed" in site.refused(mishap[0])
 
 
+@pytest.mark.sample(2)
 def test_an_unattended_prune_warns_of_files_that_may_be_incomplete(site, mishap):
     command, warning, deletions = mishap
     site.run(f"{command} --dry-run --json", code=1)
@@ -186,6 +190,7 @@ def test_an_unattended_prune_warns_of_files_that_may_be_incomplete(site, mishap)
     assert "warning" not in site.run(command)
 
 
+@pytest.mark.sample(2)
 def test_a_terminal_asks_before_it_prunes_with_such_files(site, monkeypatch, mishap):
     command, warning, deletions = mishap
     for answer in "\n", "y\n", "":
@@ -198,6 +203,7 @@ def test_a_terminal_asks_before_it_prunes_with_such_files(site, monkeypatch, mis
     assert len(site.keys()) == 9 - deletions
 
 
+@pytest.mark.slow
 def test_a_terminal_does_not_ask_for_an_ordinary_prune_or_with_prune_all(site, monkeypatch):
     answer_in_terminal(monkeypatch, "")
     write(TEAM, "name.json", set="team")

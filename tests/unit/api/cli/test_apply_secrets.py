@@ -53,6 +53,7 @@ def stored_urls(site):
     return [each.url for each in stored_checks(site)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("after", ["B", "A", "CB", "CAB"])
 def test_a_url_stays_with_its_variable(site, apply_with_variables, after):
     write_checks(*map(check, "ABC"))
@@ -94,6 +95,7 @@ def test_a_literal_url_is_shown_beside_a_secret_header(site, apply_with_variable
         assert "/old -> /new" in site.run("apply -f team")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("log_format", [7, LOG_FORMAT])
 def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, log_format):
     site.use_log_format(log_format)
@@ -175,6 +177,7 @@ def leave_the_set(site):
     site.run("apply -f team --prune-all")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("event", [lambda site: None, restore, rotate_by_hand, leave_the_set])
 def test_neither_a_difference_nor_an_export_shows_a_former_secret(site, apply_with_variables, event):
     write_secrets()
@@ -190,6 +193,7 @@ def test_neither_a_difference_nor_an_export_shows_a_former_secret(site, apply_wi
     assert '"plain"' in site.run("export --json")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_a_value_of_unknown_origin_is_not_shown(site, apply_with_variables, is_upgraded):
     site.use_log_format(7)
@@ -243,6 +247,7 @@ def test_an_error_does_not_quote_the_host_of_a_secret_url(site, monkeypatch):
     assert "192.0.2.77" not in printed
 
 
+@pytest.mark.slow
 def test_the_record_of_a_secret_goes_with_its_key(site, apply_with_variables):
     site.post("keys/put", key="k", value="")
     write(TEAM, set="team", keys=[{"key": "k", "value": {"env": "A"}}])

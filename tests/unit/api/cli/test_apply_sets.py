@@ -41,6 +41,7 @@ def exported(site):
     return site.stdout
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("order", ["abc", "bac", "cba"])
 def test_a_shared_object_is_pruned_by_the_last_set_that_drops_it(site, order):
     for name in "abc":

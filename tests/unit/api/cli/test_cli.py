@@ -362,6 +362,7 @@ def test_rejoin_is_a_decision_for_one_start(monkeypatch: pytest.MonkeyPatch) -> 
     assert "rejoin" not in settings()
 
 
+@pytest.mark.slow
 def test_a_node_does_not_load_what_only_tls_links_and_the_console_need() -> None:
     code = "import sys, artemis.api.cli.node; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()

@@ -179,5 +179,6 @@ def test_the_traffic_of_a_service_has_the_pull_outs_of_the_imports_in_its_policy
     assert column(artemis("traffic orders"), "INSTANCE") == ["db-1@eu"]
 
 
+@pytest.mark.slow
 def test_a_url_without_a_scheme_gets_an_example(artemis):
     assert "such as https://10.1.0.1:8443" in artemis("region export ap --all --url 10.1.0.1:8443", code=2)

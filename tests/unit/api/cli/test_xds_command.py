@@ -80,6 +80,7 @@ def test_a_caller_that_cannot_use_a_list_is_told_what_to_use(bootstrap, case):
     assert "Use --address" in done.stderr
 
 
+@pytest.mark.slow
 def test_files_spread_over_the_members_and_an_id_fixes_their_order(bootstrap):
     assert len({bootstrap().uris[1] for _ in range(60)}) == 3
     firsts = Counter(bootstrap(f"--id app-{number}").uris[1] for number in range(60))

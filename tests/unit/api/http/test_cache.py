@@ -79,6 +79,7 @@ def test_a_long_header_is_read_each_time_and_not_kept() -> None:
 NASTY_ID = 'a"instances":[]b'
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
 def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(dialect: Dialect) -> None:
     replica = Replica()

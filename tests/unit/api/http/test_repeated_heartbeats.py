@@ -102,7 +102,7 @@ async def transcript(event, headers, fast_path):
     return seen, counted
 
 
-@pytest.mark.sample(22)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     "headers", [b"", b"authorization: Bearer secret\r\n", b"x-artemis-renewals: true\r\n", b"origin: http://a\r\n"]
 )
@@ -138,6 +138,7 @@ async def test_a_request_that_cannot_wait_is_answered_at_once(case):
     await server.close()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("is_registered", [True, False])
 @pytest.mark.parametrize("event", ["pipelined request", "half-close", "shutdown", "another client is gone"])
 @virtual
@@ -215,6 +216,7 @@ async def test_only_a_heartbeat_outlasts_its_timeout_in_the_backlog(operation, c
     await server.close()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("is_scarce", [False, True])
 @pytest.mark.parametrize("backlog_s", [1.4, 1.6])
 @pytest.mark.parametrize("names_timeout", [False, True])

@@ -165,6 +165,7 @@ def test_both_sides_agree_and_nothing_of_anybody_else_has_changed(seed, monkeypa
     asyncio.run(play(seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS // 4))
 def test_two_replicas_agree_even_without_the_lock(seed, monkeypatch):
     """That is what the chart runs after an upgrade, until the sync's token may take locks."""

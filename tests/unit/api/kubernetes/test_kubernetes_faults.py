@@ -76,6 +76,7 @@ def test_syncs_of_different_namespaces_do_not_wait_for_each_other():
     assert (len(set(names)), names[2]) == (4, names[4])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("state", ["down", "silent"])
 async def test_during_an_outage_a_removed_instance_is_not_registered_again(state):
     async with new_world() as world:
@@ -102,6 +103,7 @@ TAKEOVERS = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", TAKEOVERS)
 async def test_a_service_that_somebody_has_taken_over_is_never_changed_or_deleted(how):
     async with new_world() as world:
@@ -147,6 +149,7 @@ async def test_a_service_that_has_moved_into_the_cluster_can_be_imported():
         await until(lambda: world.instances("billing"), {(A, 8080): None, (B, 8080): "up"})
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("fault", ["hangs", "times out", 403, 422, 500, 504])
 async def test_the_failure_of_some_objects_delays_no_other(fault, monkeypatch):
     monkeypatch.setattr(exporter, "FIRST_PASS_STALL_S", 0.1)

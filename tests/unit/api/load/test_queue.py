@@ -179,6 +179,7 @@ def test_a_client_that_is_alone_loses_no_time(seconds: float) -> None:
     play(story)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("connections", [1, 40, 500])
 @pytest.mark.parametrize("step_s", [SHORT_S, 0.003, LONG_S])
 def test_the_callbacks_of_a_client_that_is_alone_lose_no_time(connections, step_s):
@@ -211,6 +212,7 @@ def test_a_client_that_is_alone_waits_at_most_once(connections: int) -> None:
     play(story)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("connections", [40, 128, 500])
 @pytest.mark.parametrize("after_s", [0.1, 0.103, 0.107, 0.111])
 def test_a_newcomer_waits_for_one_turn_of_a_client_that_was_alone(connections: int, after_s: float) -> None:
@@ -392,6 +394,7 @@ def test_a_client_with_many_steps_gets_every_other_turn(waited_s):
     play(story)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("other", [kind for kind in WEIGHTS if WEIGHTS[kind] < WEIGHTS["renewal"]])
 @pytest.mark.parametrize("urgent", ["renewal", "bookmark", "probe"])
 def test_urgent_kinds_get_most_of_the_time_but_not_all(urgent, other):
@@ -572,6 +575,7 @@ def test_probes_get_a_fair_share_and_no_more_while_heavy_clients_fill_the_queue(
     play(story)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("cores", [0.12, 0.2, 0.3, 0.5, 1.0])
 @pytest.mark.parametrize("connections", [10, 300])
 def test_a_heavy_client_cannot_keep_light_ones_in_the_backlog_under_a_cpu_limit(cores, connections):

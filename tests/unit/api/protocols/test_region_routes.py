@@ -87,6 +87,7 @@ def test_whole_exports_are_frozen_sliced_and_limited(world):
     assert sum(map(len, whole("us").chunks())) == 1_101
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
@@ -120,6 +121,7 @@ def test_a_cluster_without_a_usable_region_name_cannot_be_linked(world, name, te
     assert text in error_of(us.send("POST", "/api/regions/import", world.invitation(eu, world.region("us"))))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("changed", "status", "text"),
     [
@@ -236,6 +238,7 @@ def test_a_policy_is_refused(world, dry_run):
     assert not us.node.registry.failover.policies
 
 
+@pytest.mark.slow
 def test_why_and_the_status_report_name_failover_and_stale_links(world):
     eu, us = world.region("eu"), world.region("us")
     eu.register(DB1)

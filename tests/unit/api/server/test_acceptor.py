@@ -205,6 +205,7 @@ def test_the_kernel_turns_connections_away_while_shedding_would_take_most_of_the
     assert (None in server.config.resources.pressure.turned_away) != is_flood
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("share", [0.1, 0.25, 0.5, 1.0])
 def test_the_less_cpu_a_process_gets_the_fewer_clients_may_wait_for_it(monkeypatch, share):
     server, backlogs = Server(OVERDUE_S / 10), []

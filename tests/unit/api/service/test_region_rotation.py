@@ -95,6 +95,7 @@ def test_the_end_of_a_rotation_does_not_undo_a_concurrent_narrowing(world):
     assert eu.node.registry.tokens.get("export-us").services == ("orders",)
 
 
+@pytest.mark.slow
 def test_a_rotation_waits_for_the_upgrade_of_all_members():
     node = LoopbackCluster("n1", log_format=6, region_id="eu")["n1"]
     api = Api(node, HttpSettings(region_id="eu"))

@@ -46,6 +46,7 @@ def served_shares(lab):
     return pytest.approx(shares, abs=0.05)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("stable", "new"), [("a", "a"), ("aabc", "a"), ("abc", "cd"), ("a" * 97 + "b", "abb")])
 @pytest.mark.parametrize("wanted", [{"canary": canary(10)}, {"groups": groups(stable=9, next=1)}])
 def test_a_share_holds_for_the_service_however_its_groups_are_spread_over_zones(stable, new, wanted) -> None:
@@ -210,6 +211,7 @@ def test_pulling_out_the_last_instance_of_a_weighted_group_says_where_its_share_
     assert shown == {"stable": (0.9, 0), "next": (0.1, 1)}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("path", "body", "message"),
     [

@@ -78,6 +78,7 @@ def test_instances_that_a_discovery_filter_hides_are_not_available() -> None:
     assert_loses_the_last(lab.change("pull-out", **V1))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", list(COVERING_V2)[1:])
 def test_a_bring_back_names_the_pull_out_that_keeps_an_instance_out(name) -> None:
     lab = vault()
@@ -113,6 +114,7 @@ def test_a_repeated_change_says_that_it_changed_nothing_but_a_retry_reports_the_
         assert (effect["summary"], effect["warnings"][0]["code"]) == ("0 of 2 instances of vault", code)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("url", "typed"),
     [
@@ -134,6 +136,7 @@ def test_a_machine_is_found_by_the_host_of_a_url(url, typed) -> None:
     assert [each["code"] for each in lab.get(f"why?ip={typed}")["reasons"]] == ["unregistered"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("target", "hint"),
     [
@@ -222,6 +225,7 @@ def longest_slice(work) -> int:
     return max(calls)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("instances_per_service", [1, 10_000])
 def test_the_slices_of_a_zone_preview_do_not_grow_with_the_registry(instances_per_service, monkeypatch) -> None:
     monkeypatch.setattr(effects, "HEAVY_BATCH_SIZE", 5)

@@ -32,6 +32,7 @@ def test_the_file_has_no_name_and_can_be_read_through_proc():
         assert os.fstat(file.fileno()).st_nlink == 0
 
 
+@pytest.mark.sample(3)
 @pytest.mark.usefixtures("without_memfd")
 @pytest.mark.parametrize("can_punch_holes", [True, False])
 def test_counters_are_shared_and_released(can_punch_holes, monkeypatch):

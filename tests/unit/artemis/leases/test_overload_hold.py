@@ -196,6 +196,7 @@ BURSTS = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(kind=st.sampled_from(["lease", "check"]), bursts=st.lists(BURSTS, max_size=5))
 @example(kind="lease", bursts=[("n2", "throttled", {2}, {"10.0.0.1"}, 15)])
 @example(kind="check", bursts=[("n2", "cpu", {0}, {"2001:db8::9"}, 9), ("n3", "cpu", {0}, set(), 15)])

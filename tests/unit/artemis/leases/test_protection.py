@@ -256,6 +256,7 @@ def test_holding_is_bounded_per_entry_too() -> None:
     assert (replica.registry.leases("s"), replica.registry.held("s")) == (440, 120)
 
 
+@pytest.mark.slow
 def test_a_restored_replica_goes_on_like_the_one_it_was_made_of() -> None:
     replica = fallen_silent(("s", 60), ("t", 200))
     replica.propose(Renew(lease_ids=(1, 2, 3)))

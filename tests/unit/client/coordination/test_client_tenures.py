@@ -254,6 +254,7 @@ def delegate(request, other_thread):
         yield {"executor": other_thread, "multiprocessing": pool.apply, "thread": in_new_thread}[request.param]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_a_with_statement_releases_what_a_finished_job_has_acquired(client, delegate, is_wrapped):
     lock = client.lock("job")
@@ -267,6 +268,7 @@ def test_a_with_statement_releases_what_a_finished_job_has_acquired(client, dele
         assert not is_taken(client)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", ["with", "acquire", "in a function", "in a coroutine"])
 def test_a_with_statement_leaves_the_lock_to_a_running_job(client, how):
     lock = client.lock("job")
@@ -294,6 +296,7 @@ def test_a_with_statement_leaves_the_lock_to_a_running_job(client, how):
     assert (was_taken, is_taken(client)) == (True, False)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("through", [lambda work: asyncio.wait_for(work, 60), asyncio.gather, lambda work: work])
 @pytest.mark.parametrize("is_rival", [False, True])
 def test_with_asyncio_a_with_statement_releases_only_what_its_body_has_acquired(running, through, is_rival):
@@ -377,6 +380,7 @@ def test_force_after_a_revocation_shortens_the_deadline(running, client):
         assert lock.lost_reason == "an operator revoked it"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="simulates the clocks of Linux")
 def test_a_suspend_counts_towards_the_deadline(running, client, monkeypatch):
     def after_suspend(clock_id, read=time.clock_gettime):

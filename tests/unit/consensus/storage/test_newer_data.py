@@ -142,7 +142,7 @@ def test_newer_data_is_refused_and_left_unchanged(write, tmp_path):
     assert contents(tmp_path) == before
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("write", [newer_entry, newer_snapshot_state])
 def test_a_member_exits_with_one_line(write, tmp_path):

@@ -92,6 +92,7 @@ def test_a_second_process_is_refused_through_tls(member: Member, run: Run, monke
     run(scenario)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("secret", [SECRET, None], ids=["secret", "certificates"])
 def test_messages_of_every_size_arrive_in_order(run: Run, member: Member, secret: bytes | None) -> None:
     async def scenario() -> None:
@@ -109,6 +110,7 @@ def test_messages_of_every_size_arrive_in_order(run: Run, member: Member, secret
     run(scenario)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("mode", "name", "days", "reason", "text"),
     [

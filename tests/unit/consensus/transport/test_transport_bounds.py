@@ -189,6 +189,7 @@ def test_a_connection_that_said_who_it_is_outlasts_silent_ones(run: Run) -> None
     run(scenario)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("secret", [SECRET, None], ids=["secret", "insecure"])
 @pytest.mark.parametrize("fault", ["huge length", "damaged", "repeated", "undecodable", "wrong field", "deep", "empty"])
 def test_a_bad_frame_closes_its_connection_and_no_other(run: Run, secret: bytes | None, fault: str) -> None:

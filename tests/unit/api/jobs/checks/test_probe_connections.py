@@ -39,6 +39,7 @@ async def until(condition):
             await asyncio.sleep(0.005)
 
 
+@pytest.mark.sample(5)
 @VERSIONS
 @pytest.mark.parametrize(
     ("certificate", "expected"),

@@ -206,6 +206,7 @@ async def test_certificates_are_verified(type, ca, server_tls):
         assert await probe(type, server.port, tls=True, tls_skip_verify=True) == PASS
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("greeting", [b"", b"220 ready\r\n"])
 @pytest.mark.parametrize("tls", [True, False])
 @pytest.mark.parametrize("type", ["http", "grpc"])

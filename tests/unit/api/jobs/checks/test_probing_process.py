@@ -88,6 +88,7 @@ async def test_assigned_checks_are_probed_until_released_and_a_dead_process_is_r
         assert (process.child.failures, len(observations)) == (1, 2)
 
 
+@pytest.mark.slow
 async def test_a_process_that_hangs_is_unresponsive_and_then_replaced(monkeypatch):
     monkeypatch.setattr(process_module, "RESPONSIVE_SECONDS", 0.6)
     async with running() as process:

@@ -164,11 +164,13 @@ def check(linked, case, bytes_max, **options):
     assert {request.url.host for request in linked[0].requests} == {"n1.eu.test"}
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("name", PAGES)
 def test_a_bad_page_changes_nothing(linked, name):
     check(linked, PAGES[name], LINE_BYTES_MAX)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", WHOLE_EXPORTS)
 def test_a_bad_whole_export_changes_nothing(linked, name, monkeypatch):
     monkeypatch.setattr(client, "WHOLE_BYTES_MAX", 3 * MIB)
@@ -214,6 +216,7 @@ def test_unknown_fields_are_ignored_and_a_claim_is_bounded_by_the_time_that_the_
         assert us.node.registry.imports.by_name["eu"].confirmed.at_ms < world.now_ms() - 9_000
 
 
+@pytest.mark.slow
 def test_an_exporter_that_always_has_more_gets_twenty_requests_a_second_and_is_not_current():
     with World() as world:
         eu, us = world.region("eu"), world.region("us")
@@ -227,6 +230,7 @@ def test_an_exporter_that_always_has_more_gets_twenty_requests_a_second_and_is_n
         assert 10 * seconds < len(world.requests) <= 20 * seconds + 5
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("start", "repeated", "reason"),
     [

@@ -66,6 +66,7 @@ def test_the_copy_follows_what_lookups_list(world):
     assert [record.instance.port for record in us.node.registry.service("orders@eu").records] == [1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("round_trip_s", "worst_s"), [(0.0, 0.05), (0.08, 0.12)])
 def test_a_change_is_listed_within_two_round_trips_and_100_ms(world, round_trip_s, worst_s):
     """In fact within one and a half round trips, or the interval between two batches."""
@@ -127,6 +128,7 @@ def test_another_member_takes_over_within_ten_seconds_and_the_first_one_stops(wo
     assert (len(world.requests) - requests, us.link("eu")["polled_by"], us.link("eu")["errors"]) == (5, "n3", [])
 
 
+@pytest.mark.slow
 def test_a_cut_removes_nothing_and_delays_no_request(world):
     eu, us = world.region("eu"), world.region("us")
     eu.register(DB1)
@@ -161,6 +163,7 @@ def test_a_refused_token_removes_nothing_and_a_new_invitation_resumes_the_link(w
     assert us.link("eu")["instances_max"] == 7
 
 
+@pytest.mark.slow
 def test_the_age_covers_every_acknowledged_write_also_when_the_exporter_lags(world):
     world.round_trip_s = 0.2
     eu, us, rng = world.region("eu", "n1", "n2", skew_ms=3_600_000), world.region("us"), Random(3)
@@ -347,6 +350,7 @@ def test_a_follower_that_crashes_is_started_again(world, monkeypatch, caplog):
     world.until(lambda: us.ids("orders@eu"))
 
 
+@pytest.mark.slow
 def test_removing_an_import_ends_its_requests_and_tasks(world):
     eu, us = world.region("eu"), world.region("us")
     eu.register(DB1)
