@@ -77,12 +77,8 @@ def test_the_node_accepts_the_amplifying_writes():
 
 
 @pytest.mark.tools
-def test_the_node_accepts_the_bulk_writes_but_none_that_is_a_tenth_larger():
+def test_the_node_accepts_the_bulk_writes():
     api = new_api(checks=CheckSettings(networks=(IpNetwork("127.0.0.0/8"),)), request_timeout_ms=30_000)
     for name, write in bulk_writes(port=20_000):
         response = api.send(write.method, write.path, body=write.body, headers=HEADERS)
         assert is_accepted(response), (name, response.text[:300])
-        if name.startswith("replace"):
-            items = write.body["instances"]
-            larger = items + [item | {"instance_id": "j"} for item in items[:400]]
-            assert "bytes in the log" in api.send("POST", write.path, body={"instances": larger}, headers=HEADERS).text

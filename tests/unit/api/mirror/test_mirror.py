@@ -10,11 +10,11 @@ import pytest
 
 from artemis.api.mirror import leadership as leadership_module
 from artemis.api.mirror.backoff import RETRY_AFTER_MAX_S, Backoff, retry_after_s
-from artemis.api.mirror.leadership import Leadership
+from artemis.api.mirror.leadership import Leadership, is_lock_unsupported
 from artemis.api.mirror.reconciler import TAKEN, Owned, Reconciler
 from artemis.api.mirror.registry import Registry, Write, instance_of
 from artemis.api.mirror.status import BaseStatus
-from artemis.client import AsyncArtemisClient, Instance, LockLost, RetryPolicy, testing
+from artemis.client import AsyncArtemisClient, ClusterUnavailable, Instance, LockLost, RetryPolicy, testing
 from artemis.model import NativeRegistration
 from artemis.nodes.registrations import Check, Node, Registration, Service
 from tests.support.bridge import eventually, in_memory, set_session_quota
@@ -246,3 +246,15 @@ def test_backoff_grows_to_its_bound_and_honours_retry_after():
 def test_retry_after_is_limited_and_a_date_counts_from_the_local_clock():
     assert retry_after_s("3600") == RETRY_AFTER_MAX_S
     assert 20 < retry_after_s(formatdate(time.time() + 50, usegmt=True)) <= 50
+
+
+@pytest.mark.parametrize(("status", "is_unsupported"), [(404, True), (503, False)])
+@pytest.mark.anyio
+async def test_a_node_without_locks_is_recognized_by_its_status(status, is_unsupported):
+    transport = httpx.MockTransport(lambda _: httpx.Response(status))
+    async with AsyncArtemisClient(
+        ["http://127.0.0.1"], transport=transport, policy=RetryPolicy(budget_s=0.2)
+    ) as client:
+        with pytest.raises(ClusterUnavailable) as raised:
+            await client.lock("bridge").acquire()
+    assert is_lock_unsupported(raised.value) == is_unsupported
