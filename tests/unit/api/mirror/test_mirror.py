@@ -251,7 +251,7 @@ def test_retry_after_is_limited_and_a_date_counts_from_the_local_clock():
 @pytest.mark.parametrize(("status", "is_unsupported"), [(404, True), (503, False)])
 @pytest.mark.anyio
 async def test_a_node_without_locks_is_recognized_by_its_status(status, is_unsupported):
-    transport = httpx.MockTransport(lambda _: httpx.Response(status))
+    transport = httpx.MockTransport(lambda _: httpx.Response(status, json={}))
     async with AsyncArtemisClient(
         ["http://127.0.0.1"], transport=transport, policy=RetryPolicy(budget_s=0.2)
     ) as client:
