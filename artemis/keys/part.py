@@ -237,7 +237,7 @@ class Keys(Part):
             key, create_revision = put.key, revision
         else:
             key, create_revision = replaced.key, replaced.create_revision  # shares the string with the containers
-            self._discount([replaced])
+            self._discount_one(replaced)
             lock = replaced.lock_index, replaced.locked
             if replaced.locked:  # a native write must not free a lock behind the back of its holder
                 session_id = replaced.session_id
@@ -263,6 +263,14 @@ class Keys(Part):
         entries = list(map(self.by_name.pop, keys))
         self._discount(entries)
         return entries
+
+    def _discount_one(self, entry: KeyEntry) -> None:
+        """Take one entry out of the totals. Most are in no index, and can skip the loops of ``_discount``."""
+        if entry.session_id is None and entry.revision not in self._receipts:
+            self.size_bytes -= entry.size
+            self.checksum -= entry.checksum
+        else:
+            self._discount([entry])
 
     def _discount(self, entries: list[KeyEntry]) -> None:
         """Take entries out of the totals. There may be all of the store, so the loops run in C where they can."""
@@ -360,6 +368,8 @@ class KeyLedger(Ledger):
         more_bytes = sum(map(_size_of, added)) - sum(map(_size_of, removed))
         if more_keys > max(0, quota.keys - len(keys.by_name)) or more_bytes > max(0, quota.key_bytes - keys.size_bytes):
             return False
+        if not any(map(_session_of, added)):
+            return True
         owned = Counter(filter(None, map(_session_of, added)))
         owned.subtract(filter(None, map(_session_of, removed)))
         return all(len(keys.of_session.get(owner, ())) + more <= SESSION_KEYS_MAX for owner, more in owned.items())
