@@ -31,6 +31,12 @@ from artemis.sorted_names import common_prefix
 # These bounds are part of the log format.
 UNDO_KEYS_MAX = 20_000
 """A write of more keys gets no versions, because an undo has to fit into one iteration of the event loop."""
+ENTRY_VERSIONS_MAX = 60_000
+"""Bounds the work of a log entry with several large deletions. The default budget would hardly hold more."""
+_SMALL_WRITE_KEYS = 128
+"""Writes up to this size get their versions in any entry."""
+PURGE_VERSIONS_MAX = 80_000
+"""Versions below a prefix that one purge may visit. The default budget holds fewer."""
 _WRITE_BYTES = 750
 """The memory that a ``Write`` takes, plus ``_SLOT_BYTES`` for each version that it ever had."""
 _SLOT_BYTES = 32
@@ -53,7 +59,7 @@ class KeyVersionSettings(
     key_versions_bytes: Annotated[
         int,
         Meta(ge=0, le=1 << 28),
-        "Memory for the earlier values of keys. With 0, none are retained and no write can be undone.",
+        "Memory for the earlier values of keys. 0 drops them all. A change on one member applies to the whole cluster.",
     ] = 32 << 20
 
 
@@ -84,10 +90,17 @@ class UndoKeys(Command, frozen=True, tag=181):
 
 
 class PurgeKey(Command, frozen=True, tag=182):
-    """Erase all values of a key but the current one, from its versions and from the ring of changes."""
+    """Erase all values of a key but the current one, from its versions and from the ring of changes.
+
+    Refused with ``too-large`` beyond ``PURGE_VERSIONS_MAX``.
+    """
 
     since_format = 9
     key: str
+    is_prefix: bool = False
+
+    def covers(self, key: str) -> bool:
+        return key.startswith(self.key) if self.is_prefix else key == self.key
 
     def fans_out(self) -> bool:
         return True
@@ -113,6 +126,8 @@ class KeyVersions(Part):
         self._ownership = state.part(Ownership)
         self.settings = KeyVersionSettings()
         self.table = VersionTable()
+        self._entry_versions = 0
+        """Versions that the current entry has made. 0 between entries."""
         self._has_begun = False
         """Whether an entry was applied in a format that has versions."""
         self._restores: list[tuple[int, int]] = []
@@ -193,9 +208,11 @@ class KeyVersions(Part):
         if not budget:
             table.gaps.add_prefix("", (change.revision, change.at_ms))
             return
-        if len(writes) > UNDO_KEYS_MAX:
+        is_entry_full = len(writes) > _SMALL_WRITE_KEYS and self._entry_versions + len(writes) > ENTRY_VERSIONS_MAX
+        if len(writes) > UNDO_KEYS_MAX or is_entry_full:
             self._note_too_large(change)
             return
+        self._entry_versions += len(writes)
 
         # A transaction may write a key twice. The net effect counts: what it found first, and what it wrote last.
         found: dict[str, KeyEntry | None] = {}
@@ -237,6 +254,8 @@ class KeyVersions(Part):
 
     def advance(self, state: State) -> None:
         table = self.table
+        state.work += self._entry_versions
+        self._entry_versions = 0
         if not self._has_begun and state.log_format >= self.since_format:
             self._has_begun = True
             if state.revision_before_entry:
@@ -263,11 +282,22 @@ class KeyVersions(Part):
                 return Configured(state.revision)
             case UndoKeys():
                 return self._undo(command, state)
-            case PurgeKey(key):
-                erased = self.table.purge(key) | self._keys.purge_changes(key, state)
-                if erased:
-                    state.next_revision()  # so that a read at another member can wait for the purge
-                return KeyPurged(state.revision, len(erased), key in self._keys.by_name)
+            case PurgeKey():
+                return self._purge(command, state)
+
+    def _purge(self, command: PurgeKey, state: State) -> KeyPurged | Refused:
+        by_key = self.table.by_key
+        keys = list(filter(command.covers, by_key)) if command.is_prefix else [command.key]
+        if sum([len(by_key.get(key, ())) for key in keys]) > PURGE_VERSIONS_MAX:
+            return Refused(state.revision, "too-large")
+        state.work += len(keys) + len(self._keys.changes)
+        erased = self._keys.purge_changes(command.covers)
+        for key in keys:
+            erased |= self.table.purge(key)
+        if erased:
+            state.next_revision()  # so that a read at another member can wait for the purge
+        exists = any(map(command.covers, self._keys.names.with_prefix(command.key, most=1)))
+        return KeyPurged(state.revision, len(erased), exists)
 
     def _undo(self, command: UndoKeys, state: State) -> KeysReverted | Refused:
         write = self.table.writes.get(command.revision)

@@ -117,7 +117,7 @@ class KeysReverted(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 class KeyPurged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=181):
-    """Outcome of ``PurgeKey``: the number of erased values, and whether the key has a current one."""
+    """Outcome of ``PurgeKey``: the number of erased values, and whether a current one stays."""
 
     revision: int
     purged: int

@@ -202,7 +202,9 @@ async def keys(api: ApiClient, query: QueryParams) -> PageContent:
     prefix = query.get("prefix", "")
     fields = {"prefix": prefix, "folder": folder_of(prefix)}
     if query.get("history"):
-        past = await api.read("keys/history", prefix=prefix, limit=EVENT_ROWS, before=query.get("before"))
+        past = await api.read(
+            "keys/history", prefix=prefix, partial="true", limit=EVENT_ROWS, before=query.get("before")
+        )
         return PageContent({**fields, "past": past}, command_line("kv history", prefix))
     params = {"prefix": prefix or None, "after": query.get("after") or None, "separator": "/", "values": "false"}
     params["partial"] = "true"

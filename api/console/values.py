@@ -95,6 +95,8 @@ def difference(old_encoded: str, new_encoded: str) -> Difference:
         if size > 2 * PREVIEW_BYTES_MAX:
             return Difference(lines, True)
         lines.append((mark, (line.decode() if is_text else _with_escapes(line)).rstrip("\r\n")))
+    if old_value.endswith(b"\n") != new_value.endswith(b"\n"):
+        lines.append(("…", "Only one of the values ends with a line break."))
     return Difference(lines, is_truncated)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 from zlib import crc32
@@ -214,21 +214,23 @@ class Keys(Part):
                 self.tombstones.add(key, revision)
         self._publish([*entries, *deletions], replaced, state)
 
-    def purge_changes(self, key: str, state: State) -> set[int]:
-        """Erase the earlier values of a key from the ring of changes. Returns the revisions that had one."""
-        current = self.by_name.get(key)
+    def purge_changes(self, covers: Callable[[str], bool]) -> set[tuple[str, int]]:
+        """Erase the earlier values of some keys from the ring of changes. Returns the key and revision of each."""
+        erased = set()
         purged: dict[int, KeysChanged] = {}
         for change in self.changes.copy():
             writes = None
             for position, write in enumerate(change.writes):
-                if not isinstance(write, str) and write.key == key and write != current and not write.is_erased:
+                if isinstance(write, str) or not covers(write.key):
+                    continue
+                if write != self.by_name.get(write.key) and not write.is_erased:
                     writes = writes or list(change.writes)
                     writes[position] = write.without_value()
+                    erased.add((write.key, write.revision))
             if writes:
                 purged[change.revision] = msgspec.structs.replace(change, writes=tuple(writes))
         self.changes.replace(purged)
-        state.work += len(self.changes)
-        return set(purged)
+        return erased
 
     def _put(self, put: PutKey, replaced: KeyEntry | None, revision: int) -> KeyEntry:
         """Store a key in place of its entry ``replaced``. The caller updates ``names``."""

@@ -112,13 +112,13 @@ class VersionTable:
         write.versions[key] = version
         self._count(write, version, 1)
 
-    def purge(self, key: str) -> set[int]:
-        """Erase the values in the versions of a key. Returns the revisions at which they had been written."""
+    def purge(self, key: str) -> set[tuple[str, int]]:
+        """Erase the values in the versions of a key. Returns the key and revision of each."""
         erased = set()
         versions = []
         for version in self.by_key.get(key, ()):
             if version.replaced is not None and version.withheld is None:
-                erased.add(version.replaced.revision)
+                erased.add((key, version.replaced.revision))
                 write = self.writes[version.revision]
                 self._count(write, version, -1)
                 size = version.size - len(version.replaced.value)

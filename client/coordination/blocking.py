@@ -167,9 +167,12 @@ class Keys(KeysHandle):
             AsyncKeys.undo(cast(AsyncKeys, self), revision, prefix=prefix, partial=partial, dry_run=dry_run)
         )
 
-    def purge(self, key: str) -> int:
-        """Erase all earlier values of a key, and return their number. The current value stays."""
-        return run_sync(AsyncKeys.purge(cast(AsyncKeys, self), key))
+    def purge(self, key: str, *, prefix: bool = False) -> int:
+        """Erase the earlier values of a key or, with ``prefix``, of all that begin with ``key``. Return their number.
+
+        Current values stay.
+        """
+        return run_sync(AsyncKeys.purge(cast(AsyncKeys, self), key, prefix=prefix))
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> Iterator[KeyEvent]:
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.

@@ -208,10 +208,14 @@ class AsyncKeys(KeysHandle):
             return await self._read(what, "/keys/preview-undo", fields, UndoResult)
         return await self._write(what, "/keys/undo", fields, UndoResult)
 
-    async def purge(self, key: str) -> int:
-        """Erase all earlier values of a key, and return their number. The current value stays."""
+    async def purge(self, key: str, *, prefix: bool = False) -> int:
+        """Erase the earlier values of a key or, with ``prefix``, of all that begin with ``key``. Return their number.
+
+        Current values stay.
+        """
         calls.require_text("key", key)
-        return (await self._write(f"purge of the key {key!r}", "/keys/purge", {"key": key}, _Purged)).purged
+        body = {"prefix" if prefix else "key": key}
+        return (await self._write(f"purge of the key {key!r}", "/keys/purge", body, _Purged)).purged
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> AsyncIterator[KeyEvent]:
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.

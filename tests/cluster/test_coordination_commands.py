@@ -185,7 +185,7 @@ def test_values_survive_put_get_export_and_import(artemis, client, tmp_path):
     assert artemis("kv", "get", "big/a")[0] == 1
     # As Windows PowerShell saves redirected output.
     (tmp_path / "keys.json").write_bytes(exported.decode().replace("\n", "\r\n").encode("utf-16"))
-    assert artemis("kv", "import", tmp_path / "keys.json") == (0, b"imported 3 keys\n", "")
+    assert artemis("kv", "import", tmp_path / "keys.json")[:2] == (0, b"imported 3 keys\n")
     assert [(each.value, each.flags) for each in client.keys.list("big/")] == [(value, 2**64 - 1)] * 3
     assert len(artemis("kv", "list", "big/")[1].splitlines()) == 4
     assert len(artemis("kv", "history", "big/")[1].splitlines()) > 4

@@ -86,4 +86,4 @@ def test_the_largest_deletion_is_undone_in_one_change_that_followers_see(tmp_pat
         assert [each.revision for each in event.changes] == [result.revision] * undo.UNDO_KEYS_MAX
         until(lambda: len(view) == undo.UNDO_KEYS_MAX)
         client.keys.put("large/one-more", b"")
-        assert client.request("/api/keys/delete", body={"prefix": "large/"}).content["undoable"] == "none"
+        assert client.request("/api/keys/delete", body={"prefix": "large/"}).content["undoable"] == "too-large"

@@ -376,4 +376,4 @@ PIECES = st.lists(st.sampled_from([b"a", b"\n", b"\r\n", b"\xff", "€".encode()
 def test_a_difference_is_bounded_and_marks_lines_exactly_if_the_values_differ(old, new):
     lines = values.difference(b64encode(old).decode(), b64encode(new).decode()).lines
     assert any(mark in "+-" for mark, _ in lines) == (old != new)
-    assert len(lines) <= 2 * values.COMPARED_LINES_MAX
+    assert len(lines) <= 2 * values.COMPARED_LINES_MAX + 1

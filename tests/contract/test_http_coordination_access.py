@@ -45,7 +45,7 @@ def test_keys_are_confined_to_their_prefixes(secured):
         assert status(app, "keys/version", key=key, revision=revision) == writes
         assert status(app, "keys/preview-undo", revision=revision) == writes
         assert status(app, "keys/undo", revision=revision) == writes
-        assert status(app, "keys/purge", key=key) == writes
+        assert status(app, "keys/purge", key=key) == status(app, "keys/purge", prefix=key) == writes
         assert status(app, "keys/transaction", operations=[], conditions=[{"key": key, "revision": 0}]) == reads
     assert status(app, "keys/transaction", operations=[], conditions=[{"lock": "own/a", "token": 1}]) == 403
     assert app.send("GET", "discovery/services").status_code == 403
@@ -186,6 +186,7 @@ def test_a_team_undoes_only_its_part_of_a_revision_and_learns_no_other_name(secu
     app.post("keys/undo", revision=revision, prefix="own/")
     assert secured.admin.keys() == secured.audit[-1]["keys"] == ["own/a"]
     assert app.get("keys/history", key="own/a")["events"][-1]["actor"]["token"] == "app"
+    assert {each["key"] for each in app.get("keys/history", partial=True)["events"]} == {"own/a"}
 
 
 def test_after_a_purge_nothing_yields_the_value_and_only_watches_that_need_it_are_compacted(secured):

@@ -154,13 +154,14 @@ class Run:
                 assert found is None or (key, found.revision) not in self.purged
 
     def purge(self):
-        key = self.random.choice(KEYS)
-        self.propose(PurgeKey(key))
-        current = self.registry.keys.by_name.get(key)
+        name, is_prefix = self.random.choice(KEYS), self.random.random() < 0.5
+        self.propose(PurgeKey(name, is_prefix))
         file = saved(self.registry)
-        for entry in {store[key] for store in self.stores.values() if key in store} - {current}:
-            self.purged.add((key, entry.revision))
-            assert entry.value in (b"", current and current.value) or entry.value not in file
+        for key in [each for each in KEYS if each.startswith(name)] if is_prefix else [name]:
+            current = self.registry.keys.by_name.get(key)
+            for entry in {store[key] for store in self.stores.values() if key in store} - {current}:
+                self.purged.add((key, entry.revision))
+                assert entry.value in (b"", current and current.value) or entry.value not in file
 
     def replace_session(self):
         self.propose(CloseSession(self.session))
@@ -246,6 +247,16 @@ def test_versions_expire_without_writes_and_turning_them_off_takes_bounded_steps
         assert registry.unfinished
         replica.entry()
     assert (registry.key_versions.table.size_bytes, registry.unfinished, registry.clock_needed) == (0, False, False)
+
+
+def test_one_entry_retains_a_bounded_number_of_large_deletions_and_all_small_writes(monkeypatch):
+    monkeypatch.setattr(key_versions, "ENTRY_VERSIONS_MAX", 400)
+    replica = Replica()
+    for folder, count in {"a": 200, "b": 200, "c": 200, "d": 1}.items():
+        replica.propose(write(*(PutKey(f"{folder}/{number}", b"") for number in range(count))))
+    deletions = replica.together(*(write(DeletePrefix(folder)) for folder in "abcd"))
+    undone = [isinstance(replica.propose(UndoKeys(each.revision)), KeysReverted) for each in deletions]
+    assert undone == [True, True, False, True]
 
 
 NAMES = st.sets(st.text("ab/", min_size=1, max_size=3))

@@ -50,11 +50,11 @@ BEFORE = click.option("--before", metavar="CURSOR", help="Show the next page. Th
 
 
 def hint_extent(found: Mapping[str, Any]) -> None:
-    """Say from which revision a history is complete, and how to get its next page."""
-    if (revision := found.get("complete_after")) is not None:
-        hint(f"The history is complete {f'after revision {revision}' if revision else 'from the beginning'}.")
+    """Say how to get the next page of a history or, on the last page, from which revision it is complete."""
     if "older" in found:
         hint(f"For older events, repeat the command with --before {printable(found['older'])}")
+    elif (revision := found.get("complete_after")) is not None:
+        hint(f"The history is complete {f'after revision {revision}' if revision else 'from the beginning'}.")
 
 
 def table_with_actors(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
-from artemis.api.cli.commands.kv_versions import KEY, NOT_UNDOABLE, hint_undo, history, purge, undo
+from artemis.api.cli.commands.kv_versions import KEY, NOT_UNDOABLE, hint_undo, history, purge, read_permitted, undo
 from artemis.api.cli.commands.snapshots import read_backup
 from artemis.api.cli.options import CliGroup, options
 from artemis.api.cli.output import (
@@ -133,7 +133,7 @@ def delete(name: str, prefix: bool, dry_run: bool, expected_revision: int | None
         text = f"deleted {name}" if result["deleted"] else f"there is no key {name}"
     show(result, [printable(text)])
     if result["deleted"]:
-        hint_undo(result["revision"], result.get("undoable", "none"))
+        hint_undo(result["revision"], result.get("undoable", "disabled"))
 
 
 def _preview_deletion(name: str, is_prefix: bool, expected_revision: int | None) -> None:
@@ -147,8 +147,8 @@ def _preview_deletion(name: str, is_prefix: bool, expected_revision: int | None)
         if expected_revision not in (None, revision):
             raise _condition_error(name, revision)
     show({**result, "keys": keys}, [*map(printable, keys), f"would delete {_count(len(keys))}"])
-    if keys and result["undoable"] == "none":
-        warn(f"This deletion could not be undone: {NOT_UNDOABLE}.")
+    if keys and result["undoable"] in NOT_UNDOABLE:
+        warn(f"This deletion could not be undone: {NOT_UNDOABLE[result['undoable']]}.")
     elif result["undoable"] == "some":
         warn("This deletion could be undone only in part: keys of sessions and variables have no versions.")
 
@@ -169,10 +169,7 @@ def list_keys(prefix: str) -> None:
 
 
 def _readable_keys(prefix: str) -> dict[str, Any]:
-    try:
-        result = read("keys", prefix=prefix, values="false", partial="true")
-    except InvalidInput:  # nodes before 0.6.0 refuse the parameter
-        return read("keys", prefix=prefix, values="false")
+    result = read_permitted("keys", prefix=prefix, values="false")
     if "limited_to" in result:
         result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # each page has them
     return result
@@ -243,16 +240,19 @@ def import_keys(file: Path) -> None:
     """
     steps = _parse_export(file)
     written = 0
+    revisions = []
     with connect() as client:
         for batch in _batches(steps):
             try:
-                client.keys.transaction(batch)
+                revisions.append(client.keys.transaction(batch))
             except ArtemisError as exc:
                 error = to_command_error(exc)
                 progress = f"{written} of {_count(len(steps))} were written before that; repeating the command is safe"
                 raise CommandError(f"{error.message}; {progress}", error.exit_code, error.code) from exc
             written += len(batch)
-    show({"imported": written}, [f"imported {_count(written)}"])
+    show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
+    if len(revisions) > 1:
+        hint(f"The import took several revisions, which kv undo reverts one by one: {' '.join(map(str, revisions))}")
 
 
 def _write(path: str, body: dict[str, Any], expected_revision: int | None, request_id: str | None) -> dict[str, Any]:

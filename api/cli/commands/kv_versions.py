@@ -2,17 +2,32 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, write
 from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, table_with_actors
 from artemis.api.cli.options import CliCommand
-from artemis.api.cli.output import hint, printable, show, table, time_of, warn
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
 from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
 from artemis.api.service.text import counted
+from artemis.errors import InvalidInput
 
 KEY = click.argument("name", metavar="KEY")  # the parameter "key" is the common option --key
-NOT_UNDOABLE = "it is too large, its keys have no versions, or the cluster retains none"
+NOT_UNDOABLE = {
+    "none": "keys of sessions, variables and the bridge have no versions",
+    "too-large": "it has over 20,000 keys, or exceeds your share of key_versions_bytes",
+    "disabled": "versions require 0.6.0 on all members, and key_versions_bytes above 0",
+}
+
+
+def read_permitted(path: str, **query: str | int | None) -> dict[str, Any]:
+    """Read the part of a listing of keys that the token covers."""
+    try:
+        return read(path, **query, partial="true")
+    except InvalidInput:  # nodes before 0.6.0 refuse the parameter
+        return read(path, **query)
 
 
 def hint_undo(revision: int, undoable: str) -> None:
@@ -22,7 +37,7 @@ def hint_undo(revision: int, undoable: str) -> None:
     elif undoable == "some":
         hint(f"Keys of sessions and variables have no versions. To undo the rest: artemis kv undo {revision} --partial")
     else:
-        warn(f"This deletion cannot be undone: {NOT_UNDOABLE}. See artemis kv export --from-backup.")
+        warn(f"This deletion cannot be undone: {NOT_UNDOABLE[undoable]}. See artemis kv export --from-backup.")
 
 
 @click.command(cls=CliCommand)
@@ -33,13 +48,13 @@ def hint_undo(revision: int, undoable: str) -> None:
 @ACTOR
 @BEFORE
 def history(prefix: str, exact: bool, **filters: str | int | None) -> None:
-    """List the retained writes of the keys that begin with PREFIX.
+    """List the retained writes of the keys that begin with PREFIX and that your token may read.
 
     Read an earlier value with kv get --revision, and revert a write with kv undo.
 
     Example: artemis kv history config/
     """
-    result = read("keys/history", **{"key" if exact else "prefix": prefix}, **filters)
+    result = read_permitted("keys/history", **{"key" if exact else "prefix": prefix}, **filters)
     rows = [
         (time_of(each["at"]), each["revision"], each["type"], each["key"], each["size"], each["address"])
         for each in result["events"]
@@ -51,7 +66,7 @@ def history(prefix: str, exact: bool, **filters: str | int | None) -> None:
         hint("No versions are retained: that requires 0.6.0 on all members, and key_versions_bytes above 0.")
     elif since["revision"]:
         moment = f"revision {since['revision']} ({time_of(since['at'])})"
-        hint(f"Versions are complete only after {moment}. What earlier writes replaced may be gone.")
+        hint(f"Values that were replaced up to {moment} may be gone.")
 
 
 @click.command(cls=CliCommand)
@@ -86,17 +101,22 @@ def undo(revision: int, prefix: str, partial: bool, dry_run: bool, request_id: s
 
 @click.command(cls=CliCommand)
 @KEY
+@click.option("--prefix", is_flag=True, help="Purge all keys that begin with KEY.")
 @REQUEST_ID
-def purge(name: str, request_id: str | None) -> None:
+def purge(name: str, prefix: bool, request_id: str | None) -> None:
     """Erase the earlier values of KEY, such as a password that was written by mistake.
 
     The current value stays, so replace or delete it first. This cannot be undone.
 
     Example: artemis kv purge config/orders/password
     """
-    result = dict(write("keys/purge", {"key": name}, request_id).content)
+    if prefix and not name:  # an unset shell variable must not purge everything
+        raise CommandError("the prefix must not be empty", EXIT_USAGE)
+    result = dict(write("keys/purge", {"prefix" if prefix else "key": name}, request_id).content)
     show(result, [f"purged {counted(result['purged'], 'earlier value')} of {printable(name)}"])
     if result["exists"]:
         hint("The current value stays. To erase it too, delete the key and purge it again.")
     if result["purged"]:
         hint("Earlier backups and the members' data directories still contain the bytes. Change a leaked secret.")
+    elif not result["exists"]:
+        warn("Nothing was retained under this name. Check its spelling; a folder requires --prefix.")

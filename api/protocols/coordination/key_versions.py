@@ -9,7 +9,8 @@ from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec
 from artemis.api.protocols.coordination.keys import parse_deletion
 from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
-from artemis.key_versions import UndoKeys
+from artemis.key_versions import PurgeKey, UndoKeys
+from artemis.keys.model import DeleteKey
 
 
 class KeyVersionRoutes:
@@ -44,5 +45,7 @@ class KeyVersionRoutes:
 
     async def purge(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyPurge)
-        done = await self._versions.purge(call, body.key)
+        target = parse_deletion(body.key, body.prefix, "")
+        command = PurgeKey(target.key) if isinstance(target, DeleteKey) else PurgeKey(target.prefix, is_prefix=True)
+        done = await self._versions.purge(call, command)
         return self._codec.respond(schemas.KeyPurgeResponse(done.revision, done.purged, done.exists))

@@ -84,7 +84,7 @@ class KeyRoutes:
         read, query = await self._codec.read(request, schemas.KeyHistoryQuery)
         topic = parse_topic(query.prefix, "key", query.key)
         wanted = EventFilter(query.until, query.actor, parse_position(query.before, length=2))
-        page = await self._keys.history(request.principal, topic, query.limit, wanted)
+        page = await self._keys.history(request.principal, topic, query.limit, wanted, partial=query.partial)
         body = schemas.KeyHistoryResponse(
             read.revision, page.events, page.complete_after, page.versions_since, format_position(page.older)
         )

@@ -44,6 +44,7 @@ Before = Annotated[str, Meta(description="The `older` value of the previous page
 Older = Annotated[str, Meta(description="The `before` of the next page. Absent on the last page.")]
 CompleteAfter = Annotated[Revision, Meta(description="The history has every event after this revision.")]
 Prefix = Annotated[str, Meta(description="Only names that start with this text.")]
+Partial = Annotated[bool, Meta(description="If the token covers only parts of `prefix`, list those.")]
 Exact = Annotated[str, Meta(description="Only this name. Cannot be combined with `prefix`.")]
 SinceText = Annotated[str, Meta(description="The last revision that was seen, or `now`.")]
 ExpectedRevision = Annotated[Count, Meta(description="Write only if the key has this revision. 0: if it is absent.")]
@@ -270,7 +271,7 @@ class KeysQuery(Request, frozen=True):
     limit: PageLimit = limits.PAGE_ROWS_MAX
     values: Annotated[bool, Meta(description="If false, `value` is null.")] = True
     separator: Annotated[str, Meta(description="Fold keys that have this text after `prefix` into `prefixes`.")] = ""
-    partial: Annotated[bool, Meta(description="If the token covers only parts of `prefix`, list those.")] = False
+    partial: Partial = False
 
 
 class KeyWatchQuery(Request, frozen=True):
@@ -287,6 +288,7 @@ class KeyHistoryQuery(Request, frozen=True):
     until: Until | None = None
     actor: ActorName = ""
     before: Before = ""
+    partial: Partial = False
 
 
 class KeyVersionQuery(Request, frozen=True):
@@ -306,7 +308,10 @@ class KeyUndo(Request, frozen=True):
 
 
 class KeyPurge(Request, frozen=True):
-    key: str
+    """Either `key` or `prefix`."""
+
+    key: str | None = None
+    prefix: str | None = None
 
 
 class FailedCondition(Struct):
@@ -371,7 +376,7 @@ class KeyUndoPreview(KeyUndoResponse):
 class KeyPurgeResponse(Struct):
     revision: Revision
     purged: Annotated[int, Meta(description="Earlier values that were erased.")]
-    exists: Annotated[bool, Meta(description="Whether the key has a current value, which stays.")]
+    exists: Annotated[bool, Meta(description="Whether a key has a current value, which stays.")]
 
 
 class CoordinationFault(Struct, omit_defaults=True):

@@ -266,7 +266,7 @@ OPERATIONS = (
     ),
     CoordinationOperation(
         "purgeKey",
-        "Erase the earlier values of a key",
+        "Erase the earlier values of a key, or of all with a prefix",
         "The current value stays. A watch that would need an erased value gets a 410.",
         schemas.KeyPurge,
         schemas.KeyPurgeResponse,

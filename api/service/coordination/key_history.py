@@ -13,6 +13,7 @@ from artemis.api.service.coordination.views import EventActor, KeyEvent, Replace
 from artemis.api.service.coordination.wakeups import Topic
 from artemis.api.service.history import EventFilter, Position
 from artemis.api.service.slicing import Slicer
+from artemis.keys.gaps import BEGINNING
 from artemis.keys.model import KeysChanged
 from artemis.keys.version_table import VersionTable, Write
 from artemis.registry import Registry
@@ -27,15 +28,18 @@ class KeyHistoryPage(NamedTuple):
     versions_since: VersionsSince | None
 
 
-async def read_history(registry: Registry, topic: Topic, limit: int, wanted: EventFilter) -> KeyHistoryPage:
-    """The last ``limit`` retained writes that match ``topic`` and ``wanted``."""
+async def read_history(
+    registry: Registry, topic: Topic, readable: tuple[str, ...], limit: int, wanted: EventFilter
+) -> KeyHistoryPage:
+    """The last ``limit`` retained writes that match ``topic`` and ``wanted``, below the prefixes ``readable``."""
     table = registry.key_versions.table
     complete_after = registry.keys.changes.oldest
     found: list[KeyEvent] = []
     oldest = older = None
     slicer = Slicer()
     for write, position, key, size in _newest_first(registry, topic):
-        if topic.covers(key) and wanted.matches((write.revision, position), write.at_ms, write.actor):
+        is_selected = topic.covers(key) and key.startswith(readable)
+        if is_selected and wanted.matches((write.revision, position), write.at_ms, write.actor):
             if len(found) == limit:
                 older = oldest
                 break
@@ -56,7 +60,11 @@ async def read_history(registry: Registry, topic: Topic, limit: int, wanted: Eve
     # Only now, so that the gaps include the versions that were dropped during the search.
     since = None
     if registry.key_versions.is_enabled:
-        gap = table.gaps.of_key(topic.name) if topic.kind == "key" else table.gaps.of_prefix(topic.name)
+        gap_of = table.gaps.of_key if topic.kind == "key" else table.gaps.of_prefix
+        gap = BEGINNING
+        for name in readable:
+            gap = max(gap, gap_of(name))
+            await slicer.spend(len(table.gaps.by_prefix) // 10)
         since = VersionsSince(gap.revision, gap.at_ms)
         complete_after = min(complete_after, gap.revision)
     return KeyHistoryPage(found[::-1], older, complete_after, since)

@@ -83,13 +83,15 @@ class KeyVersionService:
             names = keys.names.with_prefix(deletion.prefix)
         else:
             names = [deletion.key] if deletion.key in keys.by_name else []
-        if not part.is_enabled or not 0 < len(names) <= UNDO_KEYS_MAX:
-            return len(names), "none"
+        if not part.is_enabled:
+            return len(names), "disabled"
+        if len(names) > UNDO_KEYS_MAX:
+            return len(names), "too-large"
         versions: list[Version] = []
         async for entries in slices([keys.by_name[name] for name in names]):
             versions += [part.version_of(entry.key, entry, 0, 0) for entry in entries]
-        if not part.would_retain(versions, None if principal is None else principal.actor, address):
-            return len(names), "none"
+        if versions and not part.would_retain(versions, None if principal is None else principal.actor, address):
+            return len(names), "too-large"
         return len(names), undoable(versions)
 
     async def preview_undo(self, principal: Principal | None, command: UndoKeys) -> UndoPlan:
@@ -125,11 +127,11 @@ class KeyVersionService:
             raise error or UndoConflict(f"a key of revision {command.revision} has changed since; nothing was changed")
         raise error_for(outcome, command, node.registry)
 
-    async def purge(self, call: CallContext, key: str) -> KeyPurged:
-        """Erase all values of a key but the current one."""
-        call.describe = lambda: {"keys": [key[: limits.NAME_BYTES_MAX]]}
-        self._keys.check_operation(call.principal, DeleteKey(key))
-        command = PurgeKey(key)
+    async def purge(self, call: CallContext, command: PurgeKey) -> KeyPurged:
+        """Erase all values of some keys but the current ones."""
+        call.describe = lambda: {"prefixes" if command.is_prefix else "keys": [command.key[: limits.NAME_BYTES_MAX]]}
+        same_permission = DeletePrefix(command.key) if command.is_prefix else DeleteKey(command.key)
+        self._keys.check_operation(call.principal, same_permission)
         async with self._exclusively(call):
             return await commit(self._node, call, command, KeyPurged, idempotency_key(call.request_id, command))
 
@@ -167,7 +169,9 @@ class KeyVersionService:
                     continue
                 # The denial itself is only logged, because it names a key that the caller may not know.
                 if self._authorizer.prefix_denial(principal, "write-keys", version.key):
-                    raise PermissionDenied(f"{failure}: it changed a key outside the write_keys of your token")
+                    raise PermissionDenied(
+                        f"{failure}: it changed a key that your token may not write; select your own keys with --prefix"
+                    )
                 if obstacle := part.obstacle(version):
                     plan.steps.append(UndoStep(version.key, "skip", obstacle))
                 else:
@@ -194,7 +198,11 @@ class KeyVersionService:
             cause = f"it changed no key with the prefix {shown(command.prefix)} that has versions"
         message = f"revision {command.revision} cannot be undone: {cause}; nothing was changed"
         if plan.operations:
-            message += f". A partial undo (--partial) would revert {counted(len(plan.operations), 'key')}"
+            message += (
+                f". --partial would revert {counted(len(plan.operations), 'key')}, and its dry run lists the others"
+            )
+        elif kind is UndoConflict:
+            message += f". To overwrite the later change: artemis kv put KEY --from-revision {command.revision - 1}"
         return kind(message)
 
     def _require_reached(self, revision: int) -> None:
@@ -210,5 +218,5 @@ class KeyVersionService:
             return "versions are turned off (key_versions_bytes = 0)"
         return (
             f"versions cover the last {VERSIONS_PER_KEY} writes of a key, for {RETENTION_DAYS} days, within "
-            "key_versions_bytes, and no write before 0.6.0"
+            "key_versions_bytes, and none from before they were enabled"
         )

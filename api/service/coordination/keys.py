@@ -113,8 +113,11 @@ class KeyService:
 
     def undoable(self, revision: int) -> Undoable:
         """Which keys of a write that was just committed an undo can restore."""
-        write = self._node.registry.key_versions.table.writes.get(revision)
-        return "none" if write is None else undoable(write.versions.values())
+        part = self._node.registry.key_versions
+        if not part.is_enabled:
+            return "disabled"
+        write = part.table.writes.get(revision)
+        return undoable(write.versions.values()) if write is not None and write.versions else "too-large"
 
     def check_operation(self, principal: Principal | None, operation: KeyOperation, path: str = "") -> None:
         """Raise unless a write is within the limits and permitted. ``path`` precedes the field in errors."""
@@ -146,6 +149,15 @@ class KeyService:
         (limits.check_text if topic.kind == "prefix" else limits.check_name)(topic.kind, topic.name)
         self.authorize(principal, "read-keys", topic.name)
 
+    def _readable(self, principal: Principal | None, topic: Topic, partial: bool) -> list[str]:
+        """The prefixes to read for a topic. Raises unless the caller may read all of it or, with ``partial``, some."""
+        if partial and topic.kind == "prefix":
+            ranges = self._authorizer.visible_below(principal, "read-keys", topic.name)
+            if ranges not in ([], [topic.name]):
+                return ranges
+        self._check_read(principal, topic)
+        return [topic.name]
+
     # Reads. The caller has waited for the consistency that it needs.
 
     def get(self, principal: Principal | None, key: str) -> KeyInfo | None:
@@ -168,10 +180,7 @@ class KeyService:
 
         ``partial``: list what the caller may read of them. That is for people: a program would take it for all keys.
         """
-        ranges = self._authorizer.visible_below(principal, "read-keys", prefix) if partial else []
-        if ranges in ([], [prefix]):
-            self._check_read(principal, Topic("prefix", prefix))
-            ranges = [prefix]
+        ranges = self._readable(principal, Topic("prefix", prefix), partial)
         keys = self._node.registry.keys
         page = KeyPage([], [], None, None if ranges == [prefix] else ranges)
         size = 0
@@ -199,11 +208,11 @@ class KeyService:
         return page
 
     async def history(
-        self, principal: Principal | None, topic: Topic, limit: int, wanted: EventFilter
+        self, principal: Principal | None, topic: Topic, limit: int, wanted: EventFilter, *, partial: bool = False
     ) -> KeyHistoryPage:
-        """The last retained writes of some keys."""
-        self._check_read(principal, topic)
-        return await read_history(self._node.registry, topic, limit, wanted)
+        """The last retained writes of some keys. ``partial``: as for ``page``."""
+        ranges = self._readable(principal, topic, partial)
+        return await read_history(self._node.registry, topic, tuple(ranges), limit, wanted)
 
     async def watch(self, call: CallContext, topic: Topic, since: Since, wait: Wait) -> tuple[list[KeyChange], int]:
         """The changes of some keys after revision ``since``, and the revision up to which they are complete.

@@ -120,7 +120,14 @@ GET_KEY_HISTORY = Operation(
 PUT_KEY = _key_write("put-key", "putKey")
 DELETE_KEYS = _key_write("delete-keys", "deleteKeys")
 WRITE_KEYS = _key_write("write-keys", "writeKeys")
-PURGE_KEY = _key_write("purge-key", "purgeKey")
+PURGE_KEY = Operation(
+    name="purge-key",
+    permission="write-keys",
+    read_limit="unaffected",
+    writes=True,
+    audit_subject=("keys", "prefixes"),
+    openapi="purgeKey",
+)
 UNDO_KEYS = Operation(
     name="undo-keys",
     permission="write-keys",

@@ -191,7 +191,11 @@ class UndoStep(Struct, gc=False):
 
 
 Undoable = Annotated[
-    Literal["all", "some", "none"], Meta(description="The keys that an undo can restore. `some` requires `partial`.")
+    Literal["all", "some", "none", "too-large", "disabled"],
+    Meta(
+        description="An undo can restore `all` keys, `some` (with `partial`) or `none`, since keys of sessions and "
+        "variables have no versions. Nor can it restore any if the write is `too-large`, or versions are `disabled`."
+    ),
 ]
 
 

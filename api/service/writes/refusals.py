@@ -18,6 +18,7 @@ from artemis.coordination.model import SESSION_CLAIMS_MAX, WAITERS_MAX, elected_
 from artemis.coordination.primaries import ELECTIONS_MAX
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
 from artemis.health.definitions import CLUSTER_CHECKS_MAX, CLUSTER_PROBES_PER_SECOND_MAX
+from artemis.key_versions import PURGE_VERSIONS_MAX, PurgeKey
 from artemis.keys.model import SESSION_KEYS_MAX
 from artemis.management.edits import Manage
 from artemis.management.part import SIZE_BYTES_MAX
@@ -70,6 +71,8 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
                 f"the write would exceed quota_keys = {registry.sessions.quota.keys}, "
                 f"quota_key_bytes = {registry.sessions.quota.key_bytes}, or {SESSION_KEYS_MAX} keys for one session"
             )
+        case "too-large", PurgeKey():
+            return InvalidInput("prefix", f"covers over {PURGE_VERSIONS_MAX} versions; purge longer prefixes")
         case "ownership-quota", _:
             return QuotaExceeded(
                 f"a set may own {SET_OBJECTS_MAX} objects, and the records of all sets may take "

@@ -85,7 +85,8 @@ def test_a_deletion_and_its_dry_run_say_truly_whether_it_can_be_undone(site, mon
     configure(site, SetKeyVersions(KeyVersionSettings(key_versions_bytes=budget)))
     revision = put(site, *(f"k/{number}" for number in range(count)), value=bytes(1_000)) + 1
     assert ("could not be undone" in site.run("kv delete --prefix k/ --dry-run")) == bool(cause)
-    assert ("cannot be undone" in site.run("kv delete --prefix k/")) == bool(cause)
+    said = {None: "To undo", "too large": "cannot be undone: it has over", "off": "cannot be undone: versions require"}
+    assert said[cause] in site.run("kv delete --prefix k/")
     assert (cause or "restored 3 keys") in site.run(f"kv undo {revision}", 1 if cause else 0)
 
 
@@ -106,7 +107,7 @@ def test_the_history_has_pages_and_outlasts_the_large_writes_of_another_team(sit
     assert site.node.registry.keys.changes.oldest > written
     assert pages() == before
     assert site.run(f"kv get pay/000 --revision {written}") == "v"
-    assert "Versions are complete only after revision" in site.run("kv history batch/blob --exact")
+    assert "replaced up to revision" in site.run("kv history batch/blob --exact")
 
 
 def test_an_earlier_value_is_read_and_written_again_with_its_flags(site):
@@ -158,7 +159,7 @@ def test_versions_begin_when_an_upgrade_ends(site):
     assert "once all members run 0.6.0" in site.run(f"kv undo {revision}", 1)
     assert "No versions are retained" in site.run("kv history")
     site.finish_upgrade()
-    assert f"Versions are complete only after revision {revision}" in site.run("kv history")
+    assert f"replaced up to revision {revision}" in site.run("kv history")
     assert "is not retained" in site.run(f"kv get a --revision {revision - 1}", 1)
     assert "purged 1 earlier value" in site.run("kv purge a")
     site.run(undo_command(site.run("kv delete b")))
@@ -174,3 +175,17 @@ def test_keys_are_exported_from_a_backup_without_a_cluster(site):
     assert site.run("kv export k/ --from-backup backup") == exported
     Path("backup").write_bytes(saved(site.node.registry)[:-1])
     assert "damaged" in site.run("kv export --from-backup backup", 1)
+
+
+def test_a_large_import_names_its_revisions_and_a_folder_is_purged_only_as_a_prefix(site, monkeypatch):
+    rows = [{"key": f"k/{number}", "value": encoded(b"hunter2")} for number in range(150)]
+    Path("keys.json").write_text(json.dumps(rows))
+    for revision in site.run("kv import keys.json").partition(":")[2].split():
+        site.run(f"kv undo {revision}")
+    assert site.keys() == {}
+    assert "a folder requires --prefix" in site.run("kv purge k/")
+    monkeypatch.setattr(key_versions, "PURGE_VERSIONS_MAX", 299)
+    assert "purge longer prefixes" in site.run("kv purge k/ --prefix", 2)
+    monkeypatch.setattr(key_versions, "PURGE_VERSIONS_MAX", 300)
+    assert "purged 150 earlier values" in site.run("kv purge k/ --prefix")
+    assert b"hunter2" not in saved(site.node.registry)
