@@ -62,6 +62,7 @@ def largest_undo(cluster: Cluster, client: ArtemisClient) -> None:
         click.echo(f"{restored:,} keys: deleted in {deleted - started:.2f} s, restored in {undo_s:.2f} s")
     _report_pauses(cluster, before)
 
+    client.keys.delete_prefix("config/large/")
     click.echo(f"{client.keys.purge('config/', prefix=True):,} values purged")
     with ThreadPoolExecutor(len(others)) as pool:
         total = sum(pool.map(client.keys.delete_prefix, others))
