@@ -20,7 +20,7 @@ from artemis.api.service.text import counted, shown
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.errors import InvalidInput, Unavailable
 from artemis.key_versions import UNDO_KEYS_MAX, KeyVersions, PurgeKey, UndoKeys, exceeds_quota, reversal
 from artemis.keys.model import DeleteKey, DeletePrefix, StoreKey
 from artemis.keys.version_table import RETENTION_DAYS, VERSIONS_PER_KEY, Version
@@ -97,8 +97,7 @@ class KeyVersionService:
     async def preview_undo(self, principal: Principal | None, command: UndoKeys) -> UndoPlan:
         """What an undo would do. Raises the error with which it would be refused."""
         plan = await self._plan(principal, command)
-        if error := self._refusal(command, plan):
-            raise error
+        self._require_possible(command, plan)
         registry = self._node.registry
         if exceeds_quota(plan.operations, registry):
             raise error_for(Refused(registry.revision, "key-quota"), command, registry)
@@ -123,8 +122,8 @@ class KeyVersionService:
         if isinstance(outcome, KeysReverted):
             return outcome
         if isinstance(outcome, Refused) and outcome.reason == "conflict":
-            error = self._refusal(command, await self._plan(call.principal, command))
-            raise error or UndoConflict(f"a key of revision {command.revision} has changed since; nothing was changed")
+            self._require_possible(command, await self._plan(call.principal, command))
+            raise UndoConflict(f"a key of revision {command.revision} has changed since; nothing was changed")
         raise error_for(outcome, command, node.registry)
 
     async def purge(self, call: CallContext, command: PurgeKey) -> KeyPurged:
@@ -179,11 +178,11 @@ class KeyVersionService:
                     plan.operations.append(reversal(version))
         return plan
 
-    def _refusal(self, command: UndoKeys, plan: UndoPlan) -> ArtemisError | None:
-        """Explain why the state refuses an undo with ``conflict``. None if it does not."""
+    def _require_possible(self, command: UndoKeys, plan: UndoPlan) -> None:
+        """If the state refuses an undo with ``conflict``, raise an error that names the cause."""
         skipped = [step for step in plan.steps if step.reason is not None]
         if plan.operations and (command.partial or not (skipped or plan.dropped)):
-            return None
+            return
         kind: type[UndoConflict | NotRetained] = NotRetained
         if skipped:
             first = skipped[0]
@@ -203,7 +202,7 @@ class KeyVersionService:
             )
         elif kind is UndoConflict:
             message += f". To overwrite the later change: artemis kv put KEY --from-revision {command.revision - 1}"
-        return kind(message)
+        raise kind(message)
 
     def _require_reached(self, revision: int) -> None:
         if revision > (current := self._node.registry.revision):
