@@ -36,6 +36,8 @@ def page() -> Iterator[Page]:
         ("watch_wait_ms_max", "reference/settings.html#"),
         ("request-id-reused", "reference/routes.html#"),
         ("backoff_base_s", "reference/python-api.html#"),
+        ("504", "troubleshooting.html#"),
+        ("artemis_connections_shed_total", "reference/metrics.html#"),
         ("disk-stalled", "troubleshooting.html#"),
     ],
 )
@@ -45,6 +47,12 @@ def test_the_first_search_result_is_the_definition(page: Page, query: str, found
     page.fill("input[name=q]", query)
     page.keyboard.press("Enter")
     assert page.locator("ul.search a").first.get_attribute("href").startswith(found)
+
+
+def test_the_search_results_for_a_flag_name_their_commands(page: Page) -> None:
+    page.goto((SITE / "search.html").as_uri() + "?q=--dry-run")
+    for command in "artemis kv undo", "artemis pull-out":
+        assert "commands.html#flag" in page.get_by_role("link", name=command, exact=True).get_attribute("href")
 
 
 @pytest.mark.parametrize("name", DIAGRAMS)

@@ -442,7 +442,11 @@ class Writer:
         }
         assert post("apply", set="applied", objects=objects)["result"]["succeeded"]
         post("keys/delete", key=f"{service}/deleted")
-        post("keys/undo", revision=post("keys/delete", prefix=f"{service}/folder/")["revision"])
+        self.send("GET", "/api/keys/preview-delete", params={"prefix": f"{service}/folder/"})
+        deletion = post("keys/delete", prefix=f"{service}/folder/")["revision"]
+        self.send("GET", "/api/keys/version", params={"key": f"{service}/folder/a", "revision": deletion - 1})
+        self.send("GET", "/api/keys/preview-undo", params={"revision": deletion})
+        post("keys/undo", revision=deletion)
         post("keys/purge", key=f"{service}/deleted")
 
         # A restore ends the campaigns, so only the cluster's choice is left to compare.

@@ -31,9 +31,10 @@ def _command(context: click.Context, path: str) -> Iterator[str]:
     yield from _paragraphs(command.help)
 
     # The options that all subcommands share are listed once, with the program.
-    for option in command.params if context.parent else command.get_params(context):
+    for number, option in enumerate(command.params if context.parent else command.get_params(context)):
         if isinstance(option, click.Option) and (record := option.get_help_record(context)):
-            yield indexed(*(flag for flag in option.opts + option.secondary_opts if flag.startswith("--")))
+            flags = [flag for flag in option.opts + option.secondary_opts if flag.startswith("--")]
+            yield indexed(*flags, anchor=f"flag-{number}-of-{path.replace(' ', '-sub-')}")  # static/search.js reads it
             yield definition(f"`{record[0]}`", _prose(record[1]))
     yield from _paragraphs(command.epilog)
 

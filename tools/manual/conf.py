@@ -36,12 +36,15 @@ html_domain_indices = False
 html_show_search_summary = False  # excerpts need fetch(), which browsers refuse for file://
 
 
-def _add_mermaid(app: Any, page: str, template: str, context: dict[str, Any], doctree: Any) -> None:
-    """Load Mermaid on pages with a diagram. sphinxcontrib-mermaid imports it as a module, which file:// forbids."""
+def _add_scripts(app: Any, page: str, template: str, context: dict[str, Any], doctree: Any) -> None:
+    """Load our scripts on the pages that need them."""
+    if page == "search":
+        app.add_js_file("search.js", loading_method="defer")
+    # sphinxcontrib-mermaid would import Mermaid as a module, which file:// forbids.
     if "highlight-mermaid" in context.get("body", ""):
         app.add_js_file("mermaid.tiny.js")
         app.add_js_file("diagrams.js")
 
 
 def setup(app: Any) -> None:
-    app.connect("html-page-context", _add_mermaid)
+    app.connect("html-page-context", _add_scripts)

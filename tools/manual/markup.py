@@ -11,9 +11,12 @@ def fenced(text: str, language: str = "") -> str:
     return f"{fence}{language}\n{text}\n{fence}"
 
 
-def indexed(*names: str) -> str:
-    """Main index entries for the next block. A search for one of the names leads straight there."""
-    return fenced(".. index::\n" + "".join(f"   ! single: {name}\n" for name in names), "{eval-rst}")
+def indexed(*names: str, anchor: str = "", is_main: bool = True) -> str:
+    """Index entries for the next block. A search for one of the names leads there, and lists main entries first."""
+    lines = [f"! single: {name}" if is_main else f"single: {name}" for name in names]
+    if anchor:
+        lines.append(f":name: {anchor}")
+    return fenced(".. index::\n" + "".join(f"   {line}\n" for line in lines), "{eval-rst}")
 
 
 def definition(term: str, text: str) -> str:

@@ -11,11 +11,11 @@ import re
 import shutil
 from pathlib import Path
 
-from tools.manual import client, commands, routes
-from tools.manual.markup import fenced
+from tools.manual import client, commands, metrics, routes
+from tools.manual.markup import fenced, indexed
 
 ROOT = Path(__file__).resolve().parents[2]
-GENERATORS = {"client": client.render, "commands": commands.render, "routes": routes.render}
+GENERATORS = {"client": client.render, "commands": commands.render, "metrics": metrics.render, "routes": routes.render}
 GENERATED = re.compile(r"<!-- `make docs` replaces the rest of this page: (\w+) -->.*", re.DOTALL)
 LINK = re.compile(r"\]\((?!\w+:)(?P<path>[^)#\s]+)(?P<anchor>#[^)\s]+)?\)")
 CODE_OR_LINK = re.compile(rf"(?P<ticks>`+).+?(?P=ticks)|{LINK.pattern}", re.DOTALL)
@@ -24,6 +24,8 @@ PICTURE = re.compile(
 )
 SETTING_ROW = re.compile(r"^\| `(\w+)`(?=.*\|.*\|.*\|.*\|$)", re.MULTILINE)
 FINDINGS = re.compile(r"^- `.+?`(?= \((critical|error|warning)\))", re.MULTILINE)
+SECTION = re.compile(r"^(?P<heading>##+ [^\n]+\n)(?P<body>.*?)(?=^##+ |\Z)", re.MULTILINE | re.DOTALL)
+HTTP_STATUS = re.compile(r"(?<=[ `])(?:40[0134589]|41[0235]|429|431|50[0-4])\b(?![,.]\d| (?:ms|s|[kKM]i?B|bytes)\b)")
 IMAGES = (".png", ".svg")
 NOT_SOURCES = ("__pycache__", "node_modules")
 
@@ -103,11 +105,21 @@ def _complete(root: Path, path: Path, text: str) -> str:
         return f"---\norphan: true\nnosearch: true\n---\n{text}"
     if path.name == "README.md":
         return f"{text}\n" + fenced(":hidden:\n:glob:\n\n*", "{toctree}")
+    if path.name not in ("performance.md", "sizing.md"):  # their numbers are figures
+        text = SECTION.sub(lambda section: _index_statuses(section, path.name == "troubleshooting.md"), text)
     if path.name == "settings.md":
         return SETTING_ROW.sub(lambda found: _index_code(found[0]), text)
     if path.name == "troubleshooting.md":
         return FINDINGS.sub(lambda found: _index_code(found[0]), text)
     return GENERATED.sub(lambda found: "\n\n".join(GENERATORS[found[1]]()), text)
+
+
+def _index_statuses(section: re.Match[str], is_main: bool) -> str:
+    """Add index entries for the HTTP statuses that a section mentions. Sphinx's full-text search skips numbers."""
+    statuses = sorted(set(HTTP_STATUS.findall(section[0])))
+    if not statuses:
+        return section[0]
+    return f"{section['heading']}\n{indexed(*statuses, is_main=is_main)}\n{section['body']}"
 
 
 def _index_code(text: str) -> str:

@@ -83,10 +83,10 @@ def _operation(title: str, operation: Json) -> Iterator[str]:
 
 def _message(title: str, message: Json) -> Iterator[str]:
     media = message["content"]["application/json"]
-    text = f"**{title}**: {_type(media['schema'])}"
+    text = f"**{title}**: {escaped(message.get('description', ''))} The body is {_type(media['schema'])}"
     if headers := message.get("headers"):
-        text += ", with " + ", ".join(f"`{name}`" for name in headers)
-    yield f"{text}. {escaped(message.get('description', ''))}"
+        text += ", and the headers are " + ", ".join(f"`{name}`" for name in headers)
+    yield f"{text}."
     if "example" in media:
         yield fenced(json.dumps(media["example"], indent=2), "json")
 

@@ -259,7 +259,7 @@ def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
         "parameters": [_parameter(name) for name in one.parameters],
         "responses": {
             "200": {
-                "description": "The response of the registry.",
+                "description": "The request was processed, which does not imply success.",
                 "headers": headers,
                 "content": _json(one.response, example),
             },
@@ -268,7 +268,10 @@ def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
                 "headers": headers | _RETRY_AFTER,
                 "content": _json(one.response),
             },
-            "default": {"description": "The request is malformed.", "content": _json(Fault)},
+            "default": {
+                "description": "The request is malformed, too large or not permitted.",
+                "content": _json(Fault),
+            },
         },
     }
     if one.body is not None:
