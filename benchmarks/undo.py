@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import click
+import httpx
 
 from artemis.client import ArtemisClient, Delete, Put
 from artemis.key_versions import UNDO_KEYS_MAX
@@ -24,15 +25,16 @@ ROUNDS = 5
 
 
 @click.command()
-@click.option("--seconds", type=click.IntRange(1, 3_600), default=120, show_default=True, help="Of the endless writer.")
+@click.option("--seconds", type=click.IntRange(1, 3_600), default=180, show_default=True, help="Of the endless writer.")
 def main(seconds: int) -> None:
     """Measure the versions of keys on three nodes."""
     with scratch("undo") as directory:
         click.echo(machine(directory, "one Python client"))
         with Cluster(directory / "largest") as cluster, _client(cluster) as client:
             largest_undo(cluster, client)
-        with Cluster(directory / "endless") as cluster, _client(cluster) as client:
-            endless_writer(cluster, client, seconds)
+        with Cluster(directory / "endless") as cluster:
+            with httpx.Client(base_url=cluster.addresses[cluster.leader()].url, trust_env=False) as http:
+                endless_writer(cluster, http, seconds)
 
 
 def _client(cluster: Cluster) -> ArtemisClient:
@@ -78,14 +80,18 @@ def _report_pauses(cluster: Cluster, before: dict[str, Metrics]) -> None:
         click.echo(f"{node}: {elections:.0f} elections, longest pause under {pause_s * 1000:.0f} ms")
 
 
-def endless_writer(cluster: Cluster, client: ArtemisClient, seconds: int) -> None:
-    """Write and delete keys whose names never repeat, so that only the budget bounds their versions."""
+def endless_writer(cluster: Cluster, http: httpx.Client, seconds: int) -> None:
+    """Write and delete keys whose names never repeat, so that only the budget bounds their versions.
+
+    The requests have no ids, because the cache of those grows for ten minutes before it levels off.
+    """
     batches = count(1)
     for sixth in range(1, 7):
         until = time.monotonic() + seconds / 6
         while time.monotonic() < until:
             batch = next(batches)
-            fill(client, f"jobs/{batch}/", BATCH_KEYS, 256)
-            client.keys.delete_prefix("jobs/")
+            puts = [{"op": "put", "key": f"jobs/{batch}/{number}", "value": "A" * 340} for number in range(BATCH_KEYS)]
+            http.post("/api/keys/transaction", json={"operations": puts}).raise_for_status()
+            http.post("/api/keys/delete", json={"prefix": "jobs/"}).raise_for_status()
         largest = max(memory_mb(process.pid) for process in cluster.nodes.values())
         click.echo(f"after {sixth * seconds / 6:.0f} s and {batch * BATCH_KEYS:,} keys: {largest:.0f} MB")
