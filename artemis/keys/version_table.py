@@ -54,7 +54,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     size: int
     """Bytes that count towards the budget, without those of the versions."""
     versions: dict[str, Version]
-    """Those that are still retained, in no defined order. Empty only if the write was too large to retain."""
+    """The retained versions by key, in no defined order. Empty only if the write was too large to retain."""
 
 
 class _Account:
