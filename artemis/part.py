@@ -274,7 +274,7 @@ class State:
         self.restored = False
         """Whether the state comes from a backup and no entry has been applied to it yet."""
         self.at_ms = 0
-        """Wall clock of the entry that is being applied."""
+        """Wall clock of the entry that is being applied, or was applied last. Snapshots do not store it."""
         self.grace_ms = 0
         """Grace of the last applied entry. Every entry brings its own, so snapshots do not store it."""
         self.address: str | None = None

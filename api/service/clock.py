@@ -17,6 +17,14 @@ class WallClock:
     def offset_ms(self) -> int:
         """Milliseconds to add to a lease clock time to get a wall clock time.
 
-        The lease clock counts from the bootstrap of the cluster, and its latest reading is from about now.
+        The leader reads both clocks for each entry. The pair of the last applied entry gives a result that is the same
+        on every node, and that does not drift until the next entry.
         """
+        registry = self._node.registry
+        if not registry.at_ms:  # snapshots and entries of the oldest format have no wall clock time
+            return self.next_offset_ms()
+        return registry.at_ms - registry.clock_ms
+
+    def next_offset_ms(self) -> int:
+        """Estimate the offset of an entry that is appended now. The lease clock of an idle cluster stands still."""
         return self.now_ms() - self._node.registry.clock_ms

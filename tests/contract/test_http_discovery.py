@@ -157,11 +157,11 @@ def test_delta_lists_every_later_change_of_each_service_in_order() -> None:
     assert answer == {
         "delta": {
             "Svc1": [
-                {"changeTime": NOW_MS - 750, "changeType": "change", "instance": camel_instance("Svc1", port=1)},
-                {"changeTime": NOW_MS - 750, "changeType": "new", "instance": camel_instance("svc1", "i2")},
-                {"changeTime": NOW_MS - 250, "changeType": "delete", "instance": camel_instance("svc1", "i2")},
+                {"changeTime": NOW_MS + 1_000, "changeType": "change", "instance": camel_instance("Svc1", port=1)},
+                {"changeTime": NOW_MS + 1_000, "changeType": "new", "instance": camel_instance("svc1", "i2")},
+                {"changeTime": NOW_MS + 1_500, "changeType": "delete", "instance": camel_instance("svc1", "i2")},
             ],
-            "gone": [{"changeTime": NOW_MS - 250, "changeType": "delete", "instance": camel_instance("gone")}],
+            "gone": [{"changeTime": NOW_MS + 1_500, "changeType": "delete", "instance": camel_instance("gone")}],
         },
         "responseStatus": SUCCESS,
         "version": 6,
@@ -169,7 +169,7 @@ def test_delta_lists_every_later_change_of_each_service_in_order() -> None:
     assert delta(api, answer["version"]).json() == {"delta": {}, "responseStatus": SUCCESS, "version": 6}
     snake = api.post(SNAKE + "services-delta", {"region_id": "lab", "version": 5}).json()
     ((service_id, (change,)),) = snake["delta"].items()
-    assert (service_id, change["change_type"], change["change_time"]) == ("svc1", "delete", NOW_MS - 250)
+    assert (service_id, change["change_type"], change["change_time"]) == ("svc1", "delete", NOW_MS + 1_500)
     assert snake["version"] == 6
 
 

@@ -173,10 +173,10 @@ def test_leases_tell_their_times_on_the_wall_clock() -> None:
         "leases": {
             "svc1": [
                 {
-                    "creationTime": local(NOW_MS - 9_500),
+                    "creationTime": local(NOW_MS),
                     "evitionTime": local(0),
                     "instance": "lab/zone1/svc1/g1/i1",
-                    "renewalTime": local(NOW_MS - 2_500),
+                    "renewalTime": local(NOW_MS + 7_000),
                     "ttl": 20_000,
                 }
             ]

@@ -403,7 +403,7 @@ def test_an_instance_is_listed_with_its_lease_and_what_hides_it() -> None:
     (row,) = done(api.get("/api/instances").json())["instances"]
     assert row["metadata"] == {"weightOf": "7"}
     assert (row["in_traffic"], row["held"], row["lease_ttl_ms"], row["lease_left_ms"]) == (False, False, 5_000, 4_000)
-    assert row["renewed_at"] == row["registered_at"] == NOW_MS - 1_000
+    assert row["renewed_at"] == row["registered_at"] == NOW_MS
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ async def test_every_change_is_pushed_once_and_in_order_whoever_caused_it() -> N
             ("delete", "svc1", "i2"),
         ]
         assert {type(push["changeTime"]) for push in pushes} == {int}
-        assert {push["changeTime"] for push in pushes} == {NOW_MS - 60_000, NOW_MS}
+        assert {push["changeTime"] for push in pushes} == {NOW_MS, NOW_MS + 60_000}
         versions = [push["version"] for push in pushes]
         assert versions == sorted(set(versions))
         assert reload["version"] < versions[0]

@@ -121,7 +121,7 @@ class Applications:
     def _line(self, shown: ListedInstance, action: Action | None = None) -> bytes:
         if self._offset_ms is None:
             # Fixed once: the offset jitters, and equal states must produce equal responses.
-            self._offset_ms = self._deps.layer.clock.offset_ms()
+            self._offset_ms = self._deps.layer.clock.next_offset_ms()
         return self.wire_format.instance(describe(shown, shown.record.granted_ms + self._offset_ms, action))
 
     def joined(self, before: bytes, batches: AsyncIterator[LineBatch], after: bytes) -> AsyncIterator[Piece]:
