@@ -26,7 +26,8 @@ from benchmarks.node_facts import Metrics, processor_us
 from benchmarks.scale_load import INSTANCES_PER_SERVICE, TIMEOUT_S, batches, write_all
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import HOST, Cluster, ClusterError
+from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.process import ClusterError
 from jepsen_lite.registry import REGISTER, SERVICE, UNREGISTER, instance, instances_in, service_body
 
 PORTS = 20

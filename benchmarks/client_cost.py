@@ -35,7 +35,8 @@ from artemis.client.aiohttp import service_session
 from artemis.client.requests import ServiceAdapter
 from benchmarks.report import as_text, machine
 from benchmarks.scratch import RESULTS, scratch
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
+from jepsen_lite.process import ClusterError
 
 INSTANCES = 3
 FOLLOWED = [f"followed-{number}" for number in range(5)]

@@ -24,8 +24,9 @@ import click
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, InstanceVersion, Unavailable
 from benchmarks.node_facts import memory_mb
 from benchmarks.scratch import scratch
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.nemesis import PROCESS_FAULTS, plan, unleash
+from jepsen_lite.process import ClusterError
 
 SERVICE = "soak"
 INSTANCES = [Instance(service_id=SERVICE, instance_id=f"{n}", url=f"http://127.0.0.1:{n}/") for n in range(1, 51)]

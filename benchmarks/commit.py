@@ -32,7 +32,8 @@ from benchmarks.registry_load import Artemis
 from benchmarks.report import Result, Row, as_text, machine, table
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import HOST, Cluster, ClusterError
+from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.process import ClusterError
 from jepsen_lite.registry import REGION, ZONE
 
 DRIVER = "n1"

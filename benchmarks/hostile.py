@@ -41,7 +41,8 @@ from benchmarks.report import as_text, machine
 from benchmarks.scale_load import batches, items, write_all
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import HOST, Cluster, ClusterError, free_ports
+from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.process import ClusterError
 from jepsen_lite.registry import REGISTER, instance
 
 INSTANCES = 50_000

@@ -27,7 +27,8 @@ from benchmarks.node_facts import processor_us
 from benchmarks.report import Latency, as_text, latency, latency_table, machine
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
+from jepsen_lite.process import ClusterError
 
 TTL_S = 20.0
 REGISTERED_S = 60.0

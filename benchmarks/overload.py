@@ -18,9 +18,9 @@ from benchmarks.node_facts import memory_mb
 from benchmarks.registry_load import ARGUMENTS, instance_of
 from benchmarks.report import latency, latency_table, machine
 from benchmarks.scratch import scratch
-from jepsen_lite.cluster import ClusterError
 from jepsen_lite.http1 import Connection, Lost, NotSent
 from jepsen_lite.metrics import value_of
+from jepsen_lite.process import ClusterError
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.registry import REGISTER, SERVICE, evidence_of, instances_body, number, outcome_of, service_body
 

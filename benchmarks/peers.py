@@ -32,8 +32,9 @@ from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import TIMEOUT_S, System
 from benchmarks.watch_sockets import Audience, join_all
 from benchmarks.wrk import BenchmarkError, Workload
-from jepsen_lite.cluster import HOST, ClusterError
+from jepsen_lite.cluster import HOST
 from jepsen_lite.http1 import Connection, Lost, NotSent
+from jepsen_lite.process import ClusterError
 from tools.reference import between
 
 PAGE = Path(__file__).parent.parent / "docs" / "performance.md"

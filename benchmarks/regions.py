@@ -21,8 +21,9 @@ from benchmarks.registry_load import ARGUMENTS, HOUR_MS, SUCCESS, fill
 from benchmarks.report import Latency, as_text, latency, latency_table, machine
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import HOST, Cluster, ClusterError
+from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.http1 import Connection, Lost, NotSent
+from jepsen_lite.process import ClusterError
 from jepsen_lite.regions import import_of, link
 from jepsen_lite.registry import REGISTER, SERVICE, instance, instances_body, service_body
 from jepsen_lite.wan import Route, Wan

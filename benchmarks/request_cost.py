@@ -24,7 +24,7 @@ from benchmarks.report import as_text, machine
 from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import send_all
 from benchmarks.wrk import BenchmarkError, Workload
-from jepsen_lite.cluster import ClusterError
+from jepsen_lite.process import ClusterError
 from tools.releases import Release, ReleaseUnavailable, git, releases
 
 OPERATIONS = ("look up 10, linearizable", "look up 10, stale", "heartbeat of one", "register one")

@@ -44,8 +44,9 @@ from benchmarks.scale_load import (
 from benchmarks.scale_report import Fact, Figures, shown
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError, Sample, Workload
-from jepsen_lite.cluster import HOST, Cluster, ClusterError
+from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.http1 import Answer, Connection
+from jepsen_lite.process import ClusterError
 from jepsen_lite.registry import REGION, REGISTER, ZONE
 
 ARGUMENTS = ["--log-level", "warning"]

@@ -21,7 +21,7 @@ from benchmarks import registry_load, wrk
 from benchmarks.node_facts import processor_us
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError, Workload
-from tools.local_cluster import ClusterError
+from jepsen_lite.process import ClusterError
 from tools.secure import TLS, Members
 
 SETTINGS = {**TLS, "plain_listen": "{plain}", "advertise": "http://{plain}", "log_level": "warning"}

@@ -24,8 +24,9 @@ from benchmarks.report import as_text, machine
 from benchmarks.scratch import scratch
 from benchmarks.watch_sockets import Audience, Watcher, join_all
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import HOST, Cluster, ClusterError
+from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.http1 import Connection
+from jepsen_lite.process import ClusterError
 from jepsen_lite.registry import REGISTER, evidence_of, instance, instances_body
 
 SERVICE = "watched"

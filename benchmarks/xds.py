@@ -22,7 +22,8 @@ from benchmarks.node_facts import memory_peak_mb, processor_us
 from benchmarks.report import Latency, as_text, latency, latency_table, machine
 from benchmarks.scratch import scratch
 from benchmarks.wrk import BenchmarkError
-from jepsen_lite.cluster import HOST, Cluster, ClusterError, free_ports
+from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.process import ClusterError
 
 DRIVER = Path(__file__).with_name("xds_driver")
 WAIT_S = 120.0

@@ -11,7 +11,6 @@ import secrets
 import shutil
 import ssl
 import subprocess
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -20,9 +19,9 @@ import httpx
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
-from tools.local_cluster import HOST, free_ports
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm")
 CONTROLLERS = (
@@ -129,11 +128,7 @@ class ControlPlane:
     def start_api_server(self) -> None:
         """Start the API server, or start it again after it was killed, and wait until it is ready."""
         self.api_server.start(self.reaper)
-        deadline = time.monotonic() + READY_S
-        while not self._is_ready():
-            if self.api_server.state == "dead" or time.monotonic() > deadline:
-                raise RuntimeError(f"the API server does not become ready:\n{self.api_server.log_tail()}")
-            time.sleep(0.2)
+        self.api_server.wait_until(self._is_ready, "is ready", READY_S)
 
     def restart_controllers(self) -> None:
         """After an outage of the API server this is faster than their backoff, which reaches a minute."""
@@ -200,11 +195,7 @@ class ControlPlane:
     def create_namespace(self, name: str, labels: Mapping[str, str] | None = None) -> str:
         """Create a namespace, and wait for the service account without which it accepts no pods."""
         self.create(None, "namespaces", {"metadata": {"name": name, "labels": labels}})
-        deadline = time.monotonic() + READY_S
-        while not self.get(name, "serviceaccounts")["items"]:
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"the controller manager does not work:\n{self.controllers.log_tail()}")
-            time.sleep(0.05)
+        self.controllers.wait_until(lambda: self.get(name, "serviceaccounts")["items"], "creates an account", READY_S)
         return name
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
+import textwrap
 import time
 from pathlib import Path
 
 import httpx
 
-from tools.local_cluster import ClusterError, Interrupted, LocalCluster, free_ports, interruptible
+from jepsen_lite.process import ClusterError
+from tools.local_cluster import Interrupted, LocalCluster, interruptible
 
 FAILOVER_S = 15.0
 POLL_S = 0.05
@@ -53,7 +55,7 @@ class Story:
 
     def register(self, node_id: str, new: dict[str, object]) -> None:
         body = json.dumps({"instances": [new]})
-        url = self.cluster.nodes[node_id].url + REGISTER
+        url = self.cluster.urls[node_id] + REGISTER
         print(f"$ curl -si {url} -H 'content-type: application/json' -d '{body}'")
         response = self.client.post(url, content=body, headers={"content-type": "application/json"})
         self._show(response)
@@ -65,7 +67,7 @@ class Story:
 
         For ``within_s`` seconds the node may refuse: while there is no leader it must not respond from memory.
         """
-        url = self.cluster.nodes[node_id].url + SERVICE
+        url = self.cluster.urls[node_id] + SERVICE
         print(f"$ curl -si '{url}'")
         began = time.monotonic()
         refusals: list[str] = []
@@ -104,10 +106,9 @@ class Story:
     def play(self) -> None:
         nodes = list(self.cluster.nodes)
         self.step(f"Start three nodes in {self.cluster.directory}")
-        self.cluster.start_all()
-        self.cluster.wait_ready(nodes)
-        for node in self.cluster.nodes.values():
-            print(f"{node.node_id} is ready at {node.url}", flush=True)
+        self.cluster.start()
+        for node_id, url in self.cluster.urls.items():
+            print(f"{node_id} is ready at {url}", flush=True)
 
         self.step("Register an instance on n1")
         self.register("n1", instance("orders-1", 9000))
@@ -115,8 +116,7 @@ class Story:
         leader = self.look_up("n3")
         self._expect(leader in nodes, f"the response names the leader: {leader or 'nobody'}")
 
-        process = self.cluster.nodes[leader].process
-        assert process is not None
+        process = self.cluster.nodes[leader]
         self.step(f"Kill the leader, {leader}")
         print(f"$ kill -9 {process.pid}")
         self.cluster.kill(leader)
@@ -128,7 +128,7 @@ class Story:
         self.register(survivors[0], instance("orders-2", 9001))
 
         self.step(f"Start {leader} again, with its old data")
-        self.cluster.start(leader)
+        self.cluster.restart(leader)
         self.cluster.wait_ready([leader])
         print(f"{leader} is ready")
         self.step(f"Look up on {leader}: it has caught up")
@@ -150,10 +150,9 @@ def _code(response: httpx.Response) -> str:
 
 def main() -> int:
     with tempfile.TemporaryDirectory(prefix="artemis-demo-") as directory:
-        ports = free_ports(6)
-        cluster = LocalCluster(Path(directory), ports[:3], ports[3:])
+        cluster = LocalCluster(Path(directory))
         try:
-            with interruptible(), httpx.Client(timeout=10.0) as client:
+            with interruptible(), httpx.Client(timeout=10.0, trust_env=False) as client:
                 Story(cluster, client).play()
         except Interrupted as exc:
             print(f"\nmake demo: stopped by {exc}", file=sys.stderr)
@@ -162,10 +161,10 @@ def main() -> int:
             print(f"\nmake demo: {exc}", file=sys.stderr)
             for node in cluster.nodes.values():
                 if node.log_path.exists():
-                    print(node.log_tail(), file=sys.stderr)
+                    print(textwrap.indent(node.log_tail(8), f"  {node.node_id}: "), file=sys.stderr)
             return 1
         finally:
-            cluster.stop()
+            cluster.close()
     print("\nThe story went as promised.")
     return 0
 

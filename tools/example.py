@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from tools.local_cluster import HOST, STOP_S, ClusterError, Interrupted, LocalCluster, free_ports, interruptible
+from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.process import ClusterError, inherited_environment
+from tools.local_cluster import STOP_S, Interrupted, LocalCluster, interruptible
 
 SOURCE = Path(__file__).parent.parent / "examples" / "shop"
 PROGRAMS = Path(sys.executable).parent
@@ -26,9 +28,8 @@ class Shop:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory.absolute()
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
         self.environment = {
-            **inherited,
+            **inherited_environment(),
             "ARTEMIS_SERVERS": ",".join(servers),
             "HOST": HOST,
             "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
@@ -103,7 +104,7 @@ def _describe(shop: Shop, node_url: str, port: int) -> None:
     print(f"\nSee it in a browser: {node_url}/ui/\nTry in another terminal:\n")
     print(f'export PATH="{PROGRAMS}:$PATH" ARTEMIS_SERVERS={shop.environment["ARTEMIS_SERVERS"]}')
     print(f'export SHOP_DATA="{shop.directory}"')
-    print(f"curl -d item=tea -d count=3 http://{HOST}:{port}/orders")
+    print(f"curl --noproxy {HOST} -d item=tea -d count=3 http://{HOST}:{port}/orders")
     print("artemis services\nartemis kv put shop/limit 2\nartemis primary move scheduler")
     print("\nCtrl-C stops everything.\n", flush=True)
 
@@ -111,16 +112,15 @@ def _describe(shop: Shop, node_url: str, port: int) -> None:
 def main(directory: Path) -> int:
     """Run the example with new data in ``directory``, and return the exit code."""
     shutil.rmtree(directory, ignore_errors=True)
-    ports = free_ports(10)
-    cluster = LocalCluster(directory / "cluster", ports[:3], ports[3:6])
-    urls = [node.url for node in cluster.nodes.values()]
+    ports = free_ports(4)
+    cluster = LocalCluster(directory / "cluster")
+    urls = list(cluster.urls.values())
     shop = Shop(directory / "shop", urls)
     try:
         with interruptible():
-            cluster.start_all()
-            cluster.wait_ready(list(cluster.nodes))
-            _start(shop, ports[6:])
-            _describe(shop, urls[0], ports[6])
+            cluster.start()
+            _start(shop, ports)
+            _describe(shop, urls[0], ports[0])
             while True:
                 for name, process in list(shop.processes.items()):
                     if process.poll() is not None:
@@ -135,7 +135,7 @@ def main(directory: Path) -> int:
         return 1
     finally:
         shop.stop()
-        cluster.stop()
+        cluster.close()
 
 
 if __name__ == "__main__":

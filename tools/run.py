@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import sys
+import textwrap
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tools.local_cluster import ClusterError, Interrupted, LocalCluster, interruptible
+import click
 
-HTTP_PORTS = (8081, 8082, 8083)
-RAFT_PORTS = (9081, 9082, 9083)
+from jepsen_lite.process import ClusterError
+from tools.local_cluster import Interrupted, LocalCluster, PortUnavailable, checked_addresses, interruptible
+
+FIRST_PORT = 8081
+RAFT_OFFSET = 1000
+LOG_LINES_SHOWN = 8
 DIRECTORY = Path(".artemis") / "cluster"
 WATCH_S = 0.2
 
 
 def lines_to_try(cluster: LocalCluster) -> list[str]:
     """Shell lines that work as pasted while the cluster runs. They register the instance of the README."""
-    n1 = f".venv/bin/artemis --server {cluster.nodes['n1'].url}"
-    n3 = f".venv/bin/artemis --server {cluster.nodes['n3'].url}"
+    n1 = f".venv/bin/artemis --server {cluster.urls['n1']}"
+    n3 = f".venv/bin/artemis --server {cluster.urls['n3']}"
     return [
         f"{n1} status",
         f"{n1} register orders orders-1 --url http://127.0.0.1:9000/ --zone a",
@@ -26,43 +31,46 @@ def lines_to_try(cluster: LocalCluster) -> list[str]:
     ]
 
 
+def _describe(cluster: LocalCluster, has_data: bool) -> None:
+    print(f"Three nodes are ready, with {'the data found in' if has_data else 'new data in'} {cluster.directory}/")
+    for node_id, process in cluster.nodes.items():
+        print(f"  {node_id}  {cluster.urls[node_id]}  pid {process.pid}  log {process.log_path}")
+    print(f"\nSee them in a browser: {cluster.urls['n1']}/ui/")
+    print("\nTry in another terminal: register on n1, and look up on n3:\n")
+    print("\n".join(lines_to_try(cluster)))
+    print("\nCtrl-C stops the cluster.\n", flush=True)
+
+
 def _watch(cluster: LocalCluster) -> int:
     """Report each node that ends; return when none is left."""
-    gone: set[str] = set()
-    quorum = len(cluster.nodes) // 2 + 1
-    while len(gone) < len(cluster.nodes):
-        for node in cluster.nodes.values():
-            if node.node_id in gone or node.running:
-                continue
-            gone.add(node.node_id)
-            code = node.process.returncode if node.process is not None else None
-            left = len(cluster.nodes) - len(gone)
+    running = dict(cluster.nodes)
+    quorum = len(running) // 2 + 1
+    while running:
+        for node_id in [node_id for node_id, node in running.items() if node.state == "dead"]:
+            node = running.pop(node_id)
+            node.reap()
+            left = len(running)
             state = "the cluster goes on" if left >= quorum else "without a quorum the cluster refuses writes"
-            print(
-                f"{node.node_id} ended with exit code {code}; {left} left, {state}. {node.log_path} ends:", flush=True
-            )
-            print(node.log_tail(), flush=True)
+            print(f"{node_id} ended with exit code {node.exit_code}; {left} left, {state}. {node.log_path} ends:")
+            print(textwrap.indent(node.log_tail(LOG_LINES_SHOWN), f"  {node_id}: "), flush=True)
         time.sleep(WATCH_S)
     return 1
 
 
 def main(directory: Path, http_ports: Sequence[int], raft_ports: Sequence[int]) -> int:
-    cluster = LocalCluster(directory, http_ports, raft_ports)
+    try:
+        addresses = checked_addresses(http_ports, raft_ports)
+    except PortUnavailable as exc:
+        print(f"make run: {exc}", file=sys.stderr)
+        print("Stop the program that uses it, or choose other ports: make run PORT=7081", file=sys.stderr)
+        return 1
+    has_data = directory.exists()
+    # Health checks may probe this machine only.
+    cluster = LocalCluster(directory, addresses=addresses, arguments=["--check-networks", "127.0.0.0/8,::1"])
     try:
         with interruptible():
-            cluster.check_ports()
-            known = directory.exists()
-            cluster.start_all("--check-networks", "127.0.0.0/8,::1")  # health checks may probe this machine only
-            cluster.wait_ready(list(cluster.nodes))
-            print(f"Three nodes are ready, with {'the data found in' if known else 'new data in'} {directory}/")
-            for node in cluster.nodes.values():
-                pid = node.process.pid if node.process is not None else None
-                print(f"  {node.node_id}  {node.url}  pid {pid}  log {node.log_path}")
-            first = next(iter(cluster.nodes.values())).url
-            print(f"\nSee them in a browser: {first}/ui/")
-            print("\nTry in another terminal: register on n1, and look up on n3:\n")
-            print("\n".join(lines_to_try(cluster)))
-            print("\nCtrl-C stops the cluster.\n", flush=True)
+            cluster.heal()  # unlike start(), it leaves the nodes to the handler below after Ctrl-C
+            _describe(cluster, has_data)
             return _watch(cluster)
     except Interrupted:
         print("\nstopping", flush=True)
@@ -73,8 +81,16 @@ def main(directory: Path, http_ports: Sequence[int], raft_ports: Sequence[int]) 
         print(f"make run: {exc}", file=sys.stderr)
         return 1
     finally:
-        cluster.stop()
+        cluster.close()
+
+
+@click.command()
+@click.argument("port", type=click.IntRange(1, 65_533 - RAFT_OFFSET), default=FIRST_PORT)
+def command(port: int) -> None:
+    """Run three nodes, with HTTP on PORT and the next two ports, and Raft 1000 above these."""
+    http_ports = range(port, port + 3)
+    sys.exit(main(DIRECTORY, http_ports, [each + RAFT_OFFSET for each in http_ports]))
 
 
 if __name__ == "__main__":
-    sys.exit(main(DIRECTORY, HTTP_PORTS, RAFT_PORTS))
+    command()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import subprocess
 import sys
 import time
@@ -11,7 +10,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from artemis.api.cli.output import EXIT_UNAVAILABLE
-from tools.local_cluster import ARTEMIS_NODE, READY_S, ClusterError, Interrupted, LocalCluster, interruptible
+from jepsen_lite.cluster import READY_S
+from jepsen_lite.process import ClusterError, inherited_environment
+from tools.local_cluster import ARTEMIS_NODE, Interrupted, LocalCluster, checked_addresses, interruptible
 
 PORTS = {"eu": ((8181, 8182, 8183), (9181, 9182, 9183)), "us": ((8281, 8282, 8283), (9281, 9282, 9283))}
 """The HTTP and Raft ports of each region."""
@@ -22,9 +23,9 @@ WATCH_S = 0.2
 
 def _as_admin(cluster: LocalCluster, *arguments: str, given: str = "") -> str:
     """Run ``artemis`` at the first node with its admin token, and return the output."""
-    node = cluster.nodes["n1"]
-    access = ["--server", node.url, "--token-file", str(node.data_dir / "admin-token"), "--timeout", "30s"]
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
+    token_file = cluster.data_dir("n1") / "admin-token"
+    access = ["--server", cluster.urls["n1"], "--token-file", str(token_file), "--timeout", "30s"]
+    clean = inherited_environment()
     deadline = time.monotonic() + READY_S
     while True:
         done = subprocess.run(
@@ -39,7 +40,7 @@ def _as_admin(cluster: LocalCluster, *arguments: str, given: str = "") -> str:
 
 def lines_to_try(clusters: Mapping[str, LocalCluster]) -> list[str]:
     """Shell lines that work as pasted while the regions run."""
-    eu, us = (f".venv/bin/artemis --server {clusters[name].nodes['n1'].url}" for name in ("eu", "us"))
+    eu, us = (f".venv/bin/artemis --server {clusters[name].urls['n1']}" for name in ("eu", "us"))
     return [
         f"{eu} register orders eu-1 --url http://127.0.0.1:9001/ --ttl 10m",
         f"{us} register orders us-1 --url http://127.0.0.1:9002/ --ttl 10m",
@@ -53,11 +54,7 @@ def lines_to_try(clusters: Mapping[str, LocalCluster]) -> list[str]:
 
 def _start(clusters: Mapping[str, LocalCluster]) -> None:
     for cluster in clusters.values():
-        cluster.check_ports()
-    for name, cluster in clusters.items():
-        cluster.start_all("--region", name, "--cluster-name", name, "--check-networks", "127.0.0.0/8,::1")
-    for cluster in clusters.values():
-        cluster.wait_ready(list(cluster.nodes))
+        cluster.start()
     for source, target in itertools.permutations(clusters):
         invitation = _as_admin(clusters[source], "region", "export", target, "--all")
         _as_admin(clusters[target], "region", "import", "-", given=invitation)
@@ -67,23 +64,28 @@ def _watch(clusters: Mapping[str, LocalCluster]) -> int:
     """Report each node that ends. Returns when none is left."""
     running = {f"{name}/{node.node_id}": node for name, cluster in clusters.items() for node in cluster.nodes.values()}
     while running:
-        for name in [name for name, node in running.items() if not node.running]:
+        for name in [name for name, node in running.items() if node.state == "dead"]:
+            running[name].reap()
             print(f"{name} has ended; see {running.pop(name).log_path}", flush=True)
         time.sleep(WATCH_S)
     return 1
 
 
 def main(directory: Path, ports: Mapping[str, tuple[Sequence[int], Sequence[int]]]) -> int:
-    clusters = {name: LocalCluster(directory / name, http, raft) for name, (http, raft) in ports.items()}
+    clusters: dict[str, LocalCluster] = {}
     try:
         with interruptible():
+            for name, (http, raft) in ports.items():
+                flags = ["--region", name, "--cluster-name", name, "--check-networks", "127.0.0.0/8,::1"]
+                clusters[name] = LocalCluster(
+                    directory / name, addresses=checked_addresses(http, raft), arguments=flags
+                )
             _start(clusters)
             print(f"The regions eu and us import all services of each other. Their data is in {directory}/")
             for name, cluster in clusters.items():
-                for node in cluster.nodes.values():
-                    pid = node.process.pid if node.process is not None else None
-                    print(f"  {name}  {node.node_id}  {node.url}  pid {pid}  log {node.log_path}")
-            print(f"\nSee them in a browser: {clusters['us'].nodes['n1'].url}/ui/")
+                for node_id, node in cluster.nodes.items():
+                    print(f"  {name}  {node_id}  {cluster.urls[node_id]}  pid {node.pid}  log {node.log_path}")
+            print(f"\nSee them in a browser: {clusters['us'].urls['n1']}/ui/")
             print("\nTry in another terminal: register orders in both, then let it fail over from us to eu:\n")
             print("\n".join(lines_to_try(clusters)))
             print("\nCtrl-C stops both regions.\n", flush=True)
@@ -97,7 +99,7 @@ def main(directory: Path, ports: Mapping[str, tuple[Sequence[int], Sequence[int]
         return 1
     finally:
         for cluster in clusters.values():
-            cluster.stop()
+            cluster.close()
 
 
 if __name__ == "__main__":

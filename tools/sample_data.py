@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from base64 import b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import httpx
 
-from tools.local_cluster import ClusterError
+from jepsen_lite.process import ClusterError
+from jepsen_lite.waiting import until
 
 REGION, OTHER_REGION = "eu", "us"
 KEYS = {
@@ -108,16 +108,7 @@ def link(importer: httpx.Client, exporter: httpx.Client) -> None:
     for service, min_up in (("sms", 1), ("orders", 4)):
         policy = {"service_id": service, "regions": [OTHER_REGION], "min_up": min_up}
         post(importer, "failover", {**policy, "by": "ann", "reason": "second site"})
-    wait_until(lambda: importer.get("/api/failover").json()["in_failover"] == 1, "the failover of sms")
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Raises ``ClusterError`` if ``condition`` does not hold within a minute."""
-    deadline = time.monotonic() + 60
-    while not condition():
-        if time.monotonic() > deadline:
-            raise ClusterError(f"timed out waiting for {what}")
-        time.sleep(0.2)
+    until(lambda: importer.get("/api/failover").json()["in_failover"] == 1, "the failover of sms")
 
 
 def post(client: httpx.Client, path: str, body: object) -> dict[str, Any]:

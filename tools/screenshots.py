@@ -18,9 +18,11 @@ from playwright.sync_api import Browser
 
 from artemis.api.console.pages import PAGES
 from artemis.api.console.viewer import COOKIE
+from jepsen_lite.process import ClusterError
+from jepsen_lite.waiting import WaitTimeout, until
 from tools import sample_data
 from tools.browser import NoBrowser, Theme, chromium, new_page
-from tools.local_cluster import ClusterError, LocalCluster, free_ports
+from tools.local_cluster import LocalCluster
 
 DIRECTORY = Path("docs") / "images"
 TIMEOUT_MS = 120_000
@@ -75,17 +77,11 @@ WITH_STALE_LINK = {f"stale-{name}": FOR_REVIEW[name] for name in ("overview", "r
 @contextlib.contextmanager
 def running_cluster(directory: Path, region: str, size: int) -> Iterator[httpx.Client]:
     """Start a cluster, and yield a client for its first node with the admin token."""
-    ports = free_ports(2 * size)
-    cluster = LocalCluster(directory / region, ports[:size], ports[size:])
-    try:
-        cluster.start_all("--region", region)
-        cluster.wait_ready(list(cluster.nodes))
-        node = cluster.nodes["n1"]
-        headers = {"authorization": f"Bearer {(node.data_dir / 'admin-token').read_text('utf-8').strip()}"}
-        with httpx.Client(base_url=node.url, headers=headers, timeout=30, trust_env=False) as client:
+    with LocalCluster(directory / region, size=size, arguments=["--region", region]) as cluster:
+        token = (cluster.data_dir("n1") / "admin-token").read_text("utf-8").strip()
+        headers = {"authorization": f"Bearer {token}"}
+        with httpx.Client(base_url=cluster.urls["n1"], headers=headers, timeout=30, trust_env=False) as client:
             yield client
-    finally:
-        cluster.stop()
 
 
 def save_for_manual(browser: Browser, client: httpx.Client) -> None:
@@ -131,11 +127,9 @@ def main() -> int:
                     save_for_manual(browser, client)
                     return 0
                 save_for_review(browser, client, review, FOR_REVIEW)
-            sample_data.wait_until(
-                lambda: client.get("/api/regions").json()["imports"][0]["state"] == "stale", "a stale link"
-            )
+            until(lambda: client.get("/api/regions").json()["imports"][0]["state"] == "stale", "a stale link")
             save_for_review(browser, client, review, WITH_STALE_LINK)
-    except (ClusterError, NoBrowser) as exc:
+    except (ClusterError, NoBrowser, WaitTimeout) as exc:
         print(f"make screenshots: {exc}", file=sys.stderr)
         return 1
     return 0

@@ -27,7 +27,9 @@ import uvloop
 from artemis.api.cli import tools
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.client import ArtemisError, AsyncArtemisClient, Instance
-from tools.local_cluster import ARTEMIS_NODE, HOST, ClusterError, LocalCluster, free_ports
+from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.process import ClusterError
+from tools.local_cluster import LocalCluster
 
 APPLICATIONS = 100
 SERVICES = 30
@@ -90,15 +92,14 @@ class Members:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        ports = free_ports(9)
-        self._cluster = LocalCluster(directory, ports[:3], ports[3:6])
-        self._tls_ports = dict(zip(self._cluster.nodes, ports[6:], strict=True))
+        self._cluster = LocalCluster(directory)
+        self._tls_ports = dict(zip(self._cluster.nodes, free_ports(3), strict=True))
         self._settings: dict[str, str | bool] = {}
         self.ca = directory / "ca.pem"
 
     @property
     def plain(self) -> list[str]:
-        return [node.url for node in self._cluster.nodes.values()]
+        return list(self._cluster.urls.values())
 
     @property
     def secure(self) -> list[str]:
@@ -106,9 +107,8 @@ class Members:
 
     def process(self, url: str) -> int:
         """The process id of the member with this URL."""
-        process = self._cluster.nodes[f"n{1 + (self.plain if url in self.plain else self.secure).index(url)}"].process
-        assert process is not None
-        return process.pid
+        urls = self.plain if url in self.plain else self.secure
+        return self._cluster.nodes[f"n{1 + urls.index(url)}"].pid
 
     def issue(self, authority: CertificateAuthority, *trusted: CertificateAuthority) -> None:
         """New certificates for all members."""
@@ -127,7 +127,7 @@ class Members:
             self._cluster.stop(node_id)
             # The cluster gives --listen too: the port that is plain in the beginning.
             listen = ("--listen", f"{HOST}:{self._tls_ports[node_id]}") if "tls_cert_file" in settings else ()
-            self._cluster.start(node_id, ARTEMIS_NODE, "--config", str(path), *listen)
+            self._cluster.restart(node_id, "--config", str(path), *listen)
             self._cluster.wait_ready([node_id])
             time.sleep(STEP_SECONDS)  # for the clients, which all connect to other members now
 
@@ -153,17 +153,16 @@ class Members:
 
     def begin(self) -> None:
         """Start the open cluster."""
-        self._cluster.start_all()
-        self._cluster.wait_ready(list(self._cluster.nodes))
+        self._cluster.start()
 
     def stop(self) -> None:
-        self._cluster.stop()
+        self._cluster.close()
 
     def _write(self, node_id: str) -> Path:
         own = {
             "file": self._directory / node_id,
             "ca": self.ca,
-            "plain": f"{HOST}:{self._cluster.nodes[node_id].http_port}",
+            "plain": f"{HOST}:{self._cluster.addresses[node_id].http_port}",
             "secure": f"{HOST}:{self._tls_ports[node_id]}",
         }
         path = self._directory / f"{node_id}.toml"

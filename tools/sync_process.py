@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
-from tools.local_cluster import HOST, free_ports
 
 PROGRAM = Path(sys.executable).with_name("artemis-kubernetes")
 READY_S = 120.0
@@ -29,11 +28,7 @@ class MirrorProcess(NodeProcess):
     def start_ready(self, reaper: Reaper) -> None:
         """Start it, and wait until it has completed its first pass."""
         self.start(reaper)
-        deadline = time.monotonic() + READY_S
-        while not self.is_ready():
-            if self.state == "dead" or time.monotonic() > deadline:
-                raise RuntimeError(f"the {self.node_id} does not become ready:\n{self.log_tail()}")
-            time.sleep(0.05)
+        self.wait_until(self.is_ready, "is ready", READY_S)
 
     def close(self) -> None:
         self.strike()

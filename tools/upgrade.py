@@ -15,14 +15,14 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
-import urllib.request
 from pathlib import Path
 
 from artemis.client import ArtemisClient, Instance
 from artemis.commands import LOG_FORMAT
 from artemis.errors import ArtemisError
-from tools.local_cluster import ARTEMIS_NODE, READY_S, ClusterError, LocalCluster, free_ports
+from jepsen_lite.cluster import READY_S
+from jepsen_lite.process import ClusterError
+from tools.local_cluster import LocalCluster
 from tools.releases import Release, ReleaseUnavailable, git, releases
 
 INSTANCES = 20
@@ -65,18 +65,18 @@ class Applications:
         self._client.close()
 
 
-def replace(cluster: LocalCluster, node_id: str, program: Path) -> None:
-    """Restart one member with another version."""
-    print(f"{node_id} restarts with the {'new' if program == ARTEMIS_NODE else 'old'} version", flush=True)
+def replace(cluster: LocalCluster, node_id: str) -> None:
+    """Restart one member with the other version."""
+    print(f"{node_id} restarts with the {'new' if cluster.is_older(node_id) else 'old'} version", flush=True)
     cluster.stop(node_id)
-    cluster.start(node_id, program)
+    cluster.change_version(node_id)
+    cluster.restart(node_id)
     cluster.wait_ready([node_id])
 
 
-def state_of(url: str) -> str:
+def state_of(cluster: LocalCluster, node_id: str) -> str:
     """Return the verbose response of the readiness probe."""
-    with urllib.request.urlopen(f"{url}/readyz?verbose", timeout=5) as answer:
-        return str(answer.read().decode())
+    return cluster.text(node_id, "/readyz?verbose", 5)
 
 
 def reads_new_log(program: Path) -> bool:
@@ -91,53 +91,48 @@ def check_late_rollback(cluster: LocalCluster, old: Path) -> str | None:
     A version that cannot read the new log format must exit at start with one line that names the format, and leave the
     data usable for the new version.
     """
-    deadline = time.monotonic() + FORMAT_S
-    while f"log format {LOG_FORMAT}" not in state_of(cluster.nodes["n1"].url):
-        if time.monotonic() > deadline:
-            return f"log format {LOG_FORMAT} is not used {FORMAT_S:.0f} s after the upgrade"
-        time.sleep(0.05)
-    if reads_new_log(old):
-        replace(cluster, "n1", old)
-        return None
     node = cluster.nodes["n1"]
+    node.wait_until(lambda: f"log format {LOG_FORMAT}" in state_of(cluster, "n1"), "uses the new log format", FORMAT_S)
+    if reads_new_log(old):
+        replace(cluster, "n1")
+        return None
     cluster.stop("n1")
     logged = node.log_path.stat().st_size
-    cluster.start("n1", old, "--log-level=warning")
-    assert node.process is not None
+    cluster.change_version("n1")
+    cluster.restart("n1", "--log-level=warning")
     try:
-        code = node.process.wait(READY_S)
+        code = node.wait(READY_S)
     except subprocess.TimeoutExpired:
         return "the old version runs with a log that it cannot read"
     output = node.log_path.read_bytes()[logged:].decode()
     if code != 1 or not re.fullmatch(rf".*format (is|version) {LOG_FORMAT}\b.*\n", output):
         return f"the old version does not refuse the new log format in one line; exit code {code}:\n{output}"
-    replace(cluster, "n1", ARTEMIS_NODE)
+    replace(cluster, "n1")
     return None
 
 
 def upgrade_from(release: Release) -> bool:
     """Run the upgrade, print its result, and return whether it passed."""
     print(f"rolling upgrade from {release.version}", flush=True)
-    old, new = release.install() / "artemis-node", ARTEMIS_NODE
+    old = release.install() / "artemis-node"
     with tempfile.TemporaryDirectory(prefix="artemis-upgrade-") as directory:
-        ports = free_ports(6)
-        cluster = LocalCluster(Path(directory), ports[:3], ports[3:])
-        applications = Applications([node.url for node in cluster.nodes.values()])
+        cluster = LocalCluster(Path(directory), older=old)
+        applications = Applications(list(cluster.urls.values()))
         try:
             for node_id in cluster.nodes:
-                cluster.start(node_id, old)
-            cluster.wait_ready(list(cluster.nodes))
+                cluster.change_version(node_id)
+            cluster.start()
             applications.start()
-            for node_id, program in (("n1", new), ("n1", old), ("n1", new), ("n2", new), ("n3", new)):
-                replace(cluster, node_id, program)
-            reports = [state_of(node.url) for node in cluster.nodes.values()]
+            for node_id in ("n1", "n1", "n1", "n2", "n3"):
+                replace(cluster, node_id)
+            reports = [state_of(cluster, node_id) for node_id in cluster.ids]
             wrong = check_late_rollback(cluster, old)
         except (ClusterError, ArtemisError) as error:
             print(f"make upgrade-test: {error}", file=sys.stderr)
             return False
         finally:
             applications.stop()
-            cluster.stop()
+            cluster.close()
         logs = "".join(node.log_path.read_text("utf-8") for node in cluster.nodes.values())
     failures = [*applications.failures, *[line for line in logs.splitlines() if "quarantine" in line]]
     failures += [report for report in reports if "readyz check passed" not in report]

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from jepsen_lite.checker import EXIT_CODES, check
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.commands import (
     diskfaults_command,
     finish,
@@ -35,6 +35,7 @@ from jepsen_lite.history import load
 from jepsen_lite.images import ImageError
 from jepsen_lite.nemesis import NEMESES, Target
 from jepsen_lite.powercut import ImageCluster
+from jepsen_lite.process import ClusterError
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.report import summary
 from jepsen_lite.run import Settings, run

@@ -32,21 +32,18 @@ import orjson
 
 from artemis.api.cli.authority import CertificateAuthority
 from jepsen_lite.http1 import Connection
-from jepsen_lite.process import NodeProcess
+from jepsen_lite.process import ClusterError, NodeProcess
 from jepsen_lite.reaper import Reaper
 from jepsen_lite.registry import REGION, SERVICE, ZONE, service_body
+from jepsen_lite.waiting import WaitTimeout, until
 
 HOST = "127.0.0.1"
-READY_S = 30.0
+READY_S = 60.0
 """Deadline for a node to become ready: interpreter start, replay and an election on a busy machine."""
 POLL_S = 0.02
-HARNESSES = 64
-"""How many processes can each have a share of the ports to themselves."""
+HARNESSES = 50
+"""How many processes can each have a share of the ports to themselves. Ports that are 1000 apart have one owner."""
 T = TypeVar("T")
-
-
-class ClusterError(Exception):
-    """A node did not do what was waited for. Carries the end of its log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +85,25 @@ def _claim_share(lowest_port: int, pid: int) -> int:
     raise ClusterError(f"all {HARNESSES} shares of the ports are claimed by other processes")
 
 
-def free_ports(count: int) -> list[int]:
+def _port_range() -> range:
+    """Return the ports to allocate from: those below the ephemeral range, unless that leaves too few."""
+    setting = Path("/proc/sys/net/ipv4/ip_local_port_range")
+    lowest_ephemeral = int(setting.read_text().split()[0]) if setting.exists() else 0
+    if lowest_ephemeral < 10_000:
+        return range(10_000, 32_768)
+    return range(min(10_000, lowest_ephemeral // 2), lowest_ephemeral)
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        try:
+            probe.bind((HOST, port))
+        except OSError:
+            return False
+        return True
+
+
+def free_ports(count: int, *, offset: int = 0) -> list[int]:
     """Ports that nobody listens on, below the range from which the kernel takes ports for outgoing connections.
 
     Binding to port 0 gives one from that range, and then a dead node's port is not safe: while it is down an outgoing
@@ -97,27 +112,30 @@ def free_ports(count: int) -> list[int]:
 
     A dead node's port looks free to another harness too, so each process claims its own share of the ports. It returns
     none of them twice until it has returned all, because an earlier caller may not listen yet.
+
+    The port ``offset`` above each one is reserved too. That must be a multiple of ``HARNESSES``.
     """
-    lowest_ephemeral = 32768
-    setting = Path("/proc/sys/net/ipv4/ip_local_port_range")
-    if setting.exists():
-        lowest_ephemeral = int(setting.read_text().split()[0])
-    start = _claim_share(min(10_000, lowest_ephemeral // 2), os.getpid()) + HARNESSES
-    candidates = list(range(start, lowest_ephemeral, HARNESSES))
+    usable = _port_range()
+    first = _claim_share(usable.start, os.getpid()) + HARNESSES
+    candidates = list(range(first, usable.stop - offset, HARNESSES))
     random.shuffle(candidates)
-    candidates.sort(key=lambda port: _given_at.get(port, 0.0))
+    candidates.sort(key=lambda port: max(_given_at.get(port, 0.0), _given_at.get(port + offset, 0.0)))
     ports: list[int] = []
+    reserved: set[int] = set()
     for port in candidates:
         if len(ports) == count:
-            _given_at.update(dict.fromkeys(ports, time.monotonic()))
+            _given_at.update(dict.fromkeys(reserved, time.monotonic()))
             return ports
-        with socket.socket() as probe:
-            try:
-                probe.bind((HOST, port))
-            except OSError:
-                continue
+        needed = {port, port + offset}
+        if needed.isdisjoint(reserved) and all(map(_is_free, needed)):
             ports.append(port)
-    raise ClusterError(f"no {count} free ports below {lowest_ephemeral}")
+            reserved |= needed
+    raise ClusterError(f"no {count} free ports below {usable.stop}")
+
+
+def free_address() -> Address:
+    http_port, raft_port = free_ports(2)
+    return Address(http_port=http_port, raft_port=raft_port)
 
 
 class Cluster:
@@ -125,7 +143,7 @@ class Cluster:
 
     ``command`` replaces the node program, ``arguments`` are added to every node's command line, ``environment`` to its
     environment. ``secure``: TLS for clients and between members, and clients need ``credentials``. ``older``: the
-    ``artemis-node`` of another version, for ``change_version``.
+    ``artemis-node`` of another version, for ``change_version``. ``addresses`` replaces ``size`` nodes on free ports.
     """
 
     def __init__(
@@ -138,14 +156,13 @@ class Cluster:
         environment: Mapping[str, str] | None = None,
         secure: bool = False,
         older: Path | None = None,
+        addresses: Sequence[Address] = (),
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
-        ports = free_ports(2 * size)
-        ids = [f"n{number}" for number in range(1, size + 1)]
-        self.addresses = {
-            node: Address(http_port=ports[2 * at], raft_port=ports[2 * at + 1]) for at, node in enumerate(ids)
-        }
+        addresses = addresses or [free_address() for _ in range(size)]
+        self.addresses = {f"n{number}": address for number, address in enumerate(addresses, start=1)}
+        ids = list(self.addresses)
         self._program = [*(command or node_command())]
         self._arguments = [*arguments]
         self._environment = environment or {}
@@ -192,14 +209,14 @@ class Cluster:
 
     def add(self, node: str) -> Address:
         """A node whose ``peers`` name all others and itself. It is not started. Returns where it will listen."""
-        http_port, raft_port = free_ports(2)
-        self.addresses[node] = Address(http_port=http_port, raft_port=raft_port)
+        self.addresses[node] = free_address()
         self.nodes[node] = self._process(node)
         return self.addresses[node]
 
     def forget(self, node: str) -> int | None:
         """Wait for the end of a node that was removed. Returns its exit code. It is not part of ``nodes`` any more."""
-        code = self._await(None, lambda: self.nodes[node].exit_code, f"{node} has ended", READY_S)
+        self._wait_for(lambda: self.nodes[node].state == "dead", f"{node} has ended", READY_S)
+        code = self.nodes[node].exit_code
         self.nodes.pop(node).reap()
         del self.addresses[node]
         return code
@@ -228,13 +245,15 @@ class Cluster:
             "--node-id": node,
             "--listen": f"{HOST}:{address.http_port}",
             "--raft-listen": f"{HOST}:{address.raft_port}",
-            "--advertise": address.url,
             "--peers": peers,
             "--data-dir": str(self.data_dir(node)),
-            "--region": REGION,
-            "--zone": ZONE,
+            **self.location_flags(node),
         }
         return [*self._program, *(part for flag in flags.items() for part in flag), *self._arguments]
+
+    def location_flags(self, node: str) -> dict[str, str]:
+        """The URL, region and zone that the workloads expect of a node."""
+        return {"--advertise": self.addresses[node].url, "--region": REGION, "--zone": ZONE}
 
     def start(self) -> None:
         """Start all nodes and wait until each is ready. Tears down what it started when one is not."""
@@ -246,7 +265,9 @@ class Cluster:
                 created = self.manage("/api/tokens/create", {"id": "jepsen", "right": "register"})
                 self.credentials["authorization"] = f"Bearer {orjson.loads(created)['token']}"
                 for node in self.ids:
-                    self._await(node, functools.partial(self._ok, node, "/api/services"), "knows the token", READY_S)
+                    self.nodes[node].wait_until(
+                        functools.partial(self._ok, node, "/api/services"), "knows the token", READY_S
+                    )
         except BaseException:
             self.close()
             raise
@@ -280,7 +301,7 @@ class Cluster:
     def wait_ready(self, nodes: Iterable[str] | None = None, timeout_s: float = READY_S) -> None:
         """Wait until each one ``is_ready``. Raises ``ClusterError`` at the deadline or when one ends."""
         for node in self.ids if nodes is None else nodes:
-            self._await(node, functools.partial(self.is_ready, node), "is ready", timeout_s)
+            self.nodes[node].wait_until(functools.partial(self.is_ready, node), "is ready", timeout_s)
 
     def is_ready(self, node: str) -> bool:
         return self._ok(node, "/readyz")
@@ -291,7 +312,7 @@ class Cluster:
 
     def leader(self, timeout_s: float = READY_S) -> str:
         """The leader that the running nodes agree on, itself running. Waits for one."""
-        return self._await(None, self.agreed_leader, "the running nodes agree on a leader", timeout_s)
+        return self._wait_for(self.agreed_leader, "the running nodes agree on a leader", timeout_s)
 
     def agreed_leader(self) -> str | None:
         """The leader that the running nodes name now. None when they differ or know none."""
@@ -371,19 +392,11 @@ class Cluster:
     ) -> None:
         self.close()
 
-    def _await(self, node: str | None, condition: Callable[[], T | None], what: str, timeout_s: float) -> T:
-        deadline = time.monotonic() + timeout_s
-        while True:
-            found = condition()
-            if found is not None and found is not False:  # 0 is an exit code
-                return found
-            if node is not None and self.nodes[node].state == "dead":
-                code = self.nodes[node].exit_code
-                raise ClusterError(f"{node} ended with {code} before it {what}:\n{self.nodes[node].log_tail()}")
-            if time.monotonic() >= deadline:
-                raise ClusterError(f"not within {timeout_s:g} s: {node or ''} {what}\n{self._logs(node)}")
-            time.sleep(POLL_S)
-
-    def _logs(self, node: str | None) -> str:
-        names = self.ids if node is None else [node]
-        return "\n".join(f"--- {name}\n{self.nodes[name].log_tail()}" for name in names)
+    def _wait_for(self, condition: Callable[[], T | None], what: str, timeout_s: float) -> T:
+        try:
+            found = until(condition, what, timeout_s)
+        except WaitTimeout as exc:
+            logs = "\n".join(f"--- {node}\n{process.log_tail()}" for node, process in list(self.nodes.items()))
+            raise ClusterError(f"{exc}\n{logs}") from None
+        assert found is not None
+        return found

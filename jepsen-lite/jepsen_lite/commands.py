@@ -15,7 +15,7 @@ import click
 
 from jepsen_lite import locks, nemesis
 from jepsen_lite.checker import EXIT_CODES, Result
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.diskfaults import diskfaults
 from jepsen_lite.fsync_audit import fsync_audit
 from jepsen_lite.hopping import SOON_A_BOOKMARK, hopping
@@ -27,6 +27,7 @@ from jepsen_lite.namespaces import NamespaceCluster
 from jepsen_lite.namespaces import obstacle as obstacle_to_namespaces
 from jepsen_lite.owners import Habits
 from jepsen_lite.powercut import ImageCluster, powercut
+from jepsen_lite.process import ClusterError
 from jepsen_lite.proxy import ProxiedCluster, SeverableCluster
 from jepsen_lite.regions import REGIONS, regions
 from jepsen_lite.strangers import SecretCluster, strangers

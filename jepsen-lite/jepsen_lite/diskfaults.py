@@ -17,10 +17,10 @@ import time
 from collections.abc import Callable, Iterator
 
 from jepsen_lite.checker import Result
-from jepsen_lite.cluster import ClusterError
 from jepsen_lite.images import ImageError
 from jepsen_lite.load import Writes, writing
 from jepsen_lite.powercut import ImageCluster, differences
+from jepsen_lite.process import ClusterError
 
 FAULTS = ("full", "stuck")
 ROLES = ("leader", "follower")

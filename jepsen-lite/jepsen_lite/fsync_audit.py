@@ -12,8 +12,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from jepsen_lite.checker import Result
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.load import Writes, writing
+from jepsen_lite.process import ClusterError
 from jepsen_lite.promises import Audit, Findings
 from jepsen_lite.strace import Strace, TraceError, calls
 

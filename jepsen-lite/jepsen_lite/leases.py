@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 
 from jepsen_lite import nemesis
 from jepsen_lite.checker import Result
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.history import ENDS, Detail
 from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.lease_report import Least, Run, Struck, judge, table
 from jepsen_lite.owners import TIMEOUT_S, Habits, Leases, Owner, service_of
 from jepsen_lite.pool import Pool
+from jepsen_lite.process import ClusterError
 from jepsen_lite.registry import (
     HEARTBEAT,
     LOOKUP,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
+from jepsen_lite.process import ClusterError
 
 TIMEOUT_S = 30.0
 """Generous, because tests read the metrics of overloaded nodes on shared machines."""

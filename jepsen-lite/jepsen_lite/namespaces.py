@@ -29,8 +29,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from jepsen_lite.cluster import HOST, ClusterError
+from jepsen_lite.cluster import HOST
 from jepsen_lite.forwarding import aborting, race, serve
+from jepsen_lite.process import ClusterError
 from jepsen_lite.proxy import CHUNK_BYTES, SeverableCluster
 
 NETWORK = "10.77.0"

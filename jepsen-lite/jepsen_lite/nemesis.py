@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from typing import Literal
 
 from jepsen_lite import diskfaults, members
-from jepsen_lite.cluster import READY_S, Cluster, ClusterError
+from jepsen_lite.cluster import READY_S, Cluster
 from jepsen_lite.history import ENDS, Detail, Event, Recorder
 from jepsen_lite.powercut import ImageCluster
+from jepsen_lite.process import ClusterError
 from jepsen_lite.proxy import ProxiedCluster, SeverableCluster
 
 Kind = Literal[

@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jepsen_lite.checker import Result
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.images import IMAGE_BYTES, Canaries, Image, ImageError, copy_all
 from jepsen_lite.load import READ_S, Writes, read_all, writing
+from jepsen_lite.process import ClusterError
 
 SERVICE_ID = "power-cut"
 WRITERS_PER_NODE = 4

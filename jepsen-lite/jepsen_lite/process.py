@@ -5,16 +5,22 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
+import httpx
+
 from jepsen_lite.reaper import Reaper
+from jepsen_lite.waiting import WaitTimeout, until
 
 State = Literal["running", "paused", "dead"]
 REAP_S = 10.0
 """How long a process may take to vanish after SIGKILL; more means the machine is in trouble."""
+
+
+class ClusterError(Exception):
+    """A process or cluster did not reach the expected state. The message includes the end of its log."""
 
 
 class NodeProcess:
@@ -55,7 +61,7 @@ class NodeProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=_inherited() | self.environment,
+                env=inherited_environment() | self.environment,
                 start_new_session=True,  # a Ctrl-C at the terminal is for the harness alone
             )
         self._paused = False
@@ -78,11 +84,7 @@ class NodeProcess:
         another core may answer one more request meanwhile."""
         self._signal(signal.SIGSTOP)
         self._paused = True
-        deadline = time.monotonic() + REAP_S
-        while not all(state in "Tt" for state in self._thread_states()):
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"{self.node_id} (process {self.pid}) does not stop")
-            time.sleep(0.001)
+        self.wait_until(lambda: all(state in "Tt" for state in self._thread_states()), "is paused", REAP_S)
 
     def resume(self) -> None:
         self._signal(signal.SIGCONT)
@@ -100,6 +102,22 @@ class NodeProcess:
         code = self._live().wait(timeout_s)
         self._forget()
         return code
+
+    def wait_until(self, condition: Callable[[], object], what: str, timeout_s: float) -> None:
+        """Wait for a condition such as "is ready", retrying HTTP requests that get no response.
+
+        Raises ``ClusterError`` at the deadline, or as soon as the process exits.
+        """
+
+        def holds() -> object:
+            if self.state == "dead":
+                raise ClusterError(f"{self.node_id} ended with {self.exit_code} before it {what}:\n{self.log_tail()}")
+            return condition()
+
+        try:
+            until(holds, f"{self.node_id} {what}", timeout_s, ignoring=(httpx.TransportError,))
+        except WaitTimeout as exc:
+            raise ClusterError(f"{exc}\n{self.log_tail()}") from None
 
     def log_tail(self, lines: int = 20) -> str:
         """The end of its log, for error texts."""
@@ -129,6 +147,6 @@ class NodeProcess:
             self._reaper = None
 
 
-def _inherited() -> dict[str, str]:
-    """The harness's environment without the node's own settings: a shell that runs a node must not change a test."""
+def inherited_environment() -> dict[str, str]:
+    """Return this process's environment without the ``ARTEMIS_`` settings of the caller's shell."""
     return {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}

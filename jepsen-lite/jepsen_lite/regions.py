@@ -22,9 +22,10 @@ import orjson
 
 from jepsen_lite import registry
 from jepsen_lite.checker import Result
-from jepsen_lite.cluster import Cluster, ClusterError
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Answer, Lost, NotSent
 from jepsen_lite.namespaces import NamespaceCluster
+from jepsen_lite.process import ClusterError
 from jepsen_lite.region_checker import Acknowledged, Claim, Event, Observations, violations
 from jepsen_lite.wan import Route, Wan
 

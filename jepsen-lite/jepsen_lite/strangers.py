@@ -22,9 +22,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from jepsen_lite.checker import Result
-from jepsen_lite.cluster import HOST, ClusterError
+from jepsen_lite.cluster import HOST
 from jepsen_lite.load import Writes, writing
 from jepsen_lite.metrics import rss_bytes, value_of
+from jepsen_lite.process import ClusterError
 from jepsen_lite.proxy import ProxiedCluster
 
 ELEMENTS = 50

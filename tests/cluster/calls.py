@@ -29,6 +29,7 @@ from jepsen_lite.registry import (
     outcome_of,
     service_body,
 )
+from jepsen_lite.waiting import eventually_async
 
 TIMEOUT_S = 10.0
 SETTLE_S = 20.0
@@ -141,7 +142,7 @@ class Calls(Pool):
 
     async def eventual_ids(self, node: str, service: str) -> set[str]:
         """The first successful linearizable read after a fault, within ``SETTLE_S``."""
-        return await eventually(lambda: self.ids(node, service), f"{node} answers a linearizable read")
+        return await eventually_async(lambda: self.ids(node, service), f"{node} answers a linearizable read")
 
 
 @contextlib.asynccontextmanager
@@ -153,18 +154,6 @@ async def calls_on(cluster: Cluster) -> AsyncIterator[Calls]:
         await calls.aclose()
 
 
-async def eventually(attempt: Callable[[], Awaitable[T]], what: str) -> T:
-    """The first result of ``attempt`` that fails neither by an assertion nor by the connection."""
-    deadline = asyncio.get_running_loop().time() + SETTLE_S
-    while True:
-        try:
-            return await attempt()
-        except (AssertionError, NotSent, Lost) as exc:
-            if asyncio.get_running_loop().time() > deadline:
-                raise AssertionError(f"not within {SETTLE_S:g} s: {what}: {exc}") from exc
-        await asyncio.sleep(0.05)
-
-
 async def everybody_lists_everybody(calls: Calls) -> None:
     """Wait until clients are sent to all nodes: Java clients keep the list they get for five minutes."""
 
@@ -173,7 +162,7 @@ async def everybody_lists_everybody(calls: Calls) -> None:
             answer = await calls.request(node, "POST", UP_NODES, b"{}")
             assert len(orjson.loads(answer.body)["nodes"] or ()) == len(calls.cluster.ids), answer.body[:300]
 
-    await eventually(attempt, "every node lists every node")
+    await eventually_async(attempt, "every node lists every node")
 
 
 def succeeded(answer: Answer) -> Answer:

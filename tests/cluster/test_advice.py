@@ -14,8 +14,8 @@ import pytest
 
 from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster, node_command
+from jepsen_lite.waiting import until
 from tests.support.operator import Operator
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -14,7 +14,8 @@ import pytest
 from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGION, ZONE
-from tests.cluster.calls import Calls, calls_on, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, calls_on, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
@@ -78,7 +79,7 @@ async def test_a_loaded_cluster_begins_again_on_other_machines(
         async def stale() -> None:
             assert tools.main([*documented(former, "n2", late, "save artemis"), "--stale", "--json"]) == 0
 
-        await eventually(stale, "the last member sends what it has")
+        await eventually_async(stale, "the last member sends what it has")
         assert json.loads(capsys.readouterr().out)["digest"] == about["digest"]
         assert tools.main(save) == 3
         assert "--stale" in capsys.readouterr().err

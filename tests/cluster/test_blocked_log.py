@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -10,9 +10,9 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance, RetryPolicy
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.support import old_servers
 from tests.support.migration import Procedure
-from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -31,9 +31,9 @@ class Sides:
         """Wait until the bridge has made whole passes in both directions."""
         for side, other in ((self.old, self.new), (self.new, self.old)):
             put(side, "agent/service/register", Name="marker", Port=1)
-            until_equal(lambda other=other: len(health(other, "marker")), 1)
+            until(lambda other=other: len(health(other, "marker")), equals=1)
             put(side, "agent/service/deregister/marker")
-            until_equal(lambda other=other: health(other, "marker"), [])
+            until(lambda other=other: health(other, "marker"), equals=[])
 
 
 @contextlib.contextmanager
@@ -93,7 +93,7 @@ def test_a_service_keeps_its_form_and_follows_its_health(sides, direction):
         "TaggedAddresses": {"wan": {"Address": "198.18.9.9", "Port": 80}},
     }
     put(source, "agent/service/register", **service, Check=PASSING)
-    until_equal(lambda: as_registered(target, name), as_registered(source, name))
+    until(lambda: as_registered(target, name), equals=as_registered(source, name))
     assert passing(target, name) == ["198.18.0.1"]
 
     def statuses():
@@ -108,13 +108,13 @@ def test_a_service_keeps_its_form_and_follows_its_health(sides, direction):
         (f"agent/service/maintenance/{name}-1?enable=false", set()),
     ):
         put(source, call)
-        until_equal(statuses, expected)
+        until(statuses, equals=expected)
         assert [each.status for each in sides.client.lookup(name).instances].count("up") == ("critical" not in expected)
 
     put(source, "agent/service/register", **service | {"Meta": {"team": "other"}}, Check=PASSING)
-    until_equal(lambda: [each["Meta"] for each in as_registered(target, name)], [{"team": "other"}])
+    until(lambda: [each["Meta"] for each in as_registered(target, name)], equals=[{"team": "other"}])
     put(source, f"agent/service/deregister/{name}-1")
-    until_equal(lambda: health(target, name), [])
+    until(lambda: health(target, name), equals=[])
     sides.pass_through()
     assert health(source, name) == []
     assert not [node for node in sides.old.get("/v1/catalog/nodes").json() if name in node["Node"]]
@@ -123,11 +123,11 @@ def test_a_service_keeps_its_form_and_follows_its_health(sides, direction):
 def test_a_failing_node_takes_its_copies_out_of_traffic(sides):
     node = {"Node": "failing", "Address": "198.18.1.1"}
     put(sides.old, "catalog/register", **node, Service={"Service": "on-node", "Port": 80})
-    until_equal(lambda: passing(sides.new, "on-node"), ["198.18.1.1"])
+    until(lambda: passing(sides.new, "on-node"), equals=["198.18.1.1"])
     put(sides.old, "catalog/register", **node, Check={"Name": "disk", "Status": "critical"})
-    until_equal(lambda: passing(sides.new, "on-node"), [])
+    until(lambda: passing(sides.new, "on-node"), equals=[])
     put(sides.old, "catalog/register", **node | {"Address": "198.18.1.2"}, Check={"Name": "disk", "Status": "passing"})
-    until_equal(lambda: passing(sides.new, "on-node"), ["198.18.1.2"])
+    until(lambda: passing(sides.new, "on-node"), equals=["198.18.1.2"])
     assert [each.instance_id for each in sides.client.lookup("on-node").instances] == ["on-node"]
 
 
@@ -137,7 +137,7 @@ def test_replicas_with_the_same_id_move_one_by_one(sides):
         put(
             sides.old, "catalog/register", Node=f"vm-{address}", Address=address, Service={"Service": "web", "Port": 80}
         )
-    until_equal(lambda: passing(sides.new, "web"), addresses)
+    until(lambda: passing(sides.new, "web"), equals=addresses)
     for number, address in enumerate(addresses, 2):
         transport = httpx.HTTPTransport(local_address=f"127.0.0.{number}")
         with httpx.Client(base_url=sides.new.base_url, transport=transport, timeout=60) as host:
@@ -145,7 +145,7 @@ def test_replicas_with_the_same_id_move_one_by_one(sides):
         assert passing(sides.new, "web") == addresses
         put(sides.old, "catalog/deregister", Node=f"vm-{address}")
         sides.pass_through()
-        until_equal(lambda: passing(sides.old, "web"), addresses)
+        until(lambda: passing(sides.old, "web"), equals=addresses)
         assert passing(sides.new, "web") == addresses
     assert all(row["Node"]["Node"].startswith("artemis-") for row in health(sides.old, "web"))
 
@@ -153,7 +153,7 @@ def test_replicas_with_the_same_id_move_one_by_one(sides):
 def test_an_application_that_replaces_its_copy_inherits_none_of_its_checks(sides):
     """Both nodes are named n1, so the copy looks like an earlier registration of the same host."""
     put(sides.old, "agent/service/register", Name="heir", Port=80, Check={"CheckID": "old", "TTL": "1h"})
-    until_equal(lambda: len(health(sides.new, "heir")), 1)
+    until(lambda: len(health(sides.new, "heir")), equals=1)
     put(sides.new, "agent/service/register", Name="heir", Port=80, Check=PASSING)
     sides.pass_through()
     assert passing(sides.new, "heir") == ["127.0.0.1"]
@@ -169,11 +169,11 @@ def test_a_service_moves_with_the_file_of_its_agent(sides, tmp_path):
         subprocess.run(command, check=True, capture_output=True, timeout=60, env={"PATH": os.environ["PATH"]})
 
     run(sides.old, "register")
-    until_equal(lambda: passing(sides.new, "static"), ["127.0.0.1"])
+    until(lambda: passing(sides.new, "static"), equals=["127.0.0.1"])
     run(sides.new, "register")
     run(sides.old, "deregister")
     sides.pass_through()
-    until_equal(lambda: [row["Node"]["Node"][:8] for row in health(sides.old, "static")], ["artemis-"])
+    until(lambda: [row["Node"]["Node"][:8] for row in health(sides.old, "static")], equals=["artemis-"])
     assert passing(sides.new, "static") == passing(sides.old, "static") == ["127.0.0.1"]
 
 
@@ -186,7 +186,7 @@ def test_instances_of_other_protocols_arrive_and_a_bad_one_is_named(sides):
         Instance(service_id="consul", instance_id="impostor", url="http://198.18.3.2/"),
     ]
     sides.client.register_all([each.replace(status="up") for each in instances], shared=True)
-    until_equal(lambda: passing(sides.old, "native") + passing(sides.old, "native-2"), ["198.18.3.1"] * 2)
+    until(lambda: passing(sides.old, "native") + passing(sides.old, "native-2"), equals=["198.18.3.1"] * 2)
     (service,) = as_registered(sides.old, "native")
     assert (service["Port"], service["Meta"]) == (443, {"secure": "true", "team": "a"})
     assert "management.port=9090" in service["Tags"]
@@ -204,15 +204,15 @@ def test_an_odd_service_name_stops_nothing(sides, name):
 
 def test_a_copy_that_was_altered_in_consul_heals_and_is_not_copied_back(sides):
     put(sides.new, "agent/service/register", Name="healed", Address="198.18.5.1", Port=80, Check=PASSING)
-    until_equal(lambda: len(health(sides.old, "healed")), 1)
+    until(lambda: len(health(sides.old, "healed")), equals=1)
     put(sides.new, "agent/check/fail/service:healed")
-    until_equal(lambda: passing(sides.old, "healed"), [])
+    until(lambda: passing(sides.old, "healed"), equals=[])
     node = health(sides.old, "healed")[0]["Node"]
     put(sides.old, "catalog/deregister", Node=node["Node"], CheckID="artemis-bridge")
-    until_equal(lambda: passing(sides.old, "healed"), [])
+    until(lambda: passing(sides.old, "healed"), equals=[])
     put(sides.old, "catalog/register", Node=node["Node"], Address=node["Address"], NodeMeta={"wiped": "yes"})
     put(sides.new, "agent/service/deregister/healed")
-    until_equal(lambda: health(sides.old, "healed"), [])
+    until(lambda: health(sides.old, "healed"), equals=[])
     sides.pass_through()
     assert health(sides.new, "healed") == []
 
@@ -231,13 +231,13 @@ def test_keys_are_copied_and_kept_current(sides):
     put_key(sides, "config/current/folder/", b"")
     put_key(sides, "config/current/" + "k" * 2000, b"its name is too long for Artemis")
     expected = {"config/current/a": (b"\x00\xff", 2**64 - 1), "config/current/folder/": (b"", 0)}
-    until_equal(lambda: keys_of(sides, "config/current/"), expected)
+    until(lambda: keys_of(sides, "config/current/"), equals=expected)
     until(lambda: "kkkk" in sides.bridge.get("/readyz").text, "the refused key is named")
     put_key(sides, "config/current/a", b"2")
     sides.old.delete("/v1/kv/config/current/folder/")
-    until_equal(lambda: keys_of(sides, "config/current/"), {"config/current/a": (b"2", 0)})
+    until(lambda: keys_of(sides, "config/current/"), equals={"config/current/a": (b"2", 0)})
     sides.old.delete("/v1/kv/config/current/?recurse")
-    until_equal(lambda: keys_of(sides, "config/current/"), {})
+    until(lambda: keys_of(sides, "config/current/"), equals={})
     assert keys_of(sides, "other/") == {}
 
 
@@ -247,34 +247,34 @@ def test_many_and_large_keys_take_several_transactions(sides):
         put_key(sides, key, value)
     until(lambda: keys_of(sides, "config/many/") == expected, "all keys arrive")
     sides.old.delete("/v1/kv/config/many/?recurse")
-    until_equal(lambda: len(keys_of(sides, "config/many/")), 0)
+    until(lambda: len(keys_of(sides, "config/many/")), equals=0)
 
 
 def test_a_key_that_was_written_in_artemis_is_neither_replaced_nor_deleted(sides):
     for name in "abc":
         put_key(sides, f"config/own/{name}", b"old")
-    until_equal(lambda: len(keys_of(sides, "config/own/")), 3)
+    until(lambda: len(keys_of(sides, "config/own/")), equals=3)
     for name in "abd":
         sides.client.keys.put(f"config/own/{name}", b"mine")
     put_key(sides, "config/own/a", b"newer")
     for name in "bc":
         sides.old.delete(f"/v1/kv/config/own/{name}")
-    until_equal(lambda: keys_of(sides, "config/own/"), {f"config/own/{name}": (b"mine", 0) for name in "abd"})
+    until(lambda: keys_of(sides, "config/own/"), equals={f"config/own/{name}": (b"mine", 0) for name in "abd"})
     until(lambda: "config/own/a" in sides.bridge.get("/readyz").text, "the conflict is named")
     sides.client.keys.delete("config/own/a")
     put_key(sides, "config/own/a", b"newest")
-    until_equal(lambda: keys_of(sides, "config/own/a"), {"config/own/a": (b"newest", 0)})
+    until(lambda: keys_of(sides, "config/own/a"), equals={"config/own/a": (b"newest", 0)})
 
 
 def test_a_key_is_not_copied_while_a_session_holds_it(sides):
     put_key(sides, "config/lock", b"free")
-    until_equal(lambda: len(keys_of(sides, "config/lock")), 1)
+    until(lambda: len(keys_of(sides, "config/lock")), equals=1)
     session = put(sides.old, "session/create").json()["ID"]
     put_key(sides, "config/lock", b"mine", f"?acquire={session}")
-    until_equal(lambda: keys_of(sides, "config/lock"), {})
+    until(lambda: keys_of(sides, "config/lock"), equals={})
     assert "'config/lock': a session holds it" in sides.procedure.run("5. Check", "--keys=config/").stdout
     put(sides.old, f"session/destroy/{session}")
-    until_equal(lambda: keys_of(sides, "config/lock"), {"config/lock": (b"mine", 0)})
+    until(lambda: keys_of(sides, "config/lock"), equals={"config/lock": (b"mine", 0)})
 
 
 def test_restarts_change_nothing_a_consul_without_its_data_removes_nothing_and_clean_removes_the_copies(tmp_path):
@@ -293,12 +293,12 @@ def test_restarts_change_nothing_a_consul_without_its_data_removes_nothing_and_c
         assert (health(sides.new, "kept"), health(sides.old, "moved"), keys_of(sides, "")) == ([], [], {})
 
         with sides.procedure.bridge(KEYS, *QUICK) as bridge:
-            until_equal(lambda: (len(keys_of(sides, "config/")), len(health(sides.old, "moved"))), (2, 1))
+            until(lambda: (len(keys_of(sides, "config/")), len(health(sides.old, "moved"))), equals=(2, 1))
             assert bridge.terminate(60) == 0
             before = health(sides.new, "kept"), consul_index(), sides.client.keys.get("config/a").revision
             sides.old.delete("/v1/kv/config/b")
             bridge.start_ready(sides.procedure.reaper)
-            until_equal(lambda: list(keys_of(sides, "config/")), ["config/a"])
+            until(lambda: list(keys_of(sides, "config/")), equals=["config/a"])
             sides.pass_through()
             assert (health(sides.new, "kept"), consul_index(), sides.client.keys.get("config/a").revision) == before
 
@@ -307,12 +307,12 @@ def test_restarts_change_nothing_a_consul_without_its_data_removes_nothing_and_c
             sides.consul.start()
             sides.consul.wait_until_serving()
             old_servers.create_bridge_token(sides.consul, tmp_path)
-            until_equal(lambda: len(health(sides.old, "moved")), 1)
+            until(lambda: len(health(sides.old, "moved")), equals=1)
             until(lambda: "seems to have lost" in bridge.get("/readyz").text, "the bridge reports the lost key")
             # Whole passes, shown by registrations alone: so soon after an outage, a removal may wait for --settle.
             for name in "first", "second":
                 put(sides.old, "agent/service/register", Name=name, Port=1)
-                until_equal(lambda name=name: len(health(sides.new, name)), 1)
+                until(lambda name=name: len(health(sides.new, name)), equals=1)
             assert (len(health(sides.new, "kept")), list(keys_of(sides, "config/"))) == (1, ["config/a"])
             assert bridge.terminate(60) == 0
 
@@ -334,7 +334,7 @@ def test_the_permissions_of_the_manual_suffice_and_losing_them_removes_nothing(t
             return len(health(sides.new, "kept")), len(keys_of(sides, "config/a")), len(health(sides.old, "allowed"))
 
         with sides.procedure.bridge(KEYS, *QUICK) as bridge:
-            until_equal(copies, (1, 1, 1))
+            until(copies, equals=(1, 1, 1))
             until(lambda: "forbidden" in bridge.get("/readyz").text, "the refused instance is named")
             sides.pass_through()
             put(sides.old, f"acl/policy/{sides.policy}", Name="bridge", Rules='operator = "read"')

@@ -6,8 +6,9 @@ import contextlib
 import httpx
 import pytest
 
+from jepsen_lite.waiting import until_async
 from tests.support import old_servers
-from tests.support.bridge import World, eventually, in_memory
+from tests.support.bridge import World, in_memory
 from tests.support.old_registries import MockEureka
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -50,7 +51,7 @@ async def test_a_drain_reaches_both_peers_and_replication_does_not_undo_it(memor
     async with world_of(memory, client, peers) as (world, options):
         world.run(interval_s=0.2, **options)
         await world.start("web", "new", 2)
-        await eventually(lambda: statuses()[0] == "UP")
+        await until_async(lambda: statuses()[0] == "UP")
         former = stored(peers[0], "WEB/new")
 
         def replicate_former(server):
@@ -59,13 +60,13 @@ async def test_a_drain_reaches_both_peers_and_replication_does_not_undo_it(memor
 
         replicate_former(peers[1])
         await world.start("web", "new", 2, up=False)
-        await eventually(lambda: statuses() == ["DOWN", "DOWN"])
+        await until_async(lambda: statuses() == ["DOWN", "DOWN"])
         replicate_former(peers[0])
         assert statuses() == ["DOWN", "DOWN"]
         await world.start("web", "new", 2)
-        await eventually(lambda: statuses() == ["UP", "UP"])
+        await until_async(lambda: statuses() == ["UP", "UP"])
         await world.leave("web", "new")
-        await eventually(lambda: statuses() == [None, None])
+        await until_async(lambda: statuses() == [None, None])
 
 
 @in_memory
@@ -73,7 +74,7 @@ async def test_check_and_clean_see_what_the_cache_does_not_list_yet(memory, clie
     async with world_of(memory, client, peers) as (world, options):
         world.run(interval_s=0.2, directions=("out",), **options)
         await world.start("moved", "a")
-        await eventually(lambda: stored(peers[0], "MOVED/a"))
+        await until_async(lambda: stored(peers[0], "MOVED/a"))
         await world.stop()
         peers[1].http.post("/apps/LATE", json={"instance": MockEureka.info("late", "a")}).raise_for_status()
         checking, cleaning = (world.bridge(has_real_cache=True, **options) for _ in range(2))

@@ -6,9 +6,10 @@ import time
 import httpx
 import pytest
 
-from tests.support.bridge import World, eventually, in_memory
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import World, in_memory
 from tests.support.java_server import REGION, ZONE, java_server
-from tools.local_cluster import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -79,7 +80,7 @@ async def test_applications_move_from_the_java_server_and_back(memory, client, s
 
         # The heartbeat of a client that has moved back does not reach its copy, so it registers.
         beating["new"] = 4
-        await eventually(lambda: server.listed().get("web/new") == 4)
+        await until_async(lambda: server.listed().get("web/new") == 4)
         await world.leave("web", "new")
         everyone = {"web/old": 3, "web/new": 4, "web/stays": 5}
         await world.agree(everyone)
@@ -93,7 +94,7 @@ async def test_applications_move_from_the_java_server_and_back(memory, client, s
         await world.leave("web", "old")
         await world.agree({"web/new": 4, "web/stays": 5})
         await world.stop()
-        await eventually(lambda: server.listed() == {"web/new": 4})
+        await until_async(lambda: server.listed() == {"web/new": 4})
     finally:
         clients.cancel()
         await world.stop()

@@ -7,8 +7,8 @@ import pytest
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance
 from artemis.client.discovery.followed import FRESH_S
+from jepsen_lite.waiting import until
 from tests.support.callers import CALLERS, Server
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

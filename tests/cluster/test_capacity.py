@@ -19,9 +19,9 @@ from websockets.asyncio.client import connect
 from artemis.api.config.machine import RESERVED_FILES
 from artemis.client import AsyncArtemisClient, Instance
 from jepsen_lite.cluster import HOST, Cluster, node_command
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.sockets import HEARTBEAT
-from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -69,14 +69,14 @@ def test_status_console_and_metrics_warn_while_a_loss_would_overload_a_member(cl
         for node in ["n1"] * 85 + ["n2"] * 60:
             keep_alive(stack, cluster, node)
         for node in cluster.ids:
-            until_equal(lambda node=node: capacity_warnings(cluster, node), [warning])
+            until(lambda node=node: capacity_warnings(cluster, node), equals=[warning])
         ratio = 'artemis_limit_projected_ratio{of="node",setting="connections_max"}'
-        until_equal(lambda: metric(cluster, "n1", ratio), pytest.approx(115 / 120, abs=0.01))
+        until(lambda: metric(cluster, "n1", ratio), equals=pytest.approx(115 / 120, abs=0.01))
         assert "if n2 is lost, n1 needs" in cluster.text("n3", "/ui/", 30)
         command = [Path(sys.executable).with_name("artemis"), "status", "--server", cluster.addresses["n3"].url]
         status = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
         assert status.stdout.count("if n2 is lost, n1 needs") == 1, status.stdout
-    until_equal(lambda: capacity_warnings(cluster, "n3"), [])
+    until(lambda: capacity_warnings(cluster, "n3"), equals=[])
 
 
 def was_moved(watch):
@@ -103,14 +103,14 @@ async def test_clients_return_to_a_restarted_member_and_lose_nothing(cluster):
 
         cluster.restart("n3")
         await asyncio.to_thread(until, lambda: any(map(was_moved, watches)), "a watch is moved", 180)
-        await asyncio.to_thread(until_equal, lambda: metric(cluster, "n3", CONNECTIONS) >= 12, True, 180)
+        await asyncio.to_thread(until, lambda: metric(cluster, "n3", CONNECTIONS) >= 12, seconds=180)
 
         assert {each.close_reason.split()[-1] for each in filter(was_moved, watches)} == {urls[2]}
         for java in javas:
             await (await java.ping())
         await clients[0].register(Instance(service_id="fleet", instance_id="late", url=URL))
         sizes = {APPLICATIONS + 1}
-        await asyncio.to_thread(until_equal, lambda: {len(view.instances) for view in views}, sizes)
+        await asyncio.to_thread(until, lambda: {len(view.instances) for view in views}, equals=sizes)
         history = orjson.loads(cluster.text("n2", "/api/history?service=fleet", 30))
         assert {event["event"] for event in history["events"]} == {"registered"}
 
@@ -120,8 +120,8 @@ def test_workers_together_serve_more_connections_than_one_process_has_files(tmp_
     command = ["sh", "-c", f'ulimit -n {files} && exec {shlex.join(node_command())} "$@"', "sh"]
     arguments = ["--readers=2", "--client-percent-max=100"]
     with checked(Cluster(tmp_path, size=1, command=command, arguments=arguments)) as cluster, ExitStack() as stack:
-        until_equal(lambda: (metric(cluster, "n1", "artemis_readers"), metric(cluster, "n1", CONNECTIONS)), (2, 1))
+        until(lambda: (metric(cluster, "n1", "artemis_readers"), metric(cluster, "n1", CONNECTIONS)), equals=(2, 1))
         assert {keep_alive(stack, cluster, "n1") for _ in range(59)} == {200}
-        until_equal(lambda: metric(cluster, "n1", CONNECTIONS), 60)
+        until(lambda: metric(cluster, "n1", CONNECTIONS), equals=60)
         assert metric(cluster, "n1", "process_open_fds") < 30 + 40, "no worker has more than its half"
-        until_equal(lambda: keep_alive(stack, cluster, "n1"), 503)
+        until(lambda: keep_alive(stack, cluster, "n1"), equals=503)

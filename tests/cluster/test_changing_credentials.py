@@ -14,11 +14,11 @@ import pytest
 from artemis.api.cli import tools
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.access import bearer
 from tests.support.command_line import Done
 from tests.support.identity import Provider, jwk
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -10,9 +10,9 @@ import sys
 import pytest
 
 from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.command_line import ARTEMIS
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 

@@ -13,9 +13,9 @@ import pytest
 
 from artemis.api.cli.tools import main
 from jepsen_lite.cluster import HOST, READY_S, Cluster
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.check_tls import python_server
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

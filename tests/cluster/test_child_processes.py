@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = pytest.mark.cluster
 

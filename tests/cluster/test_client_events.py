@@ -21,9 +21,9 @@ from artemis.api.cli import tools
 from artemis.client import ArtemisClient, ClientClosed, Instance, Keys, RetryPolicy
 from artemis.client.discovery import service_cache
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.client_features import FEATURES, LOOP_THREAD, Application, Gate
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 

@@ -16,13 +16,13 @@ import trustme
 
 from artemis.client import ArtemisClient, Instance, ServiceTransport
 from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.applications import python_module
 from tests.support.client_tls import server_side
 from tests.support.fake_cluster import FakeCluster
 from tests.support.forks import holds_in_child
 from tests.support.socket_cluster import serving
-from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -182,7 +182,7 @@ def test_every_preloaded_gunicorn_worker_sees_every_change(run, client, service,
         renewed_at = last_renewal()
         until(lambda: last_renewal() > renewed_at + 3000, "the master renews its registration")
         master.send_signal(signal.SIGSTOP)
-        until_equal(lambda: client.lookup(f"{service}-master").instances, ())
+        until(lambda: client.lookup(f"{service}-master").instances, equals=())
     assert {path.name for path in tmp_path.glob("deposed-in-*")} <= {f"deposed-in-{master.pid}"}
     assert "Traceback" not in (tmp_path / "log").read_text()
 
@@ -304,7 +304,7 @@ def test_under_gevent_a_signal_handler_closes_the_client(run, client, service, t
         if then != "continues":
             assert process.wait(120) == 0
         until((tmp_path / "registered").exists)
-        until_equal(lambda: client.lookup(service).instances, ())
+        until(lambda: client.lookup(service).instances, equals=())
         assert client.request("/api/locks", {"name": service}).content["locks"] == []
     assert "Traceback" not in (tmp_path / "log").read_text()
 
@@ -376,7 +376,7 @@ def test_an_application_is_listed_while_its_workers_are_replaced(run, client, se
     is_reload = not any("max-requests" in each for each in command)
     arguments = [*(each.format(port=port) for each in command), f"--workers={workers}"]
     with run(PRELUDE + extra + ASGI.replace("DRAIN_S", "0.1"), *arguments) as master:
-        until_equal(lambda: len(listed()), workers)
+        until(lambda: len(listed()), equals=workers)
         first = listed()
         caller = Caller(client, service)
         caller.start()
@@ -427,7 +427,7 @@ def test_a_reload_behind_a_unix_socket_leaves_no_gap_and_no_instance_that_is_pul
 def test_a_gunicorn_that_stops_is_unlisted_while_it_still_serves(run, client, service, port, send, extra):
     arguments = [*(each.format(port=port) for each in GUNICORN), "--workers=2", "--graceful-timeout=600"]
     with run(PRELUDE + extra + ASGI.replace("DRAIN_S", "600"), *arguments) as master:
-        until_equal(lambda: len(client.lookup(service).instances), 2)
+        until(lambda: len(client.lookup(service).instances), equals=2)
         send(master.pid, signal.SIGTERM)
-        until_equal(lambda: client.lookup(service).instances, ())
+        until(lambda: client.lookup(service).instances, equals=())
         assert httpx.get(f"http://127.0.0.1:{port}/", timeout=60, trust_env=False).is_success

@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.support.command_line import ARTEMIS, Artemis
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 

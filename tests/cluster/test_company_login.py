@@ -11,11 +11,11 @@ import pytest
 from playwright.sync_api import expect
 
 from artemis.api.cli import tools
-from jepsen_lite.cluster import Cluster
+from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import eventually
 from tests.support.paths import ROOT
-from tests.support.programs import eventually, running
+from tests.support.programs import running
 from tools.browser import NoBrowser, chromium, new_page
-from tools.local_cluster import HOST, free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

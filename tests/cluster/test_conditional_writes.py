@@ -10,7 +10,8 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Answer
 from jepsen_lite.metrics import value_of
 from jepsen_lite.registry import evidence_of, outcome_of
-from tests.cluster.calls import NODES, Calls, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import NODES, Calls, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
@@ -70,4 +71,4 @@ async def test_the_members_go_on_comparing_their_states(cluster: Cluster, calls:
             assert await asyncio.to_thread(value_of, cluster, node, "artemis_state_differing_peers") == 0
             assert await asyncio.to_thread(value_of, cluster, node, "artemis_state_quarantined") == 0
 
-    await eventually(compared_again, "every node knows that a majority holds its state")
+    await eventually_async(compared_again, "every node knows that a majority holds its state")

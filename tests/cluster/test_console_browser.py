@@ -15,11 +15,10 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from artemis.api.console.pages import PAGES
-from jepsen_lite.cluster import Cluster
+from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import eventually, until
 from tests.support import programs
-from tests.support.waiting import until
 from tools.browser import NoBrowser, Theme, chromium, new_page
-from tools.local_cluster import HOST, free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 further = pytest.mark.tools
@@ -536,7 +535,7 @@ def proxied(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
     command = programs.nginx_command(tmp_path, f"server {{ listen {HOST}:{port}; {location} }}")
     with programs.running(tmp_path, *command):
         url = f"http://{HOST}:{port}/registry"
-        programs.eventually(lambda: httpx.get(f"{url}/livez", trust_env=False), "nginx listens")
+        eventually(lambda: httpx.get(f"{url}/livez", trust_env=False), "nginx listens")
         yield url
 
 

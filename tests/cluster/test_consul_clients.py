@@ -11,9 +11,9 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.waiting import until
 from tests.differential.consul import servers
 from tests.support import programs, spring
-from tests.support.waiting import until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -75,12 +75,12 @@ def test_the_command_line(node, tmp_path):
             lines = [line for line in watcher.log_path.read_text().splitlines(keepends=True) if line.endswith("]\n")]
             return [each["Service"]["ID"] for each in json.loads(lines[-1])] if lines else None
 
-        until_equal(last_seen, ["cli"])
+        until(last_seen, equals=["cli"])
         node.put("/v1/agent/check/pass/service:filed")
-        until_equal(last_seen, ["cli", "filed"])
+        until(last_seen, equals=["cli", "filed"])
         command("services", "deregister", "-id=cli@n1")
         command("services", "deregister", str(file))
-        until_equal(last_seen, [])
+        until(last_seen, equals=[])
 
 
 def test_py_consul(node):
@@ -138,11 +138,11 @@ def test_prometheus_follows_instances_of_any_protocol(node, tmp_path):
         f"--web.listen-address={HOST}:{port}",
     )
     with programs.running(tmp_path, PROMETHEUS, *flags):
-        until_equal(targets, {f"{HOST}:{first}": "shop"}, SETTLE_S)
+        until(targets, equals={f"{HOST}:{first}": "shop"}, seconds=SETTLE_S)
         fields = {"service_id": "metrics", "instance_id": "other", "ip": HOST, "port": second, "lease_ttl_ms": 600_000}
         node.post("/api/registry/register", json={"instances": [{"region_id": "", "zone_id": "", **fields}]})
         node.put("/v1/agent/service/deregister/metrics")
-        until_equal(targets, {f"{HOST}:{second}": None}, SETTLE_S)
+        until(targets, equals={f"{HOST}:{second}": None}, seconds=SETTLE_S)
 
 
 def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redeploy(node, tmp_path):
@@ -163,7 +163,7 @@ def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redep
     properties = dict(zip(free_ports(2), (defaults, defaults | heartbeat), strict=True))
 
     def assert_serving(*serving):
-        until_equal(lambda: in_traffic(node, "shop"), sorted(replica.url for replica in serving), SETTLE_S)
+        until(lambda: in_traffic(node, "shop"), equals=sorted(replica.url for replica in serving), seconds=SETTLE_S)
 
     with contextlib.ExitStack() as stack:
 

@@ -16,10 +16,10 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.differential.consul import servers
 from tests.support import spring
-from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -63,7 +63,7 @@ class Program:
         return self._log.read_text().splitlines()
 
     def await_line(self, line):
-        until_equal(lambda: line if line in self.lines() else self.lines(), line)
+        until(lambda: line if line in self.lines() else self.lines(), equals=line)
 
     def finish(self):
         """Close its input, on which the holders in these tests release, and wait for it."""
@@ -137,7 +137,7 @@ def test_consul_watch(server, start):
         return None
 
     def await_values(*expected):
-        until_equal(lambda: (last_seen(of_key), last_seen(of_prefix)), expected)
+        until(lambda: (last_seen(of_key), last_seen(of_prefix)), equals=expected)
 
     put(server, "watched/a", "1")
     await_values([b"1"], [b"1"])
@@ -171,7 +171,7 @@ def test_a_contender_waits_until_a_holder_releases(server, start, go_programs, k
     for holder in holders:
         holder.await_line("held")
     waiter = start(server, *command)
-    until_equal(lambda: len(session_ids(server) - others), len(holders) + 1)
+    until(lambda: len(session_ids(server) - others), equals=len(holders) + 1)
     with pytest.raises(AssertionError, match="not within"):
         until(waiter.lines, seconds=0.5)
     holders[0].finish()
@@ -231,7 +231,7 @@ def test_consul_template(server, start, go_programs, tmp_path, flags):
         start(server, go_programs / "consul-template", *flags, f"-template={template}:{output}")
 
     def await_text(text):
-        until_equal(lambda: [each.exists() and each.read_text() for each in outputs], [text, text])
+        until(lambda: [each.exists() and each.read_text() for each in outputs], equals=[text, text])
 
     put(server, "tpl/name", "shop")
     await_text("shop 10 false;")
@@ -263,11 +263,11 @@ def test_traefik_takes_its_routes_from_keys(server, start):
         quiet = ("--global.checkNewVersion=false", "--global.sendAnonymousUsage=false")
         provider = f"--providers.consul.endpoints={server.base_url.netloc.decode()}"
         start(server, "traefik", *quiet, f"--entryPoints.web.address={HOST}:{port}", provider)
-        until_equal(lambda: (status("/201"), status("/202")), (201, 404))
+        until(lambda: (status("/201"), status("/202")), equals=(201, 404))
         put(server, "traefik/http/routers/shop/rule", "Path(`/202`)")
-        until_equal(lambda: (status("/201"), status("/202")), (404, 202))
+        until(lambda: (status("/201"), status("/202")), equals=(404, 202))
         server.delete("kv/traefik/http/routers/?recurse")
-        until_equal(lambda: status("/202"), 404)
+        until(lambda: status("/202"), equals=404)
 
 
 def test_spring_cloud_consul_config_refreshes(server, tmp_path):
@@ -282,7 +282,7 @@ def test_spring_cloud_consul_config_refreshes(server, tmp_path):
         application.wait_until_serving()
 
         def await_greeting(text):
-            until_equal(lambda: server.get(application.url).text, text, 45)
+            until(lambda: server.get(application.url).text, equals=text, seconds=45)
 
         await_greeting("shared")
         assert server.get(f"{application.url}/actuator/health").json() == {"status": "UP"}

@@ -5,11 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.releases.installation import Installation
 from tests.support.consul_keys import kv
 from tests.support.coordination import succeeded
-from tests.support.waiting import until
-from tools.local_cluster import free_ports
 
 pytestmark = pytest.mark.cluster
 

@@ -14,8 +14,8 @@ import pytest
 from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.registry import REGISTER, instance, instances_body
+from jepsen_lite.waiting import until
 from tests.cluster.calls import HOUR_MS
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
-import socket
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
 from artemis.api.cli import tools
-from jepsen_lite.cluster import HOST, ClusterError, free_ports, node_command
+from jepsen_lite.cluster import HOST, free_ports, node_command
 from jepsen_lite.http1 import Answer, Connection, Lost, NotSent
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
+from jepsen_lite.waiting import until_async
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-READY_S = 30.0
 
 RUST = """\
 [server]
@@ -62,21 +60,6 @@ artemis.service.registry.legacy-instance.lease-manager.lease.ttl=90000
 """
 
 
-def ports_with_distance(count: int) -> tuple[list[int], int]:
-    """Free HTTP ports, and a distance at which a free port lies above each."""
-    for _ in range(100):
-        ports = free_ports(count + 1)
-        offset = abs(ports[-1] - ports[0]) or 1
-        raft = [port + offset for port in ports[:count]]
-        if set(raft) & set(ports) or max(raft) >= 32_768:
-            continue
-        with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
-            for port in raft:
-                stack.enter_context(socket.socket()).bind((HOST, port))
-            return ports[:count], offset
-    raise ClusterError("no free ports at one distance")
-
-
 @contextlib.contextmanager
 def nodes(directory: Path, sources: Sequence[Path], *options: str) -> Iterator[None]:
     """A node for each file, converted."""
@@ -100,14 +83,7 @@ async def ready(port: int) -> None:
             return (await request(port, "GET", "/readyz")).status == 200
         return False
 
-    await within_time(is_ready, f"the node at port {port} is ready")
-
-
-async def within_time(condition: Callable[[], Awaitable[bool]], what: str) -> None:
-    deadline = asyncio.get_running_loop().time() + READY_S
-    while not await condition():
-        assert asyncio.get_running_loop().time() < deadline, f"not within {READY_S:g} s: {what}"
-        await asyncio.sleep(0.05)
+    await until_async(is_ready, f"the node at port {port} is ready")
 
 
 async def request(port: int, method: str, path: str, body: object = None) -> Answer:
@@ -121,7 +97,8 @@ async def request(port: int, method: str, path: str, body: object = None) -> Ans
 
 @pytest.mark.anyio
 async def test_three_files_of_a_rust_cluster_make_a_cluster(tmp_path: Path) -> None:
-    ports, offset = ports_with_distance(3)
+    offset = 1_500
+    ports = free_ports(3, offset=offset)
     sources: list[Path] = []
     for number, port in enumerate(ports, start=1):
         peers = json.dumps([f"{HOST}:{other}" for other in ports if other != port])
@@ -142,7 +119,8 @@ async def test_three_files_of_a_rust_cluster_make_a_cluster(tmp_path: Path) -> N
 
 @pytest.mark.anyio
 async def test_files_of_a_java_cluster_make_a_cluster_that_lists_its_nodes(tmp_path: Path) -> None:
-    ports, offset = ports_with_distance(2)
+    offset = 1_500
+    ports = free_ports(2, offset=offset)
     listed = "zone1:" + ",".join(f"http://{HOST}:{port}" for port in ports)
     sources: list[Path] = []
     for port in ports:
@@ -158,4 +136,4 @@ async def test_files_of_a_java_cluster_make_a_cluster_that_lists_its_nodes(tmp_p
             listed = [node["url"] for node in json.loads(answer.body)["nodes"] or ()]
             return sorted(listed) == sorted(f"http://{HOST}:{port}" for port in ports)
 
-        await within_time(lists_all, "every node is listed under the URL that the earlier files had")
+        await until_async(lists_all, "every node is listed under the URL that the earlier files had")

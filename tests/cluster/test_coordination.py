@@ -10,10 +10,10 @@ import httpx
 import pytest
 
 from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.releases.installation import Installation
 from tests.support.coordination import encoded, succeeded
-from tests.support.waiting import until
-from tools.local_cluster import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

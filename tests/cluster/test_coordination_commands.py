@@ -11,7 +11,7 @@ import pytest
 
 from artemis.api.cli import tools
 from artemis.client import ArtemisClient, Instance
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 from tests.support.wrapped_programs import ARTEMIS, is_running, pid_in
 
 pytestmark = pytest.mark.cluster

@@ -12,7 +12,8 @@ import pytest
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Answer
 from jepsen_lite.registry import evidence_of, outcome_of
-from tests.cluster.calls import Calls, attempt, calls_on, eventually, in_parallel, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, attempt, calls_on, in_parallel, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 
@@ -128,7 +129,7 @@ async def test_c11_without_a_majority_nothing_is_acknowledged(
         assert all(other == first for other in others), "nodes differ"
         return first
 
-    found = await eventually(agreed, "all nodes return the same instances")
+    found = await eventually_async(agreed, "all nodes return the same instances")
     assert {"before", "after"} <= found
     assert not found & refused, "a write that was refused for certain has happened"
 
@@ -137,7 +138,7 @@ async def eventually_registered(calls: Calls, node: str, service: str, one: str)
     async def register() -> Answer:
         return succeeded(await calls.register(node, service, [one]))
 
-    return await eventually(register, f"{node} accepts a write")
+    return await eventually_async(register, f"{node} accepts a write")
 
 
 @pytest.mark.slow

@@ -12,7 +12,8 @@ import pytest
 from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import evidence_of
-from tests.cluster.calls import calls_on, checked, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import calls_on, checked, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
@@ -24,7 +25,7 @@ async def await_reason(cluster: Cluster, node: str) -> None:
         assert REASON in cluster.text(node, "/readyz?verbose")
         assert REASON in cluster.nodes[node].log_tail()
 
-    await eventually(says_why, f"{node} says that its data is gone")
+    await eventually_async(says_why, f"{node} says that its data is gone")
     assert not cluster.is_ready(node)
 
 

@@ -10,7 +10,8 @@ import pytest
 
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import evidence_of
-from tests.cluster.calls import DELTA, NODES, Calls, eventually, revision, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import DELTA, NODES, Calls, revision, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
@@ -41,7 +42,7 @@ async def test_c25_a_version_is_good_on_every_node_and_after_its_restart(
         cluster.kill(victim)
         cluster.restart(victim)
         await asyncio.to_thread(cluster.wait_ready)
-        assert await eventually(partial(told, victim), f"{victim} answers") == wanted
+        assert await eventually_async(partial(told, victim), f"{victim} answers") == wanted
 
 
 async def test_c25_a_version_that_is_too_old_is_told_so_on_every_node(calls: Calls, service: str) -> None:

@@ -11,7 +11,8 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
-from tests.support.programs import eventually, running
+from jepsen_lite.waiting import eventually
+from tests.support.programs import running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

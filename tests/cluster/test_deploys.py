@@ -20,10 +20,10 @@ import pytest
 from artemis.client import ArtemisClient, Instance, ServiceTransport
 from artemis.client.adapters.targets import TARGET_HEADER
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.deployments import DRAIN_S, Deployment, Kind, accepts
 from tests.support.programs import nginx_command, running
-from tests.support.waiting import until, until_equal
 from tools.releases import uv
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -71,7 +71,7 @@ def install(tmp_path_factory):
 def expect(site, *history):
     """Wait until the adapter has published exactly these states."""
     if site.has_adapter:
-        until_equal(site.history, list(history))
+        until(site.history, equals=list(history))
 
 
 def started(site, **options):

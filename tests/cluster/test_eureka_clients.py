@@ -16,9 +16,9 @@ import orjson
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import programs, spring
-from tests.support.waiting import until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -62,9 +62,9 @@ def test_two_spring_replicas_survive_a_pause_and_a_rolling_redeploy(node, tmp_pa
 
     def assert_serving(serving, observers):
         expected = sorted(replica.url for replica in serving)
-        until_equal(lambda: in_traffic(node, "shop"), expected, SETTLE_S)
+        until(lambda: in_traffic(node, "shop"), equals=expected, seconds=SETTLE_S)
         for observer in observers:
-            until_equal(lambda observer=observer: observer.instances("shop"), expected, SETTLE_S)
+            until(lambda observer=observer: observer.instances("shop"), equals=expected, seconds=SETTLE_S)
 
     with contextlib.ExitStack() as stack:
 
@@ -78,7 +78,7 @@ def test_two_spring_replicas_survive_a_pause_and_a_rolling_redeploy(node, tmp_pa
 
         for replica in replicas:
             replica.pause()
-        until_equal(lambda: node.get("/eureka/apps/SHOP").status_code, 404, SETTLE_S)
+        until(lambda: node.get("/eureka/apps/SHOP").status_code, equals=404, seconds=SETTLE_S)
         for replica in replicas:
             replica.resume()
         assert_serving(replicas, replicas)
@@ -166,6 +166,6 @@ def test_prometheus_discovers_instances_of_any_protocol(node, tmp_path):
 
     arguments = [f"--config.file={config}", f"--storage.tsdb.path={tmp_path}", f"--web.listen-address={HOST}:{port}"]
     with programs.running(tmp_path, "prometheus", *arguments):
-        until_equal(targets, {f"{HOST}:{first}": "a", f"{HOST}:{second}": "b"}, SETTLE_S)
+        until(targets, equals={f"{HOST}:{first}": "a", f"{HOST}:{second}": "b"}, seconds=SETTLE_S)
         assert node.delete(f"/eureka/apps/METRICS/{HOST}").status_code == 200
-        until_equal(targets, {f"{HOST}:{second}": "b"}, SETTLE_S)
+        until(targets, equals={f"{HOST}:{second}": "b"}, seconds=SETTLE_S)

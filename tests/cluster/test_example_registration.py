@@ -10,10 +10,10 @@ import subprocess
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.paths import ROOT
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.skipif(not shutil.which("go"), reason="needs go")]
 

@@ -15,8 +15,8 @@ import pytest
 
 from artemis.client import ArtemisClient, ServiceTransport
 from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.support.paths import ROOT
-from tests.support.waiting import until, until_equal
 from tools.example import Shop
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -173,7 +173,7 @@ def test_no_order_fails_and_beat_never_runs_twice(cluster, shop):
         until_refilled(shop)
         client.keys.put("shop/limit", "2")
         order = {"item": "tea", "count": "3"}
-        until_equal(lambda: customers.http.post("http://storefront/orders", data=order).status_code, 400)
+        until(lambda: customers.http.post("http://storefront/orders", data=order).status_code, equals=400)
         customers.until_served_by("storefront", storefronts)
 
     assert {name: process.poll() for name, process in shop.processes.items()} == dict.fromkeys(shop.processes)
@@ -191,7 +191,7 @@ def test_make_example_prints_commands_that_work_and_stops_everything(tmp_path):
                 assert line, shown
                 shown += line
             commands = shown[shown.index("export ") : shown.index("Ctrl-C")]
-            output = subprocess.check_output(["sh", "-ec", commands], text=True, env={**os.environ, "no_proxy": "*"})
+            output = subprocess.check_output(["sh", "-ec", commands], text=True)
             assert '"left":' in output
             assert re.search(r"storefront +2", output)
         finally:

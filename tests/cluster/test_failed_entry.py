@@ -9,9 +9,9 @@ import pytest
 from artemis.api.cli import tools
 from artemis.catalog.part import Catalog
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.support.faulty_node import faulty_put
 from tests.support.http import snake_instance
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -15,11 +15,11 @@ from artemis.regions.failover import FAILBACK_AFTER_MS
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION, ZONE
+from jepsen_lite.waiting import until, until_async
 from tests.cluster.calls import checked
 from tests.support import programs, spring
 from tests.support.backends import REQUESTS, backend, checked_backend, through
-from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk, until
-from tests.support.waiting import until_equal
+from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -95,8 +95,8 @@ def test_callers_move_to_the_other_region_when_checks_fail_or_instances_are_pull
         remote = stack.enter_context(backend())
         regions.eu.register(instance("eu", "orders", remote))
         regions.set_policy("orders")
-        until_equal(lambda: len(regions.here.lookup("orders").instances), 2)
-        until_equal(lambda: len(regions.here.lookup("orders@eu").instances), 1)
+        until(lambda: len(regions.here.lookup("orders").instances), equals=2)
+        until(lambda: len(regions.here.lookup("orders@eu").instances), equals=1)
 
         http = stack.enter_context(httpx.Client(transport=ServiceTransport(regions.here), timeout=30))
         stack.enter_context(programs.running(haproxy.directory, *programs.haproxy(haproxy)))
@@ -110,7 +110,7 @@ def test_callers_move_to_the_other_region_when_checks_fail_or_instances_are_pull
 
         def all_reach(*ports):
             expected = {name: set(ports) for name in callers}
-            until_equal(lambda: {name: reached() for name, reached in callers.items()}, expected, SETTLE_S)
+            until(lambda: {name: reached() for name, reached in callers.items()}, equals=expected, seconds=SETTLE_S)
 
         first, second = (each.port for each in local)
         all_reach(first, second)
@@ -142,9 +142,9 @@ def test_envoy_reads_an_import_by_name_and_uses_a_lower_priority_before_the_regi
             regions.here.register(instance(REGION, "stock", local))
             regions.eu.register(instance("eu", "stock", remote))
             regions.set_policy("stock")
-            until_equal(reached_through(named), {remote})
-            until_equal(reached_through(plain), {local})
-        until_equal(reached_through(plain), {remote})
+            until(reached_through(named), equals={remote})
+            until(reached_through(plain), equals={local})
+        until(reached_through(plain), equals={remote})
         assert [each.port for each in regions.here.lookup("stock").instances] == [local]
 
 
@@ -157,7 +157,7 @@ def test_the_java_sdk_follows_an_import_and_a_failover(regions, class_path, tmp_
         def heard():
             return (kind, set(ids)) in [(event.type, event.ids) for event in sdk.events]
 
-        await until(heard, f"it hears {kind} of {ids}", SETTLE_S)
+        await until_async(heard, f"it hears {kind} of {ids}", SETTLE_S)
         sdk.events.clear()
 
     async def follow():
@@ -197,7 +197,11 @@ def test_spring_fetches_a_remote_region_through_the_eureka_api(regions, tmp_path
     with spring.running("eureka-client", *free_ports(1), tmp_path, properties) as application:
 
         def sees(*ports):
-            until_equal(lambda: application.instances("users"), [f"http://{HOST}:{port}" for port in ports], SETTLE_S)
+            until(
+                lambda: application.instances("users"),
+                equals=[f"http://{HOST}:{port}" for port in ports],
+                seconds=SETTLE_S,
+            )
 
         application.wait_until_serving()
         sees(1, 2)

@@ -13,9 +13,10 @@ import pytest
 from artemis.client import ArtemisClient, AsyncArtemisClient
 from artemis.model import Instance
 from benchmarks.fleet import load
+from jepsen_lite.waiting import until_async
 from tests.support.loopback import LoopbackCluster
 from tests.support.recording_proxy import proxying
-from tests.support.sockets import serving, until
+from tests.support.sockets import serving
 
 pytestmark = [pytest.mark.cluster, pytest.mark.tools, pytest.mark.skipif(not shutil.which("go"), reason="needs go")]
 
@@ -68,7 +69,7 @@ async def start_client(stack, proxies, client_type):
     await call(client.register, instance(0))
     for name in WATCHED:
         await call(client.follow, name)
-    await until(lambda: any(proxy.requests(b"heartbeat.json") for proxy in proxies))
+    await until_async(lambda: any(proxy.requests(b"heartbeat.json") for proxy in proxies))
     await call(client.register, instance(time.time_ns()))
 
 
@@ -92,18 +93,18 @@ async def capture(start, argument):
         proxies = [await stack.enter_async_context(proxying(site.port)) for _ in range(3)]
         began = time.monotonic()
         await start(stack, proxies, argument)
-        await until(lambda: first_of_each_kind(proxies).keys() == KINDS.keys())
+        await until_async(lambda: first_of_each_kind(proxies).keys() == KINDS.keys())
         requests = first_of_each_kind(proxies)
         assert min(each.at for proxy in proxies for each in proxy.requests(b"heartbeat")) >= began + 0.8 * TTL_S / 3
 
         # The node of the watch dies. The watch and the writes continue at one and the same other node.
-        await until(lambda: site.metric("artemis_watch_subscriptions") == 1)
+        await until_async(lambda: site.metric("artemis_watch_subscriptions") == 1)
         _, lost = max((each.at, proxies.index(proxy)) for proxy in proxies for each in proxy.requests(b"/watch"))
         others = [proxy for proxy in proxies if proxy is not proxies[lost]]
         for proxy in others:
             proxy.packets.clear()
         proxies[lost].disconnect_all()
-        await until(lambda: any(proxy.requests(b"/watch") and proxy.requests(b"/registry/") for proxy in others))
+        await until_async(lambda: any(proxy.requests(b"/watch") and proxy.requests(b"/registry/") for proxy in others))
         return requests
 
 

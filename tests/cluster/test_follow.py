@@ -10,7 +10,7 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance, ServiceView
 from jepsen_lite.cluster import Cluster
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = pytest.mark.cluster
 

@@ -13,8 +13,8 @@ import pytest
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import HOST, Cluster, free_ports, node_command
 from jepsen_lite.proxy import Proxies
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
-from tests.support.waiting import until
 from tests.support.wrapped_programs import ARTEMIS, is_running, patched_watchdog, pid_in, with_default_signals
 
 pytestmark = pytest.mark.cluster

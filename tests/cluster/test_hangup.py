@@ -10,7 +10,7 @@ import pytest
 
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.registry import REGISTER, instance, instances_body
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = pytest.mark.cluster
 

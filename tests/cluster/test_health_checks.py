@@ -18,11 +18,11 @@ import trustme
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.namespaces import NETWORK, NamespaceCluster, obstacle
 from jepsen_lite.registry import REGISTER, SERVICE, instance, service_body
+from jepsen_lite.waiting import eventually, until
 from tests.cluster.calls import checked
 from tests.support.check_servers import grpc_health_server
 from tests.support.postgres import database_directory, find_program, postgres
-from tests.support.programs import eventually, running
-from tests.support.waiting import until
+from tests.support.programs import running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -6,8 +6,8 @@ import pytest
 
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED
 from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.waiting import until
 from tests.support.operator import Operator
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 

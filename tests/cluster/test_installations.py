@@ -15,10 +15,10 @@ import pytest
 
 from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.command_line import SERVER_COMMANDS, Done
 from tests.support.paths import ROOT
-from tests.support.waiting import until
 from tools.releases import uv
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -15,7 +15,8 @@ import pytest
 
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGION, ZONE
-from tests.cluster.calls import Calls, checked, eventually, everybody_lists_everybody
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, checked, everybody_lists_everybody
 from tests.support.java_client import DiscoveryClient, JavaSettings, Observed, RegistryClient, java1, java2
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
@@ -84,14 +85,14 @@ async def all_renewed_after(clients: list[RegistryClient], moment: float) -> Non
             f"clients without a renewal since, by their node: {late}; {seen.counts} {seen.codes} {seen.notes[:3]}"
         )
 
-    await eventually(attempt, "every client has renewed all its instances")
+    await eventually_async(attempt, "every client has renewed all its instances")
 
 
 async def cached(client: DiscoveryClient, service: str, ids: set[str]) -> None:
     async def attempt() -> None:
         assert client.ids(service) == ids
 
-    await eventually(attempt, f"the cache of the discovery client holds {sorted(ids)}")
+    await eventually_async(attempt, f"the cache of the discovery client holds {sorted(ids)}")
 
 
 @pytest.mark.parametrize("settings", generations())

@@ -15,8 +15,9 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.registry import REGION, ZONE, instances_in
 from jepsen_lite.registry import instance as wire_instance
-from tests.cluster.calls import SETTLE_S, Calls, checked, eventually, everybody_lists_everybody, succeeded
-from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk, until
+from jepsen_lite.waiting import eventually_async, until_async
+from tests.cluster.calls import SETTLE_S, Calls, checked, everybody_lists_everybody, succeeded
+from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
@@ -49,14 +50,14 @@ async def on_every_node(calls: Calls, cluster: Cluster, service: str, ids: set[s
         for node in cluster.running():
             assert await calls.ids(node, service) == ids
 
-    await eventually(attempt, f"{service} has {len(ids)} instances on every node")
+    await eventually_async(attempt, f"{service} has {len(ids)} instances on every node")
 
 
 async def cached(watcher: Sdk, service: str, ids: set[str]) -> None:
     async def attempt() -> None:
         assert await watcher.service("watcher", service) == ids
 
-    await eventually(attempt, f"the cache of the SDK holds {sorted(ids)}")
+    await eventually_async(attempt, f"the cache of the SDK holds {sorted(ids)}")
 
 
 async def always_there(calls: Calls, cluster: Cluster, service: str, ids: set[str], seconds: float) -> None:
@@ -111,12 +112,12 @@ async def test_the_sdk_registers_stays_is_told_of_changes_and_leaves(
         await cached(watcher, spelled, ids)
 
         succeeded(await calls.register("n2", service, ["other"]))
-        await until(
+        await until_async(
             lambda: any("other" in e.ids for e in watcher.events[-1:]), "it hears of another party's instance", SETTLE_S
         )
         assert watcher.events[-1].type == "new"
         succeeded(await calls.unregister("n3", service, ["other"]))
-        await until(lambda: "other" not in watcher.events[-1].ids, "and that it left", SETTLE_S)
+        await until_async(lambda: "other" not in watcher.events[-1].ids, "and that it left", SETTLE_S)
         assert watcher.events[-1].type == "delete"
 
         await always_there(calls, cluster, service, ids, 2.2 * TTL_S)
@@ -141,7 +142,11 @@ async def test_the_sdk_is_told_what_operators_take_out_and_how_they_route(
             await calls.pull_out("n3", service, "a", over=over)
             # It may have looked up both instances, and been told of nothing before.
             heard = (type_, frozenset(ids))
-            await until(lambda: heard in [(e.type, e.ids) for e in watcher.events[-1:]], f"it hears {type_}", SETTLE_S)  # noqa: B023
+            await until_async(
+                lambda heard=heard: heard in [(e.type, e.ids) for e in watcher.events[-1:]],
+                f"it hears {type_}",
+                SETTLE_S,
+            )
 
         groups = [{**group, "status": "active", "weight": 70}]
         await calls.manage("n2", "group/create-route-rule", routeRule=rule, groups=groups)
@@ -150,7 +155,7 @@ async def test_the_sdk_is_told_what_operators_take_out_and_how_they_route(
             members = {f"{service}/{REGION}/{ZONE}/g1".lower(): frozenset({"a", "b"})}
             assert (await watcher.routes("watcher", service)).get("my-rule") == members
 
-        await eventually(routed, "the SDK has the rule")
+        await eventually_async(routed, "the SDK has the rule")
 
 
 async def test_the_sdk_keeps_its_instances_and_hears_everything_when_nodes_are_killed(
@@ -172,7 +177,9 @@ async def test_the_sdk_keeps_its_instances_and_hears_everything_when_nodes_are_k
             dead = await kill_holder(cluster, one, plane)
             # While the client has no connection: it has to be told to look up again.
             survivor = next(node for node in cluster.ids if node != dead)
-            await eventually(functools.partial(registers, calls, survivor, service, other), "another party registers")
+            await eventually_async(
+                functools.partial(registers, calls, survivor, service, other), "another party registers"
+            )
             ids.add(other)
             await cached(watcher, service, ids)
             await always_there(calls, cluster, service, ids, 1.3 * TTL_S)
@@ -193,7 +200,7 @@ async def test_instances_of_a_jvm_that_is_killed_end_and_watchers_are_told_once(
         await cached(watcher, service, ids | {"stays"})
         owner.kill()
         killed_at = asyncio.get_running_loop().time()
-        await until(
+        await until_async(
             lambda: [e.ids for e in watcher.events[-1:]] == [{"stays"}],
             "all that is left is the other",
             TTL_S + SETTLE_S,

@@ -15,9 +15,10 @@ import pytest
 from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.registry import REGION, ZONE
 from jepsen_lite.registry import instance as wire_instance
+from jepsen_lite.waiting import until_async
 from tests.cluster.calls import SETTLE_S
 from tests.support.java_client import DiscoveryClient, Observed, RegistryClient, java2
-from tests.support.java_sdk import Sdk, until
+from tests.support.java_sdk import Sdk
 from tests.support.recorder import Recorder
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.tools]
@@ -156,10 +157,10 @@ async def test_the_imitation_sends_what_the_sdk_sends(
             await sdk.open("it", url, {})
             await sdk.listen("it", "Orders")
             await sdk.register("it", items)
-            await until(lambda: bool(sdk.events) and sdk.events[-1].ids == ids, "all are registered", SETTLE_S)
+            await until_async(lambda: bool(sdk.events) and sdk.events[-1].ids == ids, "all are registered", SETTLE_S)
             await sdk.unregister("it", items)
-            await until(lambda: not sdk.events[-1].ids, "all are gone", SETTLE_S)
-            await until(lambda: has_pinged(recorder), "it pings", SETTLE_S)
+            await until_async(lambda: not sdk.events[-1].ids, "all are gone", SETTLE_S)
+            await until_async(lambda: has_pinged(recorder), "it pings", SETTLE_S)
 
     async def imitated(url: str, recorder: Recorder) -> None:
         seen = Observed()
@@ -169,10 +170,10 @@ async def test_the_imitation_sends_what_the_sdk_sends(
         await watcher.get_service("Orders")
         await owner.start()
         await owner.register(*items)
-        await until(lambda: watcher.ids("Orders") == ids, "all are registered", SETTLE_S)
+        await until_async(lambda: watcher.ids("Orders") == ids, "all are registered", SETTLE_S)
         await owner.unregister(*items)
-        await until(lambda: not watcher.ids("Orders"), "all are gone", SETTLE_S)
-        await until(lambda: has_pinged(recorder), "it pings", SETTLE_S)
+        await until_async(lambda: not watcher.ids("Orders"), "all are gone", SETTLE_S)
+        await until_async(lambda: has_pinged(recorder), "it pings", SETTLE_S)
         await owner.stop()
         await watcher.stop()
 

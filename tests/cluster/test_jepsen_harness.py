@@ -10,15 +10,16 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
-from jepsen_lite.cluster import Cluster, ClusterError, free_ports
+from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.http1 import NotSent
 from jepsen_lite.pool import Pool
+from jepsen_lite.process import ClusterError
 from jepsen_lite.run import Settings, run
+from jepsen_lite.waiting import until
 from jepsen_lite.witness import Limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.tools]
@@ -95,10 +96,7 @@ def test_processes_end_with_a_harness_that_is_killed(tmp_path: Path) -> None:
         pids = [int(pid) for pid in harness.stdout.readline().split()]
         harness.send_signal(signal.SIGKILL)
     assert len(pids) == 3
-    deadline = time.monotonic() + 10
-    while any(alive(pid) for pid in pids):
-        assert time.monotonic() < deadline, "processes outlived their harness"
-        time.sleep(0.02)
+    until(lambda: not any(map(alive, pids)), "the processes have ended", 10)
 
 
 def test_free_ports_are_different_and_below_those_of_outgoing_connections() -> None:

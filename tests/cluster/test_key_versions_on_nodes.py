@@ -11,8 +11,8 @@ from artemis.client import ArtemisClient, Delete, KeyChanges, Put, Refused
 from benchmarks import undo
 from benchmarks.etcd import Etcd
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.support.coordination import encoded, succeeded
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -16,7 +16,8 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.lease_report import LATE_S
 from jepsen_lite.registry import Consistency, instance_ids, outcome_of
 from jepsen_lite.tails import Outages
-from tests.cluster.calls import NODES, Calls, attempt, calls_on, checked, eventually, revision, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import NODES, Calls, attempt, calls_on, checked, revision, succeeded
 from tests.cluster.living import Living
 
 libfaketime = pytest.importorskip("libfaketime", reason="wall clocks are set with libfaketime")
@@ -80,7 +81,7 @@ async def until_offset(calls: Calls, node: str, wanted_s: float) -> None:
         offset_s = orjson.loads(answer.body)["timestamp"] / 1000 - time.time()
         assert abs(offset_s - wanted_s) < 60, f"{offset_s:.0f} s"
 
-    await eventually(check, f"{node}'s wall clock is {wanted_s:.0f} s off")
+    await eventually_async(check, f"{node}'s wall clock is {wanted_s:.0f} s off")
 
 
 @dataclass
@@ -179,5 +180,5 @@ async def test_c31_steps_of_wall_clocks_end_no_lease_and_prolong_none(
     async def written() -> None:
         succeeded(await calls.register(leader, service, ["after"]))
 
-    await eventually(written, f"{leader} is heard with its clock an hour back")
+    await eventually_async(written, f"{leader} is heard with its clock an hour back")
     assert await calls.ids(third, service) == {"after"}

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from jepsen_lite.cluster import READY_S, Cluster
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

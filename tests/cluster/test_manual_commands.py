@@ -16,7 +16,7 @@ import pytest
 from artemis.api.cli import tools
 from artemis.client import ArtemisClient
 from jepsen_lite.cluster import Cluster, free_ports
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

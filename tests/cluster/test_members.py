@@ -17,8 +17,8 @@ from artemis.errors import Unavailable
 from jepsen_lite import members
 from jepsen_lite.cluster import HOST, Cluster, node_command
 from jepsen_lite.registry import outcome_of
-from tests.cluster.calls import Calls, attempt, calls_on, eventually
-from tests.support.waiting import until
+from jepsen_lite.waiting import eventually_async, until
+from tests.cluster.calls import Calls, attempt, calls_on
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
@@ -44,7 +44,7 @@ async def artemis(calls: Calls, *command: str) -> None:
         options = ["--server", calls.cluster.addresses[node].url, "--token-file", str(token)]
         assert await asyncio.to_thread(tools.main, [*command, *options]) == 0
 
-    await eventually(ask, " ".join(command))
+    await eventually_async(ask, " ".join(command))
 
 
 async def killing(calls: Calls, step: Coroutine[None, None, None], spared: str) -> None:

@@ -13,9 +13,9 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance, RetryPolicy
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.support import old_servers, spring
 from tests.support.migration import Procedure
-from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -103,7 +103,7 @@ class Applications:
         expected = sorted(f"http://{HOST}:{port}" for port in ports)
         for program in self._programs.values():
             program.wait_until_serving()
-            until_equal(lambda program=program: _instances(program, service), expected, SETTLE_S)
+            until(lambda program=program: _instances(program, service), equals=expected, seconds=SETTLE_S)
 
     def settle(self):
         """Wait until everyone finds everyone, and has called every provider."""
@@ -152,7 +152,7 @@ def kill_and_restart(bridge, procedure, traffic):
     traffic.wait_for_rounds(10)
     bridge.start_ready(procedure.reaper)
     # It is a standby until the lock of its predecessor has expired.
-    until_equal(lambda: bridge.is_ready() and bridge.metric("artemis_bridge_synced"), 3, SETTLE_S)
+    until(lambda: bridge.is_ready() and bridge.metric("artemis_bridge_synced"), equals=3, seconds=SETTLE_S)
 
 
 @pytest.mark.parametrize("kind", ["eureka", "consul"])
@@ -194,7 +194,7 @@ def test_spring_applications_move_one_by_one_and_back_without_a_failed_call(kind
                 assert str(applications.front) in check.stdout
                 assert not any(str(port) in check.stdout for port in applications.shops)
                 applications.move(applications.front, new.http_port)
-                until_equal(lambda: procedure.run(CHECK).returncode, 0, SETTLE_S)
+                until(lambda: procedure.run(CHECK).returncode, equals=0, seconds=SETTLE_S)
 
                 for port in applications.shops:
                     applications.move(port, old.port)
@@ -203,7 +203,7 @@ def test_spring_applications_move_one_by_one_and_back_without_a_failed_call(kind
                     old.start()
                     old.wait_until_serving()
                 applications.move(applications.front, old.port)
-                until_equal(lambda: listed(new.url), ["front", "shop", "shop"], SETTLE_S)
+                until(lambda: listed(new.url), equals=["front", "shop", "shop"], seconds=SETTLE_S)
                 assert bridge.terminate(SETTLE_S) == 0
 
             # Giving up the migration leaves Artemis empty, and the applications as they were.
@@ -235,12 +235,12 @@ def test_the_commands_for_the_java_server_work_against_its_api(tmp_path):
             registration = before.register(stock, ttl_ms=600_000)
             assert "stock-1" in procedure.run(PREVIEW).stdout
             with procedure.bridge() as bridge:
-                until_equal(lambda: listed(new_url), ["stock"], SETTLE_S)
+                until(lambda: listed(new_url), equals=["stock"], seconds=SETTLE_S)
                 check = procedure.run(CHECK)
                 assert (check.returncode, "stock-1" in check.stdout) == (1, True)
                 registration.unregister()
                 after.register(stock, ttl_ms=600_000)
-                until_equal(lambda: listed(old_url), ["stock"], SETTLE_S)
+                until(lambda: listed(old_url), equals=["stock"], seconds=SETTLE_S)
                 assert procedure.run(CHECK).returncode == 0
                 assert bridge.terminate(SETTLE_S) == 0
             assert procedure.run(CLEAN).returncode == 0

@@ -5,7 +5,8 @@ from functools import partial
 import pytest
 
 from jepsen_lite.cluster import READY_S, Cluster
-from tests.cluster.calls import calls_on, checked, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import calls_on, checked, succeeded
 from tools.releases import ReleaseUnavailable, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
@@ -43,6 +44,6 @@ async def test_the_other_version_takes_over_from_a_leader(tmp_path, older, old_m
                 else:
                     cluster.kill(leader)
                 registered.add(name := f"{leader}-{ending}")
-                await eventually(partial(serves, calls, name), "the others serve")
+                await eventually_async(partial(serves, calls, name), "the others serve")
             for node in cluster.running():
                 assert 'reason="frame"' not in cluster.text(node, "/metrics", READY_S), "it cannot decode a message"

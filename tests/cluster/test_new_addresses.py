@@ -12,7 +12,7 @@ from artemis.consensus.transport import address_cache
 from jepsen_lite.cluster import node_command
 from jepsen_lite.namespaces import NETWORK, NOBODY, NamespaceCluster, obstacle
 from jepsen_lite.registry import REGISTER, instance, instances_body
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 from tools.releases import ReleaseUnavailable, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

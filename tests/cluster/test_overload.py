@@ -15,7 +15,8 @@ import pytest
 from jepsen_lite.metrics import rss_bytes, value_of
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.registry import evidence_of, outcome_of
-from tests.cluster.calls import Calls, calls_on, eventually, revision, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, calls_on, revision, succeeded
 from tests.support.small_queue_node import PENDING_PROPOSALS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
@@ -108,7 +109,7 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
             async def write_last() -> int:
                 return revision(succeeded(await calls.register(slow, service, ["last"])))
 
-            assert await eventually(write_last, "the slow node accepts a write") > len(load.acknowledged)
+            assert await eventually_async(write_last, "the slow node accepts a write") > len(load.acknowledged)
             for node in cluster.ids:
                 found: set[str] = set()
                 for number in range(50):

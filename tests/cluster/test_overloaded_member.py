@@ -12,8 +12,8 @@ import pytest
 from benchmarks.fleet.scenarios import with_children
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import HEARTBEAT, REGISTER, instance
+from jepsen_lite.waiting import until
 from tests.support import eureka
-from tests.support.waiting import until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -49,7 +49,7 @@ def test_an_instance_is_held_while_its_heartbeats_fail_and_expires_afterwards(tm
             return [each.get("held", False) for each in service.get("instances") or ()]
 
         send(*registration, 10_000).raise_for_status()
-        until_equal(held_marks, [False])
+        until(held_marks, equals=[False])
         deadline = time.monotonic() + 120
         while (marks := held_marks()) == [False] and time.monotonic() < deadline:
             try:
@@ -65,7 +65,7 @@ def test_an_instance_is_held_while_its_heartbeats_fail_and_expires_afterwards(tm
         metrics = cluster.text(slow, "/metrics", 30)
         assert 'artemis_overloaded{cause="cpu"} 1.0' in metrics
         assert f'artemis_finding{{code="overloaded",member="{slow}"' in metrics
-        until_equal(held_marks, [])
+        until(held_marks, equals=[])
 
 
 def test_a_follower_with_a_full_disk_holds_only_what_it_missed_and_is_named_for_as_long(tmp_path):
@@ -92,13 +92,13 @@ def test_a_follower_with_a_full_disk_holds_only_what_it_missed_and_is_named_for_
 
         resource.prlimit(cluster.nodes[broken].pid, resource.RLIMIT_FSIZE, (0, 0))
         send(leader, REGISTER, "dead")
-        until_equal(lambda: listed_after_heartbeat("unknown"), 0)
+        until(lambda: listed_after_heartbeat("unknown"), equals=0)
         assert overloads(leader) == overloads(broken) == []
 
         # The follower never learns of these instances.
         send(leader, REGISTER, "alive")
         send(leader, REGISTER, "dead")
-        until_equal(lambda: listed_after_heartbeat("alive"), 1)
+        until(lambda: listed_after_heartbeat("alive"), equals=1)
 
         # The hold outlasts the heartbeats by a TTL.
         def listed_with_finding():
@@ -107,5 +107,5 @@ def test_a_follower_with_a_full_disk_holds_only_what_it_missed_and_is_named_for_
             assert count == 0 or found == ([(broken, True)],) * 2
             return count
 
-        until_equal(listed_with_finding, 0)
+        until(listed_with_finding, equals=0)
         assert overloads(leader) == []

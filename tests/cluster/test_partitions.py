@@ -16,7 +16,8 @@ from jepsen_lite.registry import (
     evidence_of,
     instances_in,
 )
-from tests.cluster.calls import Calls, checked, eventually, revision, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, checked, revision, succeeded
 from tests.cluster.living import Living
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
@@ -56,7 +57,7 @@ async def until_not_ready(cluster: Cluster, node: str) -> None:
         assert answer is not None
         assert answer[0] == 503
 
-    await eventually(check, f"{node} is not ready")
+    await eventually_async(check, f"{node} is not ready")
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -81,7 +82,7 @@ async def test_c12_only_the_side_with_a_majority_writes(
     async def write_b() -> None:
         succeeded(await calls.register(other, service, ["k"], {"v": "B"}))
 
-    await eventually(write_b, "the majority accepts a write")
+    await eventually_async(write_b, "the majority accepts a write")
     assert await value(calls, third, service) == "B"
     await until_not_ready(cluster, alone)
     assert evidence_of(await calls.lookup(alone, service)).code == "service-unavailable"
@@ -97,7 +98,7 @@ async def test_c12_only_the_side_with_a_majority_writes(
         values[:] = [await value(calls, node, service) for node in NODES]
 
     # A node may refuse for a moment, if another leader is elected.
-    await eventually(read_everywhere, "every node answers")
+    await eventually_async(read_everywhere, "every node answers")
     assert set(values) == {"B"}
     await asyncio.to_thread(cluster.wait_ready, [alone])
     succeeded(await calls.register(alone, service, ["after"], {"v": "C"}))
@@ -115,7 +116,7 @@ async def test_c13_a_stopped_node_does_not_hold_up_the_others(
     async def first() -> None:
         succeeded(await calls.register(writer, service, ["i0"]))
 
-    await eventually(first, "the others have a leader")
+    await eventually_async(first, "the others have a leader")
     took: list[float] = []
     for number in range(1, 100):
         started = time.monotonic()

@@ -17,9 +17,9 @@ import httpx
 import pytest
 
 from jepsen_lite.namespaces import NETWORK, NamespaceCluster, obstacle
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import postgres, programs
-from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -150,10 +150,14 @@ def test_only_faults_of_the_primary_cause_a_failover_and_there_are_never_two_pri
 
         def await_roles(primary, replicas):
             expected = [primary.address], [each.address for each in replicas]
-            until_equal(lambda: (application.resolve("primary"), application.resolve("replica")), expected, SETTLE_S)
-            until_equal(lambda: application.primaries()[-1:], [primary.address], SETTLE_S)
+            until(
+                lambda: (application.resolve("primary"), application.resolve("replica")),
+                equals=expected,
+                seconds=SETTLE_S,
+            )
+            until(lambda: application.primaries()[-1:], equals=[primary.address], seconds=SETTLE_S)
             for each in replicas:
-                until_equal(lambda: "streaming" in read_key(cluster, f"members/{each.name}?raw"), True, SETTLE_S)  # noqa: B023
+                until(lambda each=each: "streaming" in read_key(cluster, f"members/{each.name}?raw"), seconds=SETTLE_S)
 
         await_roles(first, [second])
         lock = read_key(cluster, "leader")

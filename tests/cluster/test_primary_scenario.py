@@ -16,6 +16,7 @@ from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
+from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support import exclusive_server, programs
 from tests.support.backends import fetch
@@ -92,7 +93,7 @@ class Copies:
             return current
 
         began = time.monotonic()
-        current = programs.eventually(succeeded, step)
+        current = eventually(succeeded, step)
         print(f"{step}: {current['name']} served after {time.monotonic() - began:.1f} s")  # noqa: T201
         return current
 
@@ -129,7 +130,7 @@ def test_exactly_one_copy_runs_and_gets_the_traffic(tmp_path, monkeypatch):
         cluster.kill(cluster.leader())
         ends_at = time.monotonic() + TTL_S
         while time.monotonic() < ends_at:
-            programs.eventually(copies.serving, "kill -9 of the Raft leader")
+            eventually(copies.serving, "kill -9 of the Raft leader")
             time.sleep(0.2)
         fourth = copies.successor({"token": third["token"] - 1}, "kill -9 of the Raft leader")
 

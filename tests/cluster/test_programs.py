@@ -12,10 +12,11 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support.backends import METADATA, Look, backend, fetch, through
 from tests.support.hostile import hostile_instances
-from tests.support.programs import COMMANDS, Place, eventually, require_programs, running
+from tests.support.programs import COMMANDS, Place, require_programs, running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

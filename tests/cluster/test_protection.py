@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from jepsen_lite.cluster import Cluster
-from tests.cluster.calls import NODES, Calls, calls_on, checked, eventually, revision, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import NODES, Calls, calls_on, checked, revision, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 
@@ -54,7 +55,7 @@ async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(c
     async def as_set() -> None:
         assert await metric(calls, "n1", "artemis_protection_enabled") == 1
 
-    await eventually(as_set, "the cluster has its settings")
+    await eventually_async(as_set, "the cluster has its settings")
     succeeded(await calls.register("n1", "alone", ["a1"], ttl_ms=int(TTL_S * 1000)))
     succeeded(await calls.register("n2", "mass", names, ttl_ms=int(TTL_S * 1000)))
     clock = await metric(calls, "n2", "artemis_lease_clock_seconds")
@@ -62,7 +63,7 @@ async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(c
     async def clock_moved() -> None:
         assert await metric(calls, "n2", "artemis_lease_clock_seconds") > clock
 
-    await eventually(clock_moved, "a renewal has a later time than the registration")
+    await eventually_async(clock_moved, "a renewal has a later time than the registration")
     registered_at = time.monotonic()
     succeeded(await calls.heartbeat("n2", "mass", names))  # only leases that were renewed are protected
 
@@ -71,7 +72,7 @@ async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(c
             assert await said(calls, node) == "services"
             assert await metric(calls, node, "artemis_protection_held_leases") == SIZE
 
-    await eventually(protected_everywhere, "every node says so")
+    await eventually_async(protected_everywhere, "every node says so")
     assert await calls.ids("n3", "alone") == set(), "who dies alone is gone meanwhile"
     assert await calls.ids("n3", "mass") == set(names)
 
@@ -88,7 +89,7 @@ async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(c
         assert await calls.ids(survivors[0], "mass") == set()
         return time.monotonic() - registered_at
 
-    took = await eventually(gone, "what is silent ends")
+    took = await eventually_async(gone, "what is silent ends")
     assert took >= TTL_S + HOLD_S + STAMP_ERROR_S - 0.05
     cluster.wait_ready()
 
@@ -97,7 +98,7 @@ async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(c
         assert {answer.headers.get(HEADER) for answer in answers} == {None}
         assert len({revision(answer) for answer in answers}) == 1
 
-    await eventually(over, "no node is protected any more")
+    await eventually_async(over, "no node is protected any more")
     for node in survivors:
         log = cluster.nodes[node].log_path.read_text()
         assert log.count("protection began, because too many leases are overdue: 60 of 60 of 'mass'") == 1

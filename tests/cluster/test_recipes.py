@@ -16,10 +16,10 @@ import trustme
 
 from artemis.client import ArtemisClient, WatchBookmark, WatchChanges
 from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.applications import python_module
 from tests.support.paths import ROOT
-from tests.support.waiting import until, until_equal
 from tests.support.wrapped_programs import ARTEMIS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -94,7 +94,7 @@ class Site:
         return [(each.instance_id, each.url) for each in self.client.lookup(self.service).instances]
 
     def until_listed(self):
-        until_equal(self.listed, [(f"{socket.gethostname()}-{self.port}", f"http://127.0.0.1:{self.port}/")])
+        until(self.listed, equals=[(f"{socket.gethostname()}-{self.port}", f"http://127.0.0.1:{self.port}/")])
         return self.client.lookup(self.service).revision
 
     def changes_since(self, revision):
@@ -141,7 +141,7 @@ def accepts(port):
 def check_drain(site, server, send=os.kill):
     """The server, whose drain is long, is unlisted and still serves. A second SIGTERM stops it."""
     send(server.pid, signal.SIGTERM)
-    until_equal(site.listed, [])
+    until(site.listed, equals=[])
     assert site.serving_worker().isdigit()
     assert server.poll() is None
     os.killpg(server.pid, signal.SIGTERM)
@@ -241,7 +241,7 @@ def test_a_request_that_waits_for_a_worker_is_served_before_gunicorn_stops(site)
         caller = threading.Thread(target=lambda: responses.append(site.serving_worker()))
         caller.start()
         master.terminate()
-        until_equal(site.listed, [])
+        until(site.listed, equals=[])
         with pytest.raises(subprocess.TimeoutExpired):
             master.wait(2)
         (site.directory / "hold").unlink()
@@ -293,7 +293,7 @@ def test_gunicorn_lists_a_forwarded_port_until_it_has_seen_it_close(site):
         with socket.create_server(("127.0.0.1", site.port)) as proxy:
             proxy.settimeout(60)
             proxy.accept()[0].close()
-        until_equal(site.listed, [])
+        until(site.listed, equals=[])
 
 
 def test_a_reload_applies_changed_arguments_and_a_changed_address(site):
@@ -304,7 +304,7 @@ def test_a_reload_applies_changed_arguments_and_a_changed_address(site):
     with site.gunicorn(FLASK, arguments="ttl_ms=600_000") as master:
         revision = site.until_listed()
         reload("ttl_ms=600_000, group_id='next'")
-        until_equal(lambda: site.changes_since(revision), ["change"])
+        until(lambda: site.changes_since(revision), equals=["change"])
         assert site.client.lookup(site.service).instances[0].group_id == "next"
         site.port = free_ports(1)[0]
         reload("")

@@ -10,10 +10,11 @@ import pytest
 
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.cli.tools import main
-from jepsen_lite.cluster import HOST, Cluster, ClusterError
+from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.namespaces import NamespaceCluster, obstacle
+from jepsen_lite.process import ClusterError
 from jepsen_lite.regions import REGIONS, import_of, regions
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -13,7 +13,8 @@ import pytest
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Answer
 from jepsen_lite.registry import REGISTER, evidence_of, instance, instances_body, instances_in
-from tests.cluster.calls import HOUR_MS, NODES, Calls, eventually, in_parallel, revision, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import HOUR_MS, NODES, Calls, in_parallel, revision, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
@@ -131,7 +132,7 @@ async def test_c23_the_late_copy_of_a_retried_request_undoes_nothing(
     async def repeat() -> Answer:
         return succeeded(await request(other))
 
-    first = await eventually(repeat, "the others accept the repeated request")
+    first = await eventually_async(repeat, "the others accept the repeated request")
     newer = succeeded(await calls.register(other, service, ["k"], {"v": "newer"}))
     assert revision(newer) > revision(first)
     assert not late.done()
@@ -144,8 +145,8 @@ async def test_c23_the_late_copy_of_a_retried_request_undoes_nothing(
     else:
         assert succeeded(copy).headers["x-artemis-node"] == stopped
     for node in NODES:
-        assert await eventually(partial(values, calls, node, service), "a read") == {"k": "newer"}, node
-    again = succeeded(await eventually(partial(request, stopped), "a copy after all is well"))
+        assert await eventually_async(partial(values, calls, node, service), "a read") == {"k": "newer"}, node
+    again = succeeded(await eventually_async(partial(request, stopped), "a copy after all is well"))
     assert (await values(calls, stopped, service), revision(again)) == ({"k": "newer"}, revision(first))
 
 

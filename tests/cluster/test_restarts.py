@@ -12,7 +12,8 @@ from artemis.client import ArtemisError, AsyncArtemisClient, AsyncRegistration, 
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Answer, Lost, NotSent
 from jepsen_lite.registry import REGION, REGISTER, ZONE, evidence_of, instance, instances_body
-from tests.cluster.calls import HOUR_MS, NODES, SERVICES, SETTLE_S, Calls, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import HOUR_MS, NODES, SERVICES, SETTLE_S, Calls, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
@@ -53,7 +54,7 @@ async def test_c7_a_node_that_was_down_has_what_it_missed_in_its_first_answer(
         text = await asyncio.to_thread(cluster.text, leader, "/metrics")
         assert f'artemis_raft_peer_connected{{peer="{victim}"}} 0.0' in text
 
-    await eventually(noticed, f"{leader} has noticed that {victim} is gone")
+    await eventually_async(noticed, f"{leader} has noticed that {victim} is gone")
     writer = next(node for node in NODES if node != victim)
     succeeded(await calls.register(writer, service, ["x"]))
     cluster.restart(victim)
@@ -134,7 +135,7 @@ class Load:
         async def done() -> None:
             assert self.calls >= wanted
 
-        await eventually(done, f"{count} more calls")
+        await eventually_async(done, f"{count} more calls")
 
 
 async def test_c9_a_rolling_restart_fails_no_request_and_loses_no_lease(

@@ -17,7 +17,7 @@ import pytest
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
-from tests.support.waiting import until, until_equal
+from jepsen_lite.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -27,19 +27,11 @@ SCP = 'scp() { mkdir -p "${3%:*}" && cp -r "$2" "${3/://}"; }\n'
 SECONDS = 180
 
 
-def port_with_raft_port():
-    """A port that is free, like the one 1,000 above it."""
-    for port in free_ports(20):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port + 1_000)):
-            return port
-    raise AssertionError("no free port")
-
-
 class Reader:
     """Pastes the code blocks of the page into shells."""
 
     def __init__(self, directory, database_port):
-        self.directory, self.port = directory, port_with_raft_port()
+        self.directory, self.port = directory, free_ports(1, offset=1_000)[0]
         page = PAGE.read_text("utf-8").replace("10.0.0.9:5432", f"127.0.0.1:{database_port}")
         page = page.replace("10.0.0.", "127.0.0.").replace("8443", str(self.port))
         page = page.replace("9443", str(self.port + 1_000))
@@ -96,7 +88,7 @@ def test_the_secure_procedure_runs_as_pasted(tmp_path):
         reader.paste(".", create)
         for number in (1, 2, 3):
             reader.start(stack, number, start)
-        until_equal(lambda: all(map(reader.is_ready, (1, 2, 3))), True, SECONDS)
+        until(lambda: all(map(reader.is_ready, (1, 2, 3))), equals=True, seconds=SECONDS)
 
         # Before there is any other token, that of one node shows the health of all.
         own = f"cd artemis; artemis status --server {first}:{reader.port} --token-file data/admin-token"

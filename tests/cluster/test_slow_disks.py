@@ -14,8 +14,8 @@ from benchmarks.registry_load import Artemis
 from benchmarks.slow_disk import INSTANCES, measure, slow_fsync
 from jepsen_lite.cluster import READY_S, Cluster
 from jepsen_lite.registry import evidence_of
-from tests.cluster.calls import calls_on, checked, eventually, in_parallel, succeeded
-from tests.support.waiting import until
+from jepsen_lite.waiting import eventually_async, until
+from tests.cluster.calls import calls_on, checked, in_parallel, succeeded
 
 pytestmark = [
     pytest.mark.cluster,
@@ -39,7 +39,7 @@ async def await_service(system: Artemis, fsync_ms: int) -> None:
         assert min(seconds["register"]) >= fsync_ms / 1000
         assert all(system.is_ready(node) for node in system.running())
 
-    await eventually(serves, "every request succeeds")
+    await eventually_async(serves, "every request succeeds")
 
 
 async def test_slow_disks_serve_before_and_after_the_death_of_the_leader(system: Artemis) -> None:

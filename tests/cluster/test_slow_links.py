@@ -4,8 +4,8 @@ import pytest
 
 from jepsen_lite.cluster import READY_S
 from jepsen_lite.proxy import ProxiedCluster
-from tests.cluster.calls import calls_on, checked, eventually, in_parallel, succeeded
-from tests.support.waiting import until
+from jepsen_lite.waiting import eventually_async, until
+from tests.cluster.calls import calls_on, checked, in_parallel, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
@@ -27,5 +27,5 @@ async def test_a_distant_follower_is_reported_and_completes_the_quorum(tmp_path,
             await serves(distant)
             cluster.kill(leader)
             elected = cluster.leader()
-            await eventually(lambda: calls.ids(elected, "orders"), "the new leader has committed an entry")
+            await eventually_async(lambda: calls.ids(elected, "orders"), "the new leader has committed an entry")
             await in_parallel(serves, [near, distant], 2)

@@ -12,7 +12,8 @@ import pytest
 from artemis.consensus import rollback_detection
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.registry import REGISTER, instance, instances_body
-from tests.cluster.calls import calls_on, eventually
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import calls_on
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -69,7 +70,7 @@ async def test_an_older_copy_of_a_data_directory_does_not_run(tmp_path: Path) ->
                 assert rollback_detection.decode(file.read_bytes())[1].get(victim, 0) > float(end[1])
 
         async with calls_on(cluster) as calls:
-            await eventually(written_and_remembered, "the others know how far the member is")
+            await eventually_async(written_and_remembered, "the others know how far the member is")
         cluster.kill(victim)
         shutil.rmtree(data)
         shutil.copytree(copy, data)

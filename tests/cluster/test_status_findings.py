@@ -11,7 +11,7 @@ import pytest
 from artemis.api.cli.authority import CertificateAuthority
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.registry import REGISTER, instance, instances_body
-from tests.support.waiting import until, until_equal
+from jepsen_lite.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -31,7 +31,7 @@ def await_finding(cluster, node, exit_code, finding):
         code, findings = status(cluster, node)
         return code, findings & {finding}
 
-    until_equal(observe, (exit_code, {finding}))
+    until(observe, equals=(exit_code, {finding}))
 
 
 def test_a_frozen_member_is_marked_until_it_resumes(tmp_path):

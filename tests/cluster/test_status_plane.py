@@ -7,7 +7,8 @@ import gzip
 import orjson
 import pytest
 
-from tests.cluster.calls import Calls, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
@@ -45,11 +46,11 @@ async def test_a_stopped_member_is_named_to_nobody_until_it_goes_on(calls: Calls
             assert await listed(calls, node) == others
             assert (await states(calls, node))[stopped] == "unknown"
 
-    await eventually(all_are_listed, "every node lists all members")
+    await eventually_async(all_are_listed, "every node lists all members")
     calls.cluster.pause(stopped)
-    await eventually(it_is_left_out, f"the others leave {stopped} out")
+    await eventually_async(it_is_left_out, f"the others leave {stopped} out")
     calls.cluster.resume(stopped)
-    await eventually(all_are_listed, f"{stopped} is listed again")
+    await eventually_async(all_are_listed, f"{stopped} is listed again")
 
 
 async def test_every_node_tells_the_same_times_of_a_lease(calls: Calls, service: str) -> None:

@@ -10,7 +10,8 @@ from artemis.api.cli import tools
 from artemis.api.kubernetes import catalog
 from artemis.client import AsyncArtemisClient
 from jepsen_lite.cluster import Cluster
-from tests.support.sync_world import NAMESPACE, PATIENT, World, until
+from jepsen_lite.waiting import until_async
+from tests.support.sync_world import NAMESPACE, PATIENT, World
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -40,10 +41,10 @@ def test_a_restore_takes_no_endpoint_away_and_newer_pods_are_imported_again(tmp_
             world.put_slice("web-a", {A: True})
             replica = await world.start_ready("db", imports=(NAMESPACE,), ttl_s=30)
             both = {(A, 8080): True, (B, 8080): True}
-            await until(lambda: world.endpoints("db"), both)
+            await until_async(lambda: world.endpoints("db"), equals=both)
             await asyncio.to_thread(restore)
-            await until(lambda: world.instances("web"), {(A, 8080): "up"})
-            await until(lambda: replica.reports("was restored"))
+            await until_async(lambda: world.instances("web"), equals={(A, 8080): "up"})
+            await until_async(lambda: replica.reports("was restored"))
             assert world.endpoints("db") == both
             await replica.stop()
 

@@ -20,7 +20,8 @@ from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, Refused
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
-from tests.cluster.calls import UP_NODES, eventually
+from jepsen_lite.waiting import eventually_async, until
+from tests.cluster.calls import UP_NODES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 
@@ -88,7 +89,7 @@ async def test_clients_of_each_kind_and_the_members_themselves_use_tls(tls_clust
             answer = (await http.post(urls[2] + UP_NODES, json={})).json()
         assert sorted(node["url"] for node in answer["nodes"] or ()) == sorted(urls)
 
-    await eventually(all_up, "the members tell each other that they serve")
+    await eventually_async(all_up, "the members tell each other that they serve")
 
 
 async def test_certificates_and_their_authority_are_replaced_under_a_client(tls_cluster: TlsCluster) -> None:
@@ -103,7 +104,7 @@ async def test_certificates_and_their_authority_are_replaced_under_a_client(tls_
             assert tls_cluster.logged(renewed) == step
 
         tls_cluster.put(issued, *trusted)
-        await eventually(known, f"all members have read the files of step {step}")
+        await eventually_async(known, f"all members have read the files of step {step}")
         async with AsyncArtemisClient(urls, verify=ca) as other:
             assert (await other.lookup("orders")).instances
         assert (await client.lookup("orders")).instances
@@ -195,9 +196,7 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         assert '"operation":"create-token"' in audit.read_text()
         with ArtemisClient(urls[1:2], token=token, verify=ca) as client:  # n2 has the settings as they were generated
             client.register(ORDERS)
-        while '"operation":"register"' not in nodes[1].log_tail(100):
-            assert time.monotonic() < deadline + 30
-            time.sleep(0.05)
+        until(lambda: '"operation":"register"' in nodes[1].log_tail(100))
         assert tools.main([*admin, "delete", "c i"]) == 2
         assert "error: id: " in capsys.readouterr().err
         assert all("TLS" not in node.log_tail(100) for node in nodes)

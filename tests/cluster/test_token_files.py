@@ -10,8 +10,8 @@ from artemis.api.mirror.connections import artemis_client
 from artemis.api.mirror.registry import Registry, Write
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -17,8 +17,8 @@ import pytest
 
 from artemis.client import ArtemisClient, RetryPolicy
 from jepsen_lite.cluster import free_ports
-from tests.support.waiting import until
-from tools.local_cluster import ClusterError
+from jepsen_lite.process import ClusterError
+from jepsen_lite.waiting import until
 from tools.secure import Applications
 
 pytestmark = pytest.mark.cluster
@@ -99,7 +99,9 @@ def test_run_prints_lines_that_work_and_finds_its_data_again(terminal: Callable[
 
     second = terminal(*run)
     assert second.process.wait(DEADLINE_S) == 1
-    assert re.fullmatch(r"make run: port \d+, meant for n1, cannot be used: Address already in use\n", second.text)
+    assert re.fullmatch(
+        r"make run: port \d+, meant for n1, cannot be used: Address already in use\n.* PORT=\d+\n", second.text
+    )
 
     victim = re.search(r"n2  http://\S+  pid (\d+) ", first.text)
     assert victim is not None

@@ -7,9 +7,10 @@ import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link
+from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support.backends import METADATA, backend, through
-from tests.support.programs import Place, _traefik, eventually, require_programs, running
+from tests.support.programs import Place, _traefik, require_programs, running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -19,6 +19,7 @@ from artemis.client import ArtemisClient, Check, Instance, ServiceTransport
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION
+from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.backends import METADATA, checked_backend, fetch
@@ -85,7 +86,7 @@ class Scenario:
             assert reported == pytest.approx({name: each / 100 for name, each in percent.items()})
             return reported
 
-        reported = programs.eventually(is_reported, f"{step}: the report")
+        reported = eventually(is_reported, f"{step}: the report")
 
         def follows(name):
             counts = Counter(self._names[self.callers[name]()] for _ in range(REQUESTS))
@@ -93,9 +94,7 @@ class Scenario:
             assert sent == pytest.approx(reported, abs=TOLERANCE), f"{name} sent {dict(counts)}"
 
         with ThreadPoolExecutor(len(self.callers)) as pool:
-            waits = [
-                pool.submit(programs.eventually, partial(follows, name), f"{step}: {name}") for name in self.callers
-            ]
+            waits = [pool.submit(eventually, partial(follows, name), f"{step}: {name}") for name in self.callers]
         assert not [str(wait.exception()) for wait in waits if wait.exception()]
 
 

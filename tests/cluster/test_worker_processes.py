@@ -21,8 +21,8 @@ from artemis.api.cli.authority import CertificateAuthority
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.regions import import_of, link
 from jepsen_lite.registry import REGION, REGISTER, SERVICE, ZONE, instance, instances_body, service_body
+from jepsen_lite.waiting import until
 from tests.cluster.calls import HOUR_MS, SETTLE_S, checked
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

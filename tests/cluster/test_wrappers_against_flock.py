@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 from tests.support.wrapped_programs import ARTEMIS, Terminal, is_running, pid_in, state_of, with_default_signals
 
 pytestmark = [

@@ -12,7 +12,8 @@ import pytest
 
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGION, ZONE
-from tests.cluster.calls import Calls, attempt, calls_on, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, attempt, calls_on, succeeded
 from tests.support.java_client import DiscoveryClient, Observed, java2
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
@@ -80,7 +81,7 @@ async def test_caches_end_as_the_registry_stands(cluster: Cluster, calls: Calls,
                 assert "last" in truth
                 assert [watcher.ids(one) for watcher in watchers] == [truth] * len(watchers)
 
-            await eventually(caches_agree, f"every cache of {one} is the registry's state")
+            await eventually_async(caches_agree, f"every cache of {one} is the registry's state")
     finally:
         for watcher in watchers:
             await watcher.stop()

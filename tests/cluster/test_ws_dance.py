@@ -17,7 +17,8 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Connection, Lost, NotSent
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.registry import REGISTER, UNREGISTER, instance, instances_body
-from tests.cluster.calls import Calls, checked, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, checked, succeeded
 from tests.support.sockets import CHANGES, HEARTBEAT, Talk, talking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
@@ -183,7 +184,7 @@ async def until_each(clients: list[OldClient], before: list[int]) -> None:
     async def check() -> None:
         assert all(client.renewed >= count + 2 for client, count in zip(clients, before, strict=True))
 
-    await eventually(check, "everybody is renewed")
+    await eventually_async(check, "everybody is renewed")
 
 
 async def test_a_node_without_a_majority_calls_nobody_unknown_and_sends_listeners_away(

@@ -13,7 +13,8 @@ from websockets.exceptions import ConnectionClosed
 
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGISTER, instance, instances_body
-from tests.cluster.calls import Calls, eventually, succeeded
+from jepsen_lite.waiting import eventually_async
+from tests.cluster.calls import Calls, succeeded
 from tests.support.sockets import ALL_CHANGES, CHANGES, Talk, brief, talking
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
@@ -125,7 +126,7 @@ async def _push_over_a_killed_leader(cluster: Cluster, calls: Calls, service: st
         async def write_last() -> None:
             succeeded(await calls.register(writer, service, ["last"]))
 
-        await eventually(write_last, "the rest accepts a write")
+        await eventually_async(write_last, "the rest accepts a write")
         pushes = await heard_until(talk, ("new", service, "last"))
         # A register that was refused and is tried again may have been done both times; each change is pushed once.
         assert [brief(push)[2] for push in pushes[:10]] == [f"i{number}" for number in range(10)]
@@ -159,7 +160,7 @@ async def test_a_client_whose_node_died_subscribes_elsewhere_and_misses_nothing(
     async def write_meanwhile() -> None:
         succeeded(await calls.register(writer, service, ["meanwhile"]))
 
-    await eventually(write_meanwhile, "the rest accepts a write")
+    await eventually_async(write_meanwhile, "the rest accepts a write")
     async with listening(cluster, refuge) as talk:
         await subscribed(talk, service)
         assert await calls.ids(refuge, service) == {"meanwhile"}

@@ -14,9 +14,10 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.dns import responder
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, SlowlyFreedList
+from jepsen_lite.waiting import until_async
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import played, serving, until
+from tests.support.sockets import played, serving
 
 MB = 1024 * 1024
 
@@ -53,7 +54,7 @@ async def test_the_bodies_of_waiting_writes_count_towards_held_bytes_max(monkeyp
     async with serving(node, HttpSettings(held_bytes_max=10 * MB)) as site, httpx.AsyncClient(verify=False) as client:
         url = f"http://127.0.0.1:{site.port}/api/registry/register"
         writes = [asyncio.ensure_future(client.post(url, content=body, headers=headers)) for _ in range(6)]
-        await until(lambda: len(waiting) + sum(each.done() for each in writes) == 6)
+        await until_async(lambda: len(waiting) + sum(each.done() for each in writes) == 6)
         may_continue.set()
         responses = await asyncio.gather(*writes)
     outcomes = sorted((each.status_code, each.headers.get("x-artemis-outcome", "")) for each in responses)

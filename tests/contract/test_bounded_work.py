@@ -20,9 +20,10 @@ from artemis.api.http import streaming
 from artemis.api.protocols.common import list_cache
 from artemis.api.protocols.consul import filtering
 from artemis.api.service import work
+from jepsen_lite.waiting import until_async
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import played, serving, until
+from tests.support.sockets import played, serving
 
 CONSUL = HttpSettings(consul=True, rate_limiting=False)
 MB = 1024 * 1024
@@ -113,11 +114,13 @@ def test_a_costly_filter_delays_no_other_and_ends_when_its_client_leaves(searche
     async def story():
         async with serving(node, CONSUL) as site:
             async with requesting(site.port, COSTLY, headers="x-artemis-timeout-ms: 30000\r\n"):
-                await until(lambda: searches)
+                await until_async(lambda: searches)
                 for selector in ('Service.ID matches "^i1$"', 'Service.ID == i1 and Service.Meta.pad matches "a.{9}"'):
                     found = await get(site.port, "/v1/health/service/web?filter=" + quote(selector))
                     assert [row["Service"]["ID"] for row in found.json()] == ["i1"]
-            await until(lambda: site.metric("artemis_http_requests_total", operation="consul", outcome="http-503"))
+            await until_async(
+                lambda: site.metric("artemis_http_requests_total", operation="consul", outcome="http-503")
+            )
             assert searches.count(60_000) < 200
 
     story()
@@ -226,7 +229,7 @@ def test_streams_count_towards_held_bytes_max_and_unread_ones_make_room():
                 await get(site.port, "/v1/health/service/none")
             assert len((await get(site.port, "/v1/health/service/web")).json()) == 500
             await stack.aclose()
-            await until(lambda: held() == 0 and ended("aborted") + ended("http-503") == 8)
+            await until_async(lambda: held() == 0 and ended("aborted") + ended("http-503") == 8)
 
     story()
 

@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from artemis.health.commands import CheckedRegistration, RegisterChecked
+from jepsen_lite.waiting import until_async
 from tests.support.linked_node import LinkedNode, at, in_failover
-from tests.support.sockets import played, until
+from tests.support.sockets import played
 
 
 async def watch(linked, path):
@@ -17,7 +18,7 @@ async def watch(linked, path):
 
     before = await get()
     waiting = asyncio.ensure_future(get(f"{'&' if '?' in path else '?'}index={before.headers['x-consul-index']}"))
-    await until(lambda: linked.api.app.state.deps.layer.feed.subscriptions == 1)
+    await until_async(lambda: linked.api.app.state.deps.layer.feed.subscriptions == 1)
     return before, waiting
 
 

@@ -12,8 +12,9 @@ from artemis.api.service.consul import keys
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.coordination.model import CoordinationQuota
 from artemis.keys import tombstones
+from jepsen_lite.waiting import until_async
 from tests.support.consul_keys import Consul, kv
-from tests.support.coordination import Caller, encoded, until
+from tests.support.coordination import Caller, encoded
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.secured_api import Secured
@@ -222,7 +223,7 @@ def test_a_holder_that_watches_a_member_learns_that_it_is_cut_off(cluster, consu
 
     async def run():
         query = asyncio.ensure_future(consul.sending("GET", path))
-        await until(consul.app.state.deps.layer.wakeups.waiting.total)
+        await until_async(consul.app.state.deps.layer.wakeups.waiting.total)
         cluster["n1"].cut_off, cluster["n1"].apply_lag_ms = True, 7_000
         return await asyncio.wait_for(query, 60)
 

@@ -14,6 +14,7 @@ from artemis.health.definitions import CheckDefinition
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.nodes.model import SetMemberMeta
+from jepsen_lite.waiting import until_async
 from tests.support.access import Site, bearer
 from tests.support.consul_agent import (
     CRITICAL,
@@ -35,7 +36,6 @@ from tests.support.linked_regions import World
 from tests.support.loopback import LoopbackCluster
 from tests.support.name_server import name_server
 from tests.support.replica import instance
-from tests.support.sockets import until
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ def test_a_query_returns_when_only_a_node_changes(log_format, path, node):
     async def run():
         index = (await host.sending("GET", path)).headers["x-consul-index"]
         waiting = asyncio.ensure_future(host.sending("GET", f"{path}?index={index}"))
-        await until(lambda: host.api.app.state.deps.layer.feed.subscriptions == 1)
+        await until_async(lambda: host.api.app.state.deps.layer.feed.subscriptions == 1)
         await host.sending("PUT", "catalog/register", {"Node": node, "Address": C, "NodeMeta": {"rack": "r7"}})
         response = await asyncio.wait_for(waiting, 10)
         assert int(response.headers["x-consul-index"]) > int(index)

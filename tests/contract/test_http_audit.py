@@ -9,11 +9,11 @@ import pytest
 
 from artemis.api.service.access import audit as audit_log
 from artemis.errors import Unavailable
-from tests.support import waiting
+from jepsen_lite.waiting import until, until_async
 from tests.support.access import REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.audit import audited, lines
 from tests.support.http import camel_instance
-from tests.support.sockets import play, until
+from tests.support.sockets import play
 
 
 def test_the_audit_log_has_each_change_and_refusal_and_no_secret(tmp_path: Path) -> None:
@@ -80,8 +80,8 @@ def test_a_change_that_cannot_be_written_down_is_counted_or_refused(tmp_path: Pa
     audit = audited(tmp_path, full=full)
     site = Site("off", audit=audit)
     assert site.ask(REGISTER, {"instances": [camel_instance("first")]}).json()["responseStatus"]["status"] == "success"
-    play(lambda: until(lambda: audit._failing))
-    play(lambda: until(lambda: audit.lost == {"drop": 1, "refuse": 0}[full]))
+    play(lambda: until_async(lambda: audit._failing))
+    play(lambda: until_async(lambda: audit.lost == {"drop": 1, "refuse": 0}[full]))
     answer = site.ask(REGISTER, {"instances": [camel_instance("second")]})
     assert answer.status_code == {"drop": 200, "refuse": 503}[full]
     assert site.node.registry.instance_count == {"drop": 2, "refuse": 1}[full]
@@ -94,7 +94,7 @@ def test_a_change_that_cannot_be_written_down_is_counted_or_refused(tmp_path: Pa
 
 def write_and_wait(audit, revision):
     audit.write("register", "success", {"revision": revision})
-    waiting.until(lambda: audit._backlog_bytes == 0)
+    until(lambda: audit._backlog_bytes == 0)
 
 
 def revisions(directory, name="audit"):
@@ -142,7 +142,7 @@ def test_refuse_keeps_the_line_of_an_accepted_change(tmp_path, caplog, repaired)
     audit = audited(directory, full="refuse")
     shutil.rmtree(directory)
     audit.write("register", "success", {"revision": 1})
-    waiting.until(lambda: audit._failing)
+    until(lambda: audit._failing)
     for _ in range(3):
         with pytest.raises(Unavailable):
             audit.check()

@@ -9,9 +9,10 @@ import orjson
 import pytest
 
 from artemis.api.config.settings import HttpSettings
+from jepsen_lite.waiting import until_async
 from tests.support.http import camel_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import play, serving, until
+from tests.support.sockets import play, serving
 
 REGISTER = "/artemis/api/registry/register.json"
 SERVICES = "/artemis/api/discovery/services.json"
@@ -171,13 +172,13 @@ def test_incomplete_bodies_take_a_bounded_part_of_memory() -> None:
             reader, refused = await asyncio.open_connection("127.0.0.1", site.port)
             try:
                 waiting.write(incomplete)
-                await until(lambda: site.metric("artemis_http_held_bytes") == 39_999)
+                await until_async(lambda: site.metric("artemis_http_held_bytes") == 39_999)
                 refused.write(incomplete)
                 assert b" 503 " in await reader.readline()
                 assert b"retry-after: 1\r\n" in await reader.readuntil(b"\r\n\r\n")
             finally:
                 waiting.close()
                 refused.close()
-            await until(lambda: site.metric("artemis_http_held_bytes") == 0)
+            await until_async(lambda: site.metric("artemis_http_held_bytes") == 0)
 
     play(story)

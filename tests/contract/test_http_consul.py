@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.common import list_cache
+from jepsen_lite.waiting import until_async
 from tests.support.examples import examples
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import until
 
 INSTANCES = (
     snake_instance("orders", "o1", ip="10.0.0.1", machine_name="m1", metadata={"tags": "blue,new", "v": "2"}),
@@ -200,7 +200,7 @@ def test_a_query_waits_for_the_next_change_of_its_service(api: Api) -> None:
         assert (await get("health/service/orders?index=3&wait=10ms")).headers["x-consul-index"] == "3", "after the time"
         for path, name in (("health/service/orders?index=3", "orders"), ("health/service/new?index=6", "new")):
             waiting = asyncio.ensure_future(get(path))
-            await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
+            await until_async(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
             await register("stock")
             assert not waiting.done()
             await register(name)
@@ -218,10 +218,10 @@ def test_who_waits_for_a_large_list_is_not_told_of_each_change(api: Api, monkeyp
     async def run() -> None:
         index = (await get("catalog/services")).headers["x-consul-index"]
         waiting = asyncio.ensure_future(get(f"catalog/services?index={index}"))
-        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
+        await until_async(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
         body = orjson.dumps({"instances": [snake_instance("new")]})
         await api.sending("POST", "/api/registry/register", content=body, headers={"content-type": "application/json"})
-        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 0)
+        await until_async(lambda: api.app.state.deps.layer.feed.subscriptions == 0)
         for _ in range(200):
             await asyncio.sleep(0)
         assert not waiting.done()

@@ -10,11 +10,11 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import reading
+from jepsen_lite.waiting import until_async
 from tests.support.access import Site
 from tests.support.consul_agent import PROXY, SETTINGS, WEB, A, B, C, Host, addresses, listed
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import until
 
 
 @pytest.fixture
@@ -357,7 +357,7 @@ def test_a_query_returns_for_changes_that_lookups_do_not_see(api, a, path, chang
     async def run():
         index = (await a.sending("GET", path)).headers["x-consul-index"]
         waiting = asyncio.ensure_future(a.sending("GET", f"{path}?index={index}"))
-        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
+        await until_async(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
         await a.sending("PUT", f"agent/{change}")
         assert int((await asyncio.wait_for(waiting, 10)).headers["x-consul-index"]) > int(index)
 
@@ -369,7 +369,7 @@ def test_a_query_with_a_hash_waits_until_the_service_differs(api, a):
     async def run():
         known = (await a.sending("GET", "agent/service/web-1")).headers["x-consul-contenthash"]
         waiting = asyncio.ensure_future(a.sending("GET", f"agent/service/web-1?hash={known}"))
-        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
+        await until_async(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
         await a.sending("PUT", "agent/check/fail/service:web-1")
         await a.sending("PUT", "agent/service/register", {**WEB, "Port": 1})
         assert (await asyncio.wait_for(waiting, 10)).json()["Port"] == 1

@@ -9,7 +9,8 @@ import pytest
 
 from artemis import snapshot
 from artemis.api.config.settings import HttpSettings
-from tests.support.coordination import Caller, encoded, until
+from jepsen_lite.waiting import until_async
+from tests.support.coordination import Caller, encoded
 from tests.support.replica import frozen_bytes
 from tests.support.secured_api import Secured
 
@@ -84,7 +85,7 @@ def test_a_wait_ends_with_its_token(secured, change):
     async def revoking():
         watch = asyncio.create_task(app.sending("GET", "keys/watch", since="now"))
         wait = asyncio.create_task(app.sending("POST", "locks/acquire", name="l", session=session, wait_ms=20_000))
-        await until(lambda: wakeups.waiting.total() == 2)
+        await until_async(lambda: wakeups.waiting.total() == 2)
         await secured.admin.sending(
             "POST", f"tokens/{change}", id="app", **{"right": "read"} if change == "create" else {}
         )

@@ -10,7 +10,8 @@ from artemis.api.service.coordination import limits
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.coordination.model import CoordinationQuota
 from artemis.part import StateLimits
-from tests.support.coordination import Caller, encoded, succeeded, until
+from jepsen_lite.waiting import until_async
+from tests.support.coordination import Caller, encoded, succeeded
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 
@@ -95,7 +96,7 @@ def test_a_watch_gets_whole_transactions_and_is_not_compacted_by_other_keys(app,
 
     async def watching():
         watch = asyncio.create_task(caller.sending("GET", "keys/watch", prefix="a/", since=since))
-        await until(lambda: app.state.deps.layer.wakeups.waiting["prefix"])
+        await until_async(lambda: app.state.deps.layer.wakeups.waiting["prefix"])
         for _ in range(30):
             await caller.sending("POST", "keys/put", key="other", value="")
         assert not watch.done()

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from artemis.api.service.coordination import limits
-from tests.support.coordination import Caller, encoded, succeeded, until
+from jepsen_lite.waiting import until_async
+from tests.support.coordination import Caller, encoded, succeeded
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 
@@ -50,7 +51,7 @@ def test_a_release_wakes_only_the_next_waiter(nodes):
         for session in second, third:
             request = nodes.two.sending("POST", "locks/acquire", name="a", session=session, wait_ms=20_000)
             waits.append(asyncio.create_task(request))
-            await until(lambda: nodes.waiting() == len(waits))
+            await until_async(lambda: nodes.waiting() == len(waits))
         entries = len(nodes.cluster.log)
         await nodes.one.sending("POST", "locks/release", name="a", session=first)
         granted = succeeded(await waits[0])["claim"]
@@ -104,7 +105,7 @@ def test_a_revoked_holder_is_told_at_once_and_succeeded_at_its_deadline(nodes):
 
     async def revoke():
         watch = asyncio.create_task(nodes.two.sending("GET", "sessions/watch", id=holder, since=token))
-        await until(nodes.waiting)
+        await until_async(nodes.waiting)
         assert succeeded(await nodes.one.sending("POST", "locks/revoke", name="a"))["revoked"] == [token]
         return succeeded(await watch)["session"]["claims"]
 

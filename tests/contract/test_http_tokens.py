@@ -20,10 +20,11 @@ from artemis.api.service.access import authenticator, guard
 from artemis.api.service.access.auth import OWN_FILE, own_token
 from artemis.api.service.access.authenticator import DAY_MS
 from artemis.auth.tokens import DeleteToken
+from jepsen_lite.waiting import until_async
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
 from tests.support.http import ADMIN, NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import play, until
+from tests.support.sockets import play
 
 
 @pytest.mark.parametrize(
@@ -78,7 +79,7 @@ def test_a_long_poll_ends_with_its_token() -> None:
         transport = httpx.ASGITransport(app=site.app, client=(STRANGER, 5))
         async with httpx.AsyncClient(transport=transport, base_url=site.url, headers=bearer(secret)) as client:
             polling = asyncio.ensure_future(client.get("/api/watch?since=now&wait=20000"))
-            await until(lambda: site.app.state.deps.layer.feed.subscriptions > 0)
+            await until_async(lambda: site.app.state.deps.layer.feed.subscriptions > 0)
             await site.node.propose(DeleteToken("read"), timeout_ms=1_000)
             site.app.drain()
             assert (await polling).status_code == 401
@@ -133,7 +134,7 @@ def test_a_socket_ends_with_its_token(monkeypatch: pytest.MonkeyPatch, days: int
 
         scope = {"type": "websocket", "path": "/ws", "headers": headers, "query_string": b"", "client": (STRANGER, 5)}
         serving = asyncio.ensure_future(site.app({**scope, "extensions": {"artemis.socket": Raw()}}, receive, send))
-        await until(lambda: begun)
+        await until_async(lambda: begun)
         for _ in range(20):
             await asyncio.sleep(0)
         assert not failed
@@ -189,7 +190,7 @@ def test_the_last_use_of_tokens_is_stored(monkeypatch: pytest.MonkeyPatch) -> No
             authorize(
                 site.app.state.deps.layer.guard, {"headers": [header], "client": (STRANGER, 5)}, operations.LOOKUP
             )
-        await until(lambda: all(token.used_at_ms for token in site.node.registry.tokens if token.id != "unused"))
+        await until_async(lambda: all(token.used_at_ms for token in site.node.registry.tokens if token.id != "unused"))
 
     play(story)
     assert {token.id: token.used_at_ms for token in site.node.registry.tokens} == {

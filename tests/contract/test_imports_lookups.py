@@ -8,10 +8,11 @@ from artemis.consensus.status import UNKNOWN_MS
 from artemis.regions.commands import DeleteImport
 from artemis.regions.failover import FAILBACK_AFTER_MS
 from artemis.regions.imports import STALE_AFTER_MS
+from jepsen_lite.waiting import until_async
 from tests.support.http import NOW_MS
 from tests.support.java_sockets import closed_with
 from tests.support.linked_node import SETTINGS, LinkedNode, at, header, imports_in, in_failover, three_regions
-from tests.support.sockets import ALL_CHANGES, CHANGES, brief, played, serving, until
+from tests.support.sockets import ALL_CHANGES, CHANGES, brief, played, serving
 
 LOOKUPS = {
     "java service": ("/artemis/api/discovery/service.json", lambda name: {"discoveryConfig": {"serviceId": name}}),
@@ -196,7 +197,7 @@ async def test_a_long_poll_wakes_only_for_its_regions():
     feed = linked.api.app.state.deps.layer.feed
     paths = [f"/api/watch?since={linked.revision}&wait=20000{query}" for query in ("", "&from=eu")]
     local, remote = (asyncio.ensure_future(linked.api.sending("GET", each, content=None, headers={})) for each in paths)
-    await until(lambda: feed.subscriptions == 2)
+    await until_async(lambda: feed.subscriptions == 2)
     for region, poll, service_id in (("ap", None, ""), ("eu", remote, "orders@eu"), ("lab", local, "orders")):
         linked.add(at(region, "orders", 7))
         if poll is not None:

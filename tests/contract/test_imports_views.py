@@ -10,9 +10,10 @@ from artemis.api.service.native.eureka import EurekaFields, PortInfo, data_cente
 from artemis.part import StateLimits
 from artemis.regions.commands import DeleteImport, RemotePut
 from artemis.regions.imports import STALE_AFTER_MS
+from jepsen_lite.waiting import until_async
 from tests.support.http import pull_out
 from tests.support.linked_node import at, header, imports_in, in_failover, three_regions
-from tests.support.sockets import played, until
+from tests.support.sockets import played
 
 # Consul
 
@@ -93,7 +94,7 @@ async def test_a_blocking_query_waits_for_its_own_datacenter(path, others, regio
 
     before = await get()
     waiting = asyncio.ensure_future(get(f"&index={before.headers['x-consul-index']}"))
-    await until(lambda: linked.api.app.state.deps.layer.feed.subscriptions == 1)
+    await until_async(lambda: linked.api.app.state.deps.layer.feed.subscriptions == 1)
     linked.add(*(at(other, "orders", 7) for other in others))
     await get()
     assert not waiting.done()
@@ -108,7 +109,7 @@ async def test_a_blocking_query_fails_when_its_datacenter_is_removed():
     linked = three_regions()
     path = f"/v1/health/service/orders?dc=eu&index={linked.revision}"
     waiting = asyncio.ensure_future(linked.api.sending("GET", path, content=None, headers={}))
-    await until(lambda: linked.api.app.state.deps.layer.feed.subscriptions == 1)
+    await until_async(lambda: linked.api.app.state.deps.layer.feed.subscriptions == 1)
     linked.commit(DeleteImport("eu"))
     assert (await waiting).status_code == 500
 

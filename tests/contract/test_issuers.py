@@ -11,8 +11,9 @@ from jwt.algorithms import RSAAlgorithm
 from artemis.api.service.access import authenticator
 from artemis.api.service.identity import refresh
 from artemis.auth.issuers import SetIssuerKeys
+from jepsen_lite.waiting import until_async
 from tests.support.identity import DISCOVERY, Company, Provider, jwk, sign
-from tests.support.sockets import play, until
+from tests.support.sockets import play
 
 
 @pytest.fixture
@@ -132,7 +133,7 @@ def test_the_leader_follows_the_provider_and_keeps_the_keys_through_an_outage(si
     def run_until(condition):
         async def story():
             task = asyncio.ensure_future(refresher.run())
-            await until(lambda: condition() and not refresher._progress["corp"].task)
+            await until_async(lambda: condition() and not refresher._progress["corp"].task)
             task.cancel()
 
         play(story)

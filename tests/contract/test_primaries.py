@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from tests.support.coordination import Caller, until
+from jepsen_lite.waiting import until_async
+from tests.support.coordination import Caller
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.name_server import name_server
@@ -211,7 +212,7 @@ def test_a_move_wakes_watches_and_blocking_queries_and_is_in_the_history(registe
     async def move():
         watch = asyncio.create_task(caller.sending("GET", "watch", since=since, services="orders"))
         query = asyncio.create_task(caller.sending("GET", "../v1/health/service/orders", tag="primary", index=index))
-        await until(lambda: feed.subscriptions == 2)
+        await until_async(lambda: feed.subscriptions == 2)
         await caller.sending("POST", "primaries/move", service_id="orders")
         async with asyncio.timeout(10):
             return (await watch).json()["changes"], (await query).json()

@@ -19,11 +19,12 @@ from artemis.client import AsyncArtemisClient, NoInstance, Refused
 from artemis.client.discovery import service_cache
 from artemis.members import Announce
 from artemis.model import Member
+from jepsen_lite.waiting import until_async
 from tests.support.access import bearer
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance
-from tests.support.sockets import ALL_CHANGES, CHANGES, HEARTBEAT, Talk, brief, played, serving, until
+from tests.support.sockets import ALL_CHANGES, CHANGES, HEARTBEAT, Talk, brief, played, serving
 from tests.support.xds import AdsStream, resources_of, weights_of, xds_server
 
 SETTINGS = HttpSettings(consul=True, region_id="lab", access=AccessSettings(mode="enforce"))
@@ -101,7 +102,7 @@ async def test_a_watch_ends_only_if_it_loses_one_of_its_services():
             await anext(streams[name])
             index = (await team.http.get(f"/v1/health/service/{name}")).headers["x-consul-index"]
             polls[name] = asyncio.gather(team.http.get(path), team.http.get(f"/v1/health/service/{name}?index={index}"))
-        await until(lambda: team.feed.subscriptions == 8)
+        await until_async(lambda: team.feed.subscriptions == 8)
         assert await team.watchers() == [("team", "n1")] * 8
 
         await team.permit("other")
@@ -123,12 +124,12 @@ async def test_a_blocking_list_has_the_limit_of_its_end_and_is_not_woken_by_othe
         path = "/v1/catalog/services"
         path += f"?index={(await team.http.get(path)).headers['x-consul-index']}"
         unlimited = asyncio.ensure_future(team.http.get(path, headers=bearer("admin")))
-        await until(lambda: team.feed.subscriptions == 1)
+        await until_async(lambda: team.feed.subscriptions == 1)
         limited = asyncio.ensure_future(team.http.get(path))
-        await until(lambda: team.feed.subscriptions == 2)
+        await until_async(lambda: team.feed.subscriptions == 2)
         await team.register(1, ["payroll-new"])
         assert "payroll-new" in (await unlimited).json()
-        await until(lambda: team.feed.subscriptions == 1)
+        await until_async(lambda: team.feed.subscriptions == 1)
         await team.permit("cart")
         await team.register(1, ["cart"])
         assert set((await limited).json()) == {"shop", "cart"}
@@ -201,7 +202,7 @@ async def test_an_xds_stream_gets_only_permitted_clusters_and_endpoints():
 
     async with limited_team() as team, xds_server(team.site.app) as (process, port), AsyncExitStack() as stack:
         await team.register(1, ["primary.shop"])  # a service of another team, not the primary of ours
-        await until(lambda: process.report.is_listening)
+        await until_async(lambda: process.report.is_listening)
         channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{port}"))
         secrets = ("admin", team.secret, team.secret)
         unlimited, clusters, endpoints = [AdsStream(channel, "envoy", list(bearer(each).items())) for each in secrets]
@@ -239,12 +240,12 @@ async def test_the_python_client_keeps_following_its_other_services(monkeypatch)
         with pytest.raises(NoInstance, match=r"may not read.*payroll"):
             payroll.pick()
         await team.register(2)
-        await until(lambda: len(shop.instances) == len(stock.instances) == 2)
+        await until_async(lambda: len(shop.instances) == len(stock.instances) == 2)
         assert (payroll.stale, stock.stale, shop.stale) == (True, False, False)
 
         await team.permit("payroll")
         await team.register(3)
-        await until(lambda: len(shop.instances) == len(payroll.instances) == 3)
+        await until_async(lambda: len(shop.instances) == len(payroll.instances) == 3)
         assert (payroll.stale, stock.stale, shop.stale) == (False, True, False)
         assert len(stock.instances) == 2
 

@@ -23,9 +23,10 @@ from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.coordination import operations as coordination
 from artemis.api.service.regions.service import EXPORT_PREFIX
 from artemis.auth.tokens import DeleteToken, PrefixToken, PutPrefixToken, PutToken, Token
+from jepsen_lite.waiting import until_async
 from tests.support.http import NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import ALL_CHANGES, CHANGES, HEARTBEAT, played, serving, until
+from tests.support.sockets import ALL_CHANGES, CHANGES, HEARTBEAT, played, serving
 
 SETTINGS = HttpSettings(consul=True, region_id="lab", access=AccessSettings(mode="enforce"))
 EXPIRY_MS = NOW_MS + 50
@@ -187,9 +188,9 @@ async def waiting_calls(monkeypatch, *, monitored=True):
     calls = Calls()
     async with AsyncExitStack() as stack:
         await calls.open(stack)
-        await until(lambda: len(grants) >= len(calls.ends) + 3)  # three reads have found the cursors
+        await until_async(lambda: len(grants) >= len(calls.ends) + 3)  # three reads have found the cursors
         assert not [name for name, end in calls.ends.items() if end.done()]
-        await until(lambda: len(calls.node.proposed) > calls.proposals)  # the acquisition waits
+        await until_async(lambda: len(calls.node.proposed) > calls.proposals)  # the acquisition waits
         yield calls
 
 

@@ -10,9 +10,9 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.part import StateLimits
+from jepsen_lite.waiting import until_async
 from tests.support.http import NOW_MS, Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import until
 
 PATHS = ("/api/watch", "/artemis/api/watch.json", "/ctx/api/watch")
 
@@ -179,7 +179,7 @@ def test_a_node_that_loses_its_leader_meanwhile_does_not_say_that_nothing_happen
         transport = httpx.ASGITransport(app=api.app)
         async with httpx.AsyncClient(transport=transport, base_url="http://node.test") as client:
             polling = asyncio.ensure_future(client.get("/api/watch?since=0&wait=100"))
-            await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
+            await until_async(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
             cluster["n1"].cut_off = True
             answer = await polling
         assert answer.json()["response_status"]["error_code"] == "service-unavailable"
@@ -247,7 +247,7 @@ def test_a_poll_whose_client_sends_nothing_more_is_answered_and_forgotten() -> N
         }
         feed = api.app.state.deps.layer.feed
         serving = asyncio.ensure_future(api.app(scope, receive, send))
-        await until(lambda: feed.subscriptions == 1)
+        await until_async(lambda: feed.subscriptions == 1)
         gone.set()
         async with asyncio.timeout(20):
             await serving
@@ -266,7 +266,7 @@ def test_a_server_that_closes_answers_those_who_wait() -> None:
                 asyncio.ensure_future(client.get(f"/api/watch?since=0&wait=300000{services}"))
                 for services in ("", "&services=a,b")
             ]
-            await until(lambda: api.app.state.deps.layer.feed._idle == 2)
+            await until_async(lambda: api.app.state.deps.layer.feed._idle == 2)
             api.app.drain()
             async with asyncio.timeout(20):
                 answers = await asyncio.gather(*polls)

@@ -17,11 +17,12 @@ from artemis.api.http import sockets
 from artemis.api.protocols.watch.common import BatchEncoder
 from artemis.api.service.discovery.feed import BATCH_CHANGES_MAX
 from artemis.part import StateLimits
+from jepsen_lite.waiting import until_async
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import instance, register
-from tests.support.sockets import Site, Talk, play, played, serving, until
+from tests.support.sockets import Site, Talk, play, played, serving
 
 WATCH = "/api/watch"
 
@@ -121,7 +122,7 @@ async def test_a_revision_that_is_too_old_is_called_compacted_and_another_one_ma
         assert await talk.ask(subscribe(2)) == {"type": "compacted", "oldest": 3, "revision": 5}
         assert await talk.ask(subscribe(3)) == {"type": "subscribed", "revision": 3}
         assert revisions(await talk.hear()) == [4, 5]
-        await until(lambda: site.metric("artemis_watch_compacted_total") == 1)
+        await until_async(lambda: site.metric("artemis_watch_compacted_total") == 1)
 
 
 @played
@@ -212,7 +213,7 @@ async def test_more_sockets_than_allowed_are_refused_and_a_place_becomes_free_ag
                     raise AssertionError("accepted")
             assert (caught.value.response.status_code, caught.value.response.headers["retry-after"]) == (503, "1")
             assert site.metric("artemis_sockets", kind="watch") == 1
-        await until(lambda: site.metric("artemis_sockets", kind="watch") == 0)
+        await until_async(lambda: site.metric("artemis_sockets", kind="watch") == 0)
         async with site.open(WATCH) as talk:
             await talk.ask(subscribe("now"))
         assert site.metric("artemis_sockets_refused_total") == 1
@@ -258,14 +259,14 @@ def test_a_client_that_does_not_read_costs_a_bounded_buffer_for_a_bounded_time(m
         async with serving(node, HttpSettings(sockets_max=3)) as site, site.open(WATCH, bytes_max=None) as talk:
             await talk.ask(subscribe("now"))
             async with Stalled(site):
-                await until(lambda: site.metric("artemis_watch_subscriptions") == 2)
+                await until_async(lambda: site.metric("artemis_watch_subscriptions") == 2)
                 sent = 0
                 while site.metric("artemis_sockets_stalled_total") == 0:
                     await change(node, "a", metadata={"pad": BIG})
                     sent += 1
                     # Who reads gets everything at once, whatever the other one does.
                     assert revisions(await talk.hear()) == [sent]
-                await until(lambda: site.metric("artemis_sockets", kind="watch") == 1)
+                await until_async(lambda: site.metric("artemis_sockets", kind="watch") == 1)
 
     with freed_at_once(sockets.SocketStalled):
         play(story)
@@ -275,7 +276,7 @@ def test_a_client_that_does_not_read_costs_a_bounded_buffer_for_a_bounded_time(m
 async def test_a_reader_that_is_too_slow_is_told_to_resync_and_never_given_a_gap() -> None:
     node = LoopbackCluster(limits=StateLimits(changes_max=5))["n1"]
     async with serving(node) as site, Stalled(site) as stalled:
-        await until(lambda: site.metric("artemis_watch_subscriptions") == 1)
+        await until_async(lambda: site.metric("artemis_watch_subscriptions") == 1)
         revision = 0
         while site.metric("artemis_watch_lag_revisions") < 10:
             revision = await change(node, "a", metadata={"pad": BIG})
@@ -333,14 +334,14 @@ async def test_a_client_that_pings_and_does_not_read_is_not_read_either() -> Non
             blocked = not (await asyncio.wait((drained,), timeout=0.5))[0]
         drained.cancel()
         writer.transport.abort()
-        await until(lambda: site.metric("artemis_sockets", kind="watch") == 0)
+        await until_async(lambda: site.metric("artemis_sockets", kind="watch") == 0)
 
 
 def test_no_message_is_made_for_a_client_that_has_no_room_for_it() -> None:
     async def story() -> None:
         node = LoopbackCluster()["n1"]
         async with serving(node) as site, Stalled(site):
-            await until(lambda: site.metric("artemis_watch_subscriptions") == 1)
+            await until_async(lambda: site.metric("artemis_watch_subscriptions") == 1)
             while site.metric("artemis_watch_lag_revisions") < 10:
                 await change(node, "a", metadata={"pad": BIG})
                 await asyncio.sleep(0)

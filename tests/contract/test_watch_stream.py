@@ -17,9 +17,10 @@ from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.catalog.commands import Register, Registration
 from artemis.model import Instance
 from artemis.part import StateLimits
+from jepsen_lite.waiting import until_async
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import played, serving, until
+from tests.support.sockets import played, serving
 
 RARELY = {"x-artemis-stream": "300000"}
 OFTEN = {"x-artemis-stream": "100"}
@@ -77,7 +78,7 @@ async def test_each_line_is_what_a_long_poll_would_return_and_the_first_comes_at
                 await s.register("a", *instance_ids)
                 assert await anext(lines) == (await s.http.get(f"/api/watch?since={since}&services=a")).json()
             assert s.site.metric("artemis_watch_changes_total", kind="stream") == 61
-        await until(lambda: s.subscriptions == 0)  # long before the next bookmark
+        await until_async(lambda: s.subscriptions == 0)  # long before the next bookmark
 
 
 @played
@@ -136,7 +137,7 @@ async def test_a_client_that_does_not_read_gets_every_change_later():
         reader, writer = await asyncio.open_connection(sock=slow, limit=1 << 24)
         writer.transport.pause_reading()
         writer.write(b"GET /api/watch?since=0 HTTP/1.0\r\nx-artemis-stream: 300000\r\n\r\n")
-        await until(lambda: s.subscriptions == 1)
+        await until_async(lambda: s.subscriptions == 1)
         for _ in range(15):
             last = await s.register("a", *[f"i{number}" for number in range(50)], metadata={"x": "y" * 4_000})
         writer.transport.resume_reading()

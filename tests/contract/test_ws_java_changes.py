@@ -15,6 +15,7 @@ from artemis.api.http import sockets
 from artemis.api.protocols.artemis.push import reloads
 from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.part import StateLimits
+from jepsen_lite.waiting import until_async
 from tests.support.checks import TTL
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
@@ -22,7 +23,7 @@ from tests.support.java_client.websocket import WebSocket
 from tests.support.java_sockets import closed_with, registered, unregistered
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
-from tests.support.sockets import ALL_CHANGES, CHANGES, JAVA_BUFFER_BYTES, brief, play, played, serving, until
+from tests.support.sockets import ALL_CHANGES, CHANGES, JAVA_BUFFER_BYTES, brief, play, played, serving
 
 
 @played
@@ -194,7 +195,7 @@ async def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
         )
         for one in ids:
             busy.send_text(orjson.dumps({"serviceId": one}))
-        await until(lambda: bool(told))
+        await until_async(lambda: bool(told))
         async with site.open(CHANGES) as other:
             # Others are told at once, so many times that all could have been told to the first.
             for number in range(len(ids)):
@@ -202,7 +203,7 @@ async def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
         sent = site.metric("artemis_push_messages_total", kind="discovery") - len(ids)
         assert 1 <= sent <= reloads.RELOAD_BATCH_SIZE
         may_go_on.set()
-        await until(lambda: len(told) >= len(ids))
+        await until_async(lambda: len(told) >= len(ids))
         assert sorted(told) == sorted(ids)
         busy.close()
 

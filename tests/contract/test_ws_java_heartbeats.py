@@ -11,11 +11,12 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings, PushSettings
 from artemis.api.protocols.artemis.push import java_heartbeat
+from jepsen_lite.waiting import until_async
 from tests.support.http import camel_instance
 from tests.support.java_client.websocket import WebSocket
 from tests.support.java_sockets import SUCCESS, beat, closed_with, registered, slow_log
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import HEARTBEAT, JAVA_BUFFER_BYTES, play, played, serving, until
+from tests.support.sockets import HEARTBEAT, JAVA_BUFFER_BYTES, play, played, serving
 
 
 def code_of(answer: dict[str, Any]) -> str:
@@ -161,7 +162,7 @@ async def test_a_binary_message_ends_the_session() -> None:
     async with serving(LoopbackCluster("n1")["n1"]) as site, site.open(HEARTBEAT) as talk:
         await talk.connection.send(b"{}")
         assert await closed_with(talk) == 1003
-        await until(lambda: site.metric("artemis_push_closes_total", kind="registry", reason="binary") == 1)
+        await until_async(lambda: site.metric("artemis_push_closes_total", kind="registry", reason="binary") == 1)
 
 
 @played
@@ -193,7 +194,7 @@ def test_heartbeats_that_wait_take_a_bounded_part_of_memory() -> None:
                     await gone.say(large)
                 await (await gone.connection.ping())
                 assert code_of(await talk.ask(large)) == "rate-limited"
-            await until(lambda: site.metric("artemis_push_sessions", kind="registry") == 1)
+            await until_async(lambda: site.metric("artemis_push_sessions", kind="registry") == 1)
             await talk.say(large)
             await talk.say(large)
             await talk.say(large)
@@ -229,11 +230,11 @@ async def test_the_parts_of_a_large_answer_come_as_the_client_is_done_with_them(
             url, register_again, lambda: None, lambda: None, timeout_s=5, message_chars_max=JAVA_BUFFER_BYTES
         )
         busy.send_text(orjson.dumps(beat(*(f"i{number}" for number in range(100)))))
-        await until(lambda: bool(told))
+        await until_async(lambda: bool(told))
         for _ in range(20):
             await other.ask(beat("i1"))
         assert site.metric("artemis_push_messages_total", kind="registry") == 20 + 1
         may_go_on.set()
-        await until(lambda: sum(len(orjson.loads(text)["failedInstances"]) for text in told) == 100)
+        await until_async(lambda: sum(len(orjson.loads(text)["failedInstances"]) for text in told) == 100)
         assert len(told) > 3
         busy.close()

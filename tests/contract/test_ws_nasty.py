@@ -11,9 +11,10 @@ import orjson
 import pytest
 
 from artemis.api.server.socket_protocol import SocketProtocol
+from jepsen_lite.waiting import until_async
 from tests.support.http import camel_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import ALL_CHANGES, CHANGES, HEARTBEAT, play, serving, until
+from tests.support.sockets import ALL_CHANGES, CHANGES, HEARTBEAT, play, serving
 
 MESSAGES = 300
 ATOMS: tuple[Any, ...] = (
@@ -101,8 +102,8 @@ def test_a_socket_does_not_keep_its_last_message(path: str) -> None:
             tracemalloc.start()
             try:
                 await talk.connection.send('{"type":"subscribe","since":0}' + " " * size)
-                await until(lambda: taken.called)
-                await until(lambda: tracemalloc.get_traced_memory()[0] < size / 2)
+                await until_async(lambda: taken.called)
+                await until_async(lambda: tracemalloc.get_traced_memory()[0] < size / 2)
             finally:
                 tracemalloc.stop()
 

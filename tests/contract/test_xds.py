@@ -17,9 +17,10 @@ from artemis.api.protocols.xds import alternatives, process, publisher, server, 
 from artemis.api.protocols.xds.messages import NAMES_MAX, SERVICE_CONFIG_KEY, TOKEN_KEY, TlsSettings
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
 from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until_async
 from tests.support.http import ADMIN, Api, snake_instance, snake_key
 from tests.support.loopback import LoopbackCluster
-from tests.support.xds import AdsStream, certificate_pem, eventually, resources_of, weights_of, xds_server
+from tests.support.xds import AdsStream, certificate_pem, resources_of, weights_of, xds_server
 
 pytestmark = pytest.mark.anyio
 
@@ -59,7 +60,7 @@ class Site:
             await self.listening()
 
     async def listening(self):
-        await eventually(lambda: self.process.report.is_listening)
+        await until_async(lambda: self.process.report.is_listening)
 
     def stream(self, agent="gRPC Python", token=None, host="127.0.0.1", **options):
         """A stream on a connection of its own."""
@@ -114,7 +115,7 @@ async def test_only_new_names_and_changed_endpoints_are_sent(site, caplog):
     stream.send(ENDPOINTS, ["orders"], version_info="1", response_nonce="1")
     stream.send(ENDPOINTS, ["orders"], response_nonce="1", error_detail={"message": "no\nthanks"})
     await site.register(instance(1, metadata={"color": "red"}))
-    await eventually(lambda: site.process.report.rejections == 1)
+    await until_async(lambda: site.process.report.rejections == 1)
     assert "'tester' at 127.0.0.1: 'no\\nthanks'" in caplog.text
     assert list(await stream.ask(ENDPOINTS, ["orders", "stock"])) == ["stock"]
     stream.send(ENDPOINTS, ["stock"])
@@ -155,7 +156,7 @@ async def test_a_name_with_a_port_is_a_service_of_its_own_and_is_reported_if_it_
     assert await site.stream().follow("orders:50051") == []
     assert await site.stream().follow("orders:2") == [{"10.0.0.2:80": 1}]
     assert await site.stream().follow("stock") == []
-    await eventually(lambda: site.process.report.responses == 3)
+    await until_async(lambda: site.process.report.responses == 3)
     (finding,) = site.process.findings()
     assert "'orders:50051', which has no instances; xds:/// targets take no port" in finding.message
 
@@ -194,7 +195,7 @@ async def test_other_types_get_one_empty_response_and_a_finding(site):
         assert await stream.ask(f"type.example/T{number}", ["layer"]) == {}
         stream.send(f"type.example/T{number}", ["layer"], response_nonce="1")
     assert await stream.follow("orders") == []
-    await eventually(lambda: any("which is not served" in each.message for each in site.process.findings()))
+    await until_async(lambda: any("which is not served" in each.message for each in site.process.findings()))
     stream.send("type.example/Another", [])
     assert (await stream.status())[0] == "RESOURCE_EXHAUSTED"
 
@@ -339,10 +340,10 @@ async def test_an_outdated_node_closes_its_port_only_if_another_member_is_ready(
     await site.start()
     stream = site.stream()
     await stream.follow("orders")
-    await eventually(lambda: len(probes) > 5)
+    await until_async(lambda: len(probes) > 5)
     monkeypatch.setattr(server, "OUTDATED_TICKS_MAX", 3)
     if alternative == "none":
-        await eventually(lambda: len(probes) > 20)
+        await until_async(lambda: len(probes) > 20)
         assert list(await stream.ask(LISTENER, ["a"])) == ["a"]
         return
     assert await stream.status() == ("UNAVAILABLE", "this node may be out of date; try another member")
@@ -393,12 +394,12 @@ async def test_a_token_may_come_in_the_node_metadata(unstarted, monkeypatch):
     stream = site.stream()
     stream.send(LISTENER, ["a"], metadata={TOKEN_KEY: f"{reader}x"})
     assert (await stream.status())[0] == "UNAUTHENTICATED"
-    await eventually(lambda: list(site.process.findings()))
+    await until_async(lambda: list(site.process.findings()))
     (finding,) = site.process.findings()
     assert finding.message.startswith("the xDS client 'tester' at 127.0.0.1 was refused with UNAUTHENTICATED")
     assert reader not in finding.message
     monkeypatch.setattr(service, "PROBLEM_SECONDS", 0)
-    await eventually(lambda: not list(site.process.findings()))
+    await until_async(lambda: not list(site.process.findings()))
 
     # A stream that sends nothing is judged by its headers.
     monkeypatch.setattr(service, "FIRST_REQUEST_SECONDS", 0.01)
@@ -421,7 +422,7 @@ async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstar
     await site.post("tokens/delete", id="reader")
     await site.register(instance(1))
     assert (await stream.status())[0] == "UNAUTHENTICATED"
-    await eventually(lambda: site.process.report.refused == {"UNAUTHENTICATED": 3, "PERMISSION_DENIED": 1})
+    await until_async(lambda: site.process.report.refused == {"UNAUTHENTICATED": 3, "PERMISSION_DENIED": 1})
 
 
 async def test_anonymous_read_follows_a_reload(unstarted):
@@ -458,7 +459,7 @@ async def test_bad_requests_are_refused_with_the_reason(site):
     stream = site.stream()
     stream.send_bytes(b"\xff\xff")
     assert await stream.status() == ("INVALID_ARGUMENT", "the message is not a DiscoveryRequest")
-    await eventually(lambda: site.process.report.streams == 0)
+    await until_async(lambda: site.process.report.streams == 0)
 
 
 @pytest.mark.parametrize(
@@ -480,9 +481,9 @@ async def test_a_client_gets_its_share_of_each_limit_and_gives_it_back(unstarted
     third.send(ENDPOINTS, ["c"])
     message = f"this client has reached its limit: 2 of {title} = 4; see client_percent_max"
     assert await third.status() == ("RESOURCE_EXHAUSTED", message)
-    await eventually(lambda: site.process.report.refused)
+    await until_async(lambda: site.process.report.refused)
     first.close()
-    await eventually(lambda: site.process.report.streams == 1)
+    await until_async(lambda: site.process.report.streams == 1)
     assert await site.stream().follow("c") == []
 
 

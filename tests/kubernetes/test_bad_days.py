@@ -8,8 +8,8 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance, RetryPolicy
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.kubernetes.workloads import IMPORT, changes_since, statuses
-from tests.support.waiting import until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -20,18 +20,18 @@ def test_a_standby_replaces_a_frozen_sync_which_then_writes_no_more(namespace, c
         namespace.pod(f"guarded-{number}", f"192.0.2.{number}")
     flags = (f"--cluster={namespace}", f"--import-namespace={namespace}", "--ttl=90")
     first = start_sync(*flags)
-    until_equal(lambda: len(statuses(client, "guarded")), 2)
+    until(lambda: len(statuses(client, "guarded")), equals=2)
     second = start_sync(*flags)
     assert second.metric("artemis_kubernetes_standby") == 1
     revision = client.lookup("guarded").revision
     first.pause()
     try:
         namespace.plane.delete(namespace.name, "pods/guarded-2")
-        until_equal(lambda: statuses(client, "guarded"), {("192.0.2.1", 8080): "up"}, 60)
+        until(lambda: statuses(client, "guarded"), equals={("192.0.2.1", 8080): "up"}, seconds=60)
         assert second.metric("artemis_kubernetes_writes_total", operation="renew") >= 2
     finally:
         first.resume()
-    until_equal(lambda: first.metric("artemis_kubernetes_standby"), 1)
+    until(lambda: first.metric("artemis_kubernetes_standby"), equals=1)
     assert changes_since(client, "guarded", revision) == [("delete", "192.0.2.2")]
 
 
@@ -41,7 +41,7 @@ def test_an_application_moves_into_the_cluster(options, plane, namespace, client
     client.register(Instance(service_id=name, instance_id="1", url="http://192.0.2.1:8080/"))
     flags = (f"--cluster={namespace}", f"--import-namespace={namespace}", f"--export-namespace={namespace}")
     sync = start_sync(*flags, f"--export={name}")
-    until_equal(lambda: namespace.endpoints(name), {("192.0.2.1", 8080): True})
+    until(lambda: namespace.endpoints(name), equals={("192.0.2.1", 8080): True})
     address = namespace.items("services")[name]["spec"]["clusterIP"]
     namespace.pod(f"{name}-1", "192.0.2.2", port=9090)
     manifest = {
@@ -54,9 +54,9 @@ def test_an_application_moves_into_the_cluster(options, plane, namespace, client
     done = plane.run("kubectl", "apply", *options, "-f", tmp_path / "service.json")
     assert done.returncode == 0, done.stderr
     theirs = namespace.items("services")[name]
-    until_equal(lambda: "has been taken over: it has a selector" in sync.get("/readyz").text, True)
-    until_equal(lambda: statuses(client, name).get(("192.0.2.2", 9090)), "up")
-    until_equal(lambda: namespace.endpoints(name), {("192.0.2.2", 9090): True})
+    until(lambda: "has been taken over: it has a selector" in sync.get("/readyz").text, equals=True)
+    until(lambda: statuses(client, name).get(("192.0.2.2", 9090)), equals="up")
+    until(lambda: namespace.endpoints(name), equals={("192.0.2.2", 9090): True})
     assert sync.terminate(30) == 0
     start_sync(*flags, "--export=other")
     assert namespace.items("services")[name] == theirs
@@ -74,9 +74,9 @@ def test_a_failed_pod_is_down_although_its_address_is_published(plane, namespace
     sync = start_sync(f"--cluster={namespace}", f"--import-namespace={namespace}", kubeconfig=tmp_path / "config")
     namespace.service("published", {**IMPORT, "note": "a\x85b"}, publishNotReadyAddresses=True)
     namespace.pod("published-1", "192.0.2.1")
-    until_equal(lambda: statuses(client, "published"), {("192.0.2.1", 8080): "up"})
+    until(lambda: statuses(client, "published"), equals={("192.0.2.1", 8080): "up"})
     namespace.set_status("published-1", False)
-    until_equal(lambda: statuses(client, "published"), {("192.0.2.1", 8080): "down"})
+    until(lambda: statuses(client, "published"), equals={("192.0.2.1", 8080): "down"})
     assert "cannot list and watch" not in sync.log_path.read_text()
 
 
@@ -86,12 +86,12 @@ def test_a_sync_whose_token_cannot_take_locks_works_alone(namespace, start_sync,
     with Cluster(tmp_path / "registry", size=1, arguments=["--access=enforce"]) as cluster:
         url = cluster.addresses[cluster.ids[0]].url
         secret = cluster.data_dir(cluster.ids[0]) / "admin-token"
-        until_equal(secret.exists, True)
+        until(secret.exists, equals=True)
         token = secret.read_text().strip()
         with ArtemisClient([url], token=token, policy=RetryPolicy(budget_s=30, read_timeout_s=15)) as admin:
             created = admin.request("/api/tokens/create", body={"id": "sync", "right": "register"})
             (tmp_path / "token").write_text(created.content["token"])
             flags = (f"--cluster={namespace}", f"--import-namespace={namespace}", f"--token-file={tmp_path / 'token'}")
             sync = start_sync(*flags, server=url)
-            until_equal(lambda: statuses(admin, "alone"), {("192.0.2.1", 8080): "up"})
+            until(lambda: statuses(admin, "alone"), equals={("192.0.2.1", 8080): "up"})
             assert "[!]alone: works without the lock" in sync.get("/readyz").text

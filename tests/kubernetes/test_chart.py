@@ -9,10 +9,10 @@ import yaml
 
 from artemis.api.config.sources import load
 from artemis.client import Instance
+from jepsen_lite.waiting import until
 from tests.kubernetes.helm import EVERYTHING, SYNC, helm, refusal, released_configs, succeeds
 from tests.kubernetes.kubelet import environment_of
 from tests.kubernetes.workloads import Namespace, statuses
-from tests.support.waiting import until_equal
 from tools import manifests
 from tools.releases import releases
 
@@ -51,7 +51,7 @@ def test_the_chart_passes_lint(plane, tmp_path):
 def test_every_value_is_accepted_by_kubernetes_and_by_the_node(namespace):
     values = {**EVERYTHING, "sync": {**EVERYTHING["sync"], "import": {"namespaces": [namespace.name]}}}
     assert "create secret generic artemis" in succeeds(helm(namespace, "install", values))
-    until_equal(lambda: (len(namespace.items("pods")), len(namespace.items("persistentvolumeclaims"))), (5, 10))
+    until(lambda: (len(namespace.items("pods")), len(namespace.items("persistentvolumeclaims"))), equals=(5, 10))
     pod = namespace.items("pods")["artemis-4"]["spec"]
     fields = {"metadata.name": "artemis-4", "metadata.namespace": namespace.name, "status.podIP": "192.0.2.4"}
     config = load({}, environment_of(pod["containers"][0], fields))
@@ -89,7 +89,7 @@ def test_an_installation_of_each_release_can_be_upgraded_and_taken_over_by_helm(
 
 def test_an_upgrade_that_would_cost_the_quorum_is_refused(namespace):
     succeeds(helm(namespace, "install"))
-    until_equal(lambda: len(namespace.items("pods")), 3)
+    until(lambda: len(namespace.items("pods")), equals=3)
 
     def attempt(ready, values):
         values = {"image": {"tag": "next"}, **values}
@@ -130,7 +130,7 @@ def test_a_step_of_a_secret_rotation_cannot_be_skipped(namespace):
     namespace.secret("copy", {"secret": b"the old secret, 0123\n"})
     namespace.secret("other", {"secret": b"the new secret, 0123"})
     succeeds(helm(namespace, "install"))
-    until_equal(lambda: len(namespace.items("pods")), 3)
+    until(lambda: len(namespace.items("pods")), equals=3)
     for name in namespace.items("pods"):
         namespace.set_status(name, True)
 
@@ -149,7 +149,7 @@ def test_a_step_of_a_secret_rotation_cannot_be_skipped(namespace):
 
 def test_more_replicas_than_the_claims_of_an_earlier_installation_are_refused(namespace):
     succeeds(helm(namespace, "install", {"replicas": 1}))
-    until_equal(lambda: list(namespace.items("persistentvolumeclaims")), ["data-artemis-0"])
+    until(lambda: list(namespace.items("persistentvolumeclaims")), equals=["data-artemis-0"])
     succeeds(namespace.plane.run("helm", "uninstall", "artemis", f"--namespace={namespace}"))
     assert "left from a cluster with fewer than 3 members" in refusal(helm(namespace, "install"))
     succeeds(helm(namespace, "install", {"replicas": 1}, "--dry-run=server"))
@@ -167,14 +167,14 @@ def test_the_admission_policy_refuses_what_bypasses_the_checks_of_an_upgrade(pla
     def set_ready(count):
         for ordinal in range(3):
             namespace.set_status(f"artemis-{ordinal}", ordinal < count)
-        until_equal(lambda: namespace.items("statefulsets")["artemis"]["status"].get("readyReplicas", 0), count)
+        until(lambda: namespace.items("statefulsets")["artemis"]["status"].get("readyReplicas", 0), equals=count)
 
     scale = "kubectl scale statefulset artemis --dry-run=server --replicas"
-    until_equal(lambda: "scaling does not change the members" in run(f"{scale}=1").stderr, True)  # once it is loaded
+    until(lambda: "scaling does not change the members" in run(f"{scale}=1").stderr, equals=True)  # once it is loaded
     refusal(run(f"{scale}=0"))
     succeeds(run(f"{scale}=1", unguarded))
 
-    until_equal(lambda: len(namespace.items("pods")), 3)
+    until(lambda: len(namespace.items("pods")), equals=3)
     restart = "kubectl set image statefulset/artemis artemis=artemis:next --dry-run=server"
     set_ready(2)
     assert "restarting another would cost the quorum" in refusal(run(restart))
@@ -215,8 +215,8 @@ def test_the_sync_works_with_the_roles_of_the_chart_and_has_no_others(plane, new
         return {name: set(rule["verbs"]) for rule in rules for name in rule["resources"] if "selfsubject" not in name}
 
     read, write = {"list", "watch"}, {"get", "create", "update", "delete"}
-    until_equal(lambda: permissions(pods), {"services": read, "endpointslices": read})
-    until_equal(lambda: permissions(machines), {"services": read | write, "endpointslices": read | write})
+    until(lambda: permissions(pods), equals={"services": read, "endpointslices": read})
+    until(lambda: permissions(machines), equals={"services": read | write, "endpointslices": read | write})
     assert permissions(home) == {}
 
     pods.service("role-web")
@@ -225,17 +225,17 @@ def test_the_sync_works_with_the_roles_of_the_chart_and_has_no_others(plane, new
     client.register(database)
     arguments = [each for each in spec["containers"][0]["args"] if not each.startswith(("--in-cluster", "--probe"))]
     sync = start_sync(*arguments, server=None, kubeconfig=kubeconfig)
-    until_equal(lambda: statuses(client, "role-web"), {("192.0.2.1", 8080): "up"})
+    until(lambda: statuses(client, "role-web"), equals={("192.0.2.1", 8080): "up"})
     assert machines.endpoints("role-db") == {("192.0.2.2", 5432): True}
     registration = client.register(database.replace(status="down"))
-    until_equal(lambda: machines.endpoints("role-db"), {("192.0.2.2", 5432): False})
+    until(lambda: machines.endpoints("role-db"), equals={("192.0.2.2", 5432): False})
     registration.unregister()
-    until_equal(lambda: machines.slices("role-db"), [])
+    until(lambda: machines.slices("role-db"), equals=[])
     assert "403" not in sync.get("/readyz").text
     sync.close()
 
     # A namespace without a Role is reported, and does not hold up the others.
     sync = start_sync(*arguments, f"--import-namespace={home}", server=None, kubeconfig=kubeconfig, wait=False)
     pods.pod("role-web-2", "192.0.2.3")
-    until_equal(lambda: len(statuses(client, "role-web")), 2)
+    until(lambda: len(statuses(client, "role-web")), equals=2)
     assert f"[!]import: cannot list and watch Services in namespace {home}: HTTP 403" in sync.get("/readyz").text

@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 from artemis.client import Instance
+from jepsen_lite.waiting import until
 from tests.kubernetes.workloads import statuses
-from tests.support.waiting import until_equal
 from tools.control_plane import path_of
 from tools.sync_process import PROGRAM
 
@@ -41,11 +41,11 @@ def test_endpoints_follow_instances_and_those_that_kubernetes_rejects_are_left_o
 
     registrations[3].unregister()
     client.pull_out(first, by="ann", reason="test")
-    until_equal(lambda: namespace.endpoints("billing-api"), expected | {("192.0.2.1", 8080): False})
+    until(lambda: namespace.endpoints("billing-api"), equals=expected | {("192.0.2.1", 8080): False})
     client.bring_back(first, by="ann", reason="test")
-    until_equal(lambda: namespace.endpoints("billing-api"), expected)
+    until(lambda: namespace.endpoints("billing-api"), equals=expected)
     client.close()
-    until_equal(lambda: namespace.slices("billing-api"), [])
+    until(lambda: namespace.slices("billing-api"), equals=[])
     assert namespace.items("services")["billing-api"] == service  # callers keep its name and address
 
 
@@ -83,7 +83,7 @@ def test_damage_is_repaired_and_nothing_changes_without_artemis(plane, registry,
     first, second, _ = (f"endpointslices/{each['metadata']['name']}" for each in namespace.slices("large"))
     plane.delete(namespace.name, first)
     plane.patch(namespace.name, second, {"endpoints": [{"addresses": ["192.0.2.255"], "conditions": {"ready": True}}]})
-    until_equal(lambda: namespace.endpoints("large"), expected)
+    until(lambda: namespace.endpoints("large"), equals=expected)
     plane.delete(namespace.name, "services/large")
 
     def is_restored():
@@ -91,17 +91,17 @@ def test_damage_is_repaired_and_nothing_changes_without_artemis(plane, registry,
         owners = {each["metadata"]["ownerReferences"][0]["uid"] for each in slices}
         return bool(service) and owners == {service["metadata"]["uid"]} and namespace.endpoints("large") == expected
 
-    until_equal(is_restored, True)
+    until(is_restored, equals=True)
     versions = namespace.versions()
     (node,) = registry.ids
     registry.kill(node)
     try:
         assert sync.terminate(30) == 0
         sync.start(plane.reaper)
-        until_equal(lambda: "[-]export: cannot watch Artemis" in sync.get("/readyz").text, True)
+        until(lambda: "[-]export: cannot watch Artemis" in sync.get("/readyz").text, equals=True)
     finally:
         registry.restart(node)
-    until_equal(sync.is_ready, True)
+    until(sync.is_ready, equals=True)
     assert namespace.versions() == versions
 
 
@@ -113,12 +113,12 @@ def test_both_directions_at_once_make_no_loop(namespace, client, start_sync):
     client.register(machine("both", "192.0.2.2"))
     flags = (*exporting(namespace, "both=both-machines", "both*"), f"--import-namespace={namespace}", "--import-all")
     sync = start_sync(*flags, "--ttl=6")
-    until_equal(lambda: statuses(client, "both"), {("192.0.2.1", 8080): "up", ("192.0.2.2", 8080): None})
-    until_equal(lambda: statuses(client, "both-pods"), {("192.0.2.3", 8080): "up"})
-    until_equal(lambda: namespace.endpoints("both-machines"), {("192.0.2.2", 8080): True})
+    until(lambda: statuses(client, "both"), equals={("192.0.2.1", 8080): "up", ("192.0.2.2", 8080): None})
+    until(lambda: statuses(client, "both-pods"), equals={("192.0.2.3", 8080): "up"})
+    until(lambda: namespace.endpoints("both-machines"), equals={("192.0.2.2", 8080): True})
     versions = namespace.versions()
     renewals = sync.metric("artemis_kubernetes_writes_total", operation="renew")
-    until_equal(lambda: sync.metric("artemis_kubernetes_writes_total", operation="renew") > renewals + 2, True)
+    until(lambda: sync.metric("artemis_kubernetes_writes_total", operation="renew") > renewals + 2, equals=True)
     assert namespace.versions() == versions
     assert set(namespace.items("services")) == {"both", "both-pods", "both-machines"}
     assert namespace.endpoints("both-machines") == {("192.0.2.2", 8080): True}
@@ -129,14 +129,14 @@ def test_both_directions_at_once_make_no_loop(namespace, client, start_sync):
 def test_a_missing_namespace_is_reported(client, start_sync):
     client.register(machine("homeless", "192.0.2.1"))
     sync = start_sync(*exporting("missing", "homeless", "misspelt"))
-    until_equal(lambda: 'namespaces "missing" not found' in sync.get("/readyz").text, True)
+    until(lambda: 'namespaces "missing" not found' in sync.get("/readyz").text, equals=True)
     assert "--export misspelt: Artemis has no such instance" in sync.get("/readyz").text
 
 
 def test_a_dry_run_prints_its_writes_and_makes_none(plane, namespace, server, client):
     namespace.service("dry")
     namespace.pod("dry-1", "192.0.2.1")
-    until_equal(lambda: len(namespace.endpoints("dry")), 1)
+    until(lambda: len(namespace.endpoints("dry")), equals=1)
     client.register(machine("dry-machines", "192.0.2.2"))
     versions = namespace.versions()
     flags = (*exporting(namespace, "dry-machines"), f"--import-namespace={namespace}", "--dry-run")

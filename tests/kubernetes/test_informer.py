@@ -6,7 +6,8 @@ import pytest
 
 from artemis.api.kubernetes import api_server
 from artemis.api.kubernetes import informer as informers
-from tests.kubernetes.watching import assert_a_deletion_is_found_after_a_watch_from, following, until
+from jepsen_lite.waiting import until_async
+from tests.kubernetes.watching import assert_a_deletion_is_found_after_a_watch_from, following
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -19,18 +20,18 @@ def test_a_watch_is_reopened_without_a_gap_and_notices_a_server_that_hangs(plane
         for name in ("a", "b"):
             namespace.service(name)
         async with following(namespace) as (informer, versions):
-            await until(lambda: len(versions) >= 3)
+            await until_async(lambda: len(versions) >= 3)
             assert set(informer.objects) == {"a", "b"}
             plane.delete(namespace.name, "services/a")
             created = namespace.service("c")["metadata"]["resourceVersion"]
-            await until(lambda: set(informer.objects) == {"b", "c"} and int(versions[-1]) >= int(created))
+            await until_async(lambda: set(informer.objects) == {"b", "c"} and int(versions[-1]) >= int(created))
             plane.api_server.pause()
             try:
-                await until(lambda: informer.outage_s > 0)
+                await until_async(lambda: informer.outage_s > 0)
                 assert set(informer.objects) == {"b", "c"}
             finally:
                 plane.api_server.resume()
-            await until(lambda: informer.outage_s == 0)
+            await until_async(lambda: informer.outage_s == 0)
 
     asyncio.run(scenario())
 

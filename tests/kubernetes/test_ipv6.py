@@ -31,7 +31,7 @@ ip netns exec {name} {command} &
 CLIENT = """
 import dns.message, dns.query, httpx
 from artemis.client import ArtemisClient, Instance, RetryPolicy
-from tests.support.waiting import until_equal
+from jepsen_lite.waiting import until
 
 def is_ready(ip):
     try:
@@ -43,10 +43,10 @@ def addresses():
     response = dns.query.tcp(dns.message.make_query("orders.service.artemis.", "AAAA"), "fd00::3", 30, 8600)
     return [record.address for records in response.answer for record in records]
 
-until_equal(lambda: [is_ready(f"fd00::{number}") for number in (1, 2, 3)], [True] * 3, 120)
+until(lambda: [is_ready(f"fd00::{number}") for number in (1, 2, 3)], equals=[True] * 3, seconds=120)
 with ArtemisClient(["http://[fd00::1]:8080"], policy=RetryPolicy(budget_s=30)) as client:
     client.register(Instance(service_id="orders", instance_id="1", url="http://[fd00::99]:80"))
-    until_equal(addresses, ["fd00::99"])
+    until(addresses, equals=["fd00::99"])
 """
 
 

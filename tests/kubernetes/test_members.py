@@ -14,9 +14,9 @@ import httpx
 import pytest
 
 from artemis.api.cli.authority import CertificateAuthority
+from jepsen_lite.waiting import until
 from tests.kubernetes import kubelet as pods
 from tests.kubernetes.helm import helm, refusal, released_configs, succeeds
-from tests.support.waiting import until_equal
 from tools.manifests import CHART
 from tools.releases import ROOT, releases
 
@@ -100,16 +100,16 @@ class Writes:
         name = f"write-{len(self.acknowledged)}"
         instance = {"service_id": "proof", "instance_id": name, "ip": "192.0.2.1", "port": 80, "status": "up"}
         body = {"instances": [{**instance, "lease_ttl_ms": 3_600_000}]}
-        until_equal(lambda: self.call("registry/register", body).get("response_status", {}).get("status"), "success")
+        until(lambda: self.call("registry/register", body).get("response_status", {}).get("status"), equals="success")
         self.acknowledged.add(name)
 
     def assert_all_are_voters_and_have_every_write(self, count):
         names = {f"artemis-{ordinal}" for ordinal in range(count)}
-        until_equal(lambda: {m["node_id"] for m in self.call("status/report").get("members", ()) if m["votes"]}, names)
+        until(lambda: {m["node_id"] for m in self.call("status/report").get("members", ()) if m["votes"]}, equals=names)
         for pod in names:
-            until_equal(
+            until(
                 lambda pod=pod: {each["instance_id"] for each in self.call("instances", pod=pod).get("instances", ())},
-                self.acknowledged,
+                equals=self.acknowledged,
             )
 
 
@@ -151,7 +151,7 @@ def test_upgrades_a_lost_volume_and_scaling_never_cost_the_quorum(plane, namespa
     assert "first run `artemis member remove`" in steps
     assert "Still ready, and so not removed: artemis-4, artemis-3" in steps
     assert len(run_printed_commands(kubelet, steps)) == 2
-    until_equal(lambda: [kubelet.containers[name].process.exit_code for name in ("artemis-3", "artemis-4")], [3, 3])
+    until(lambda: [kubelet.containers[name].process.exit_code for name in ("artemis-3", "artemis-4")], equals=[3, 3])
     kubelet.settle(5, unready={"artemis-3", "artemis-4"})
     succeeds(helm(namespace, "upgrade", {"replicas": 3, "confirmReplicas": 3}))
     kubelet.settle(3)
@@ -203,7 +203,7 @@ def test_after_two_volumes_are_lost_the_survivor_serves_and_the_manual_recovers_
     values = {"dns": {"enabled": True, "allowed": ["127.0.0.0/8"]}, "backup": {"enabled": True}}
     succeeds(helm(namespace, "install", {**values, "admissionPolicy": {"enabled": True}}))
     kubelet.settle(3)
-    until_equal(lambda: len(list(kubelet.directory.glob("backup-artemis-*/*.backup"))), 3)
+    until(lambda: len(list(kubelet.directory.glob("backup-artemis-*/*.backup"))), equals=3)
     writes.write()
     follow_the_manual(kubelet, "Backups")
     saved = set(writes.acknowledged)
@@ -215,9 +215,9 @@ def test_after_two_volumes_are_lost_the_survivor_serves_and_the_manual_recovers_
         kubelet.wipe(f"data-{name}")
         plane.delete(namespace.name, f"pods/{name}", at_once=False)
     survivor = kubelet.containers["artemis-0"].ip
-    until_equal(lambda: kubelet.http.get(f"http://{survivor}:8081/readyz").status_code, 503)
+    until(lambda: kubelet.http.get(f"http://{survivor}:8081/readyz").status_code, equals=503)
     kubelet.settle(3, unready=lost)
-    until_equal(kubelet.endpoints, [survivor])
+    until(kubelet.endpoints, equals=[survivor])
     assert addresses_in_dns(kubelet, "artemis-0", "proof") == ["192.0.2.1"]
 
     in_maintenance("Recovering from a survivor")
@@ -255,9 +255,9 @@ def test_with_tls_and_tokens_a_pod_is_found_in_dns(plane, new_namespace, namespa
     account = succeeds(plane.run("kubectl", "create", "token", spec["serviceAccountName"], f"--namespace={namespace}"))
     kubeconfig = plane.kubeconfig_for("secure-sync", account.strip())
     kubelet.start("sync", spec, replace={"--in-cluster": f"--kubeconfig={kubeconfig}"})
-    until_equal(lambda: addresses_in_dns(kubelet, "artemis-1", "orders"), ["192.0.2.1"])
+    until(lambda: addresses_in_dns(kubelet, "artemis-1", "orders"), equals=["192.0.2.1"])
     assert "192.0.2.1" in kubelet.exec("artemis-1", "artemis", "instances", "orders"), "needs no flags"
     assert "artemis-2" in kubelet.exec("artemis-1", "artemis", "member", "list")
-    until_equal(lambda: kubelet.probe("sync"), True)
+    until(lambda: kubelet.probe("sync"), equals=True)
     first_line = kubelet.containers["sync"].process.log_path.read_text().splitlines()[0]
     assert json.loads(first_line)["message"] == "syncing cluster prod"

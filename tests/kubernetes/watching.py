@@ -10,12 +10,7 @@ from artemis.api.kubernetes import informer as informers
 from artemis.api.kubernetes import kubeconfig
 from artemis.api.kubernetes.api_server import ApiServer
 from artemis.api.kubernetes.status import Status
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - there is no event for each of these conditions
-            await asyncio.sleep(0.02)
+from jepsen_lite.waiting import until_async
 
 
 @asynccontextmanager
@@ -47,9 +42,9 @@ def assert_a_deletion_is_found_after_a_watch_from(version, namespace):
     async def scenario():
         namespace.service("missed", {})
         async with following(namespace, version) as (informer, versions):
-            await until(lambda: versions)
+            await until_async(lambda: versions)
             namespace.plane.delete(namespace.name, "services/missed")
-            await until(lambda: "missed" not in informer.objects)
+            await until_async(lambda: "missed" not in informer.objects)
             assert len(versions) > 1
 
     asyncio.run(scenario())

@@ -14,7 +14,8 @@ from artemis.api.bridge import bridge
 from artemis.api.bridge.adapter import SourceError
 from artemis.api.bridge.consul import keys
 from artemis.api.mirror.backoff import Backoff
-from tests.support.bridge import bridged, eventually
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import bridged
 from tests.support.consuls import MockConsul, MockNewerConsul
 from tests.support.old_registries import MockEureka, MockJava
 
@@ -118,10 +119,10 @@ class Scenario:
             await self.verify_copies()
         last = await self.heal()
         await self.world.agree(self.live, meanwhile=self.verify_copies)
-        await eventually(lambda: last.status.is_ready)
+        await until_async(lambda: last.status.is_ready)
         for name in INSTANCES:
             await self.stop(name)
-        await eventually(self.passes_check)
+        await until_async(self.passes_check)
 
 
 class EurekaScenario(Scenario):
@@ -173,7 +174,7 @@ class ConsulScenario(Scenario):
         async def has_arrived():
             return key not in await self.world.keys()
 
-        await eventually(has_arrived)
+        await until_async(has_arrived)
 
     async def catch_up(self):
         self.old.hide()

@@ -8,7 +8,8 @@ import pytest
 from artemis.api.bridge import bridge, outbound
 from artemis.api.bridge.adapter import MARKER
 from artemis.api.mirror.backoff import Backoff
-from tests.support.bridge import bridged, eventually
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import bridged
 from tests.support.old_registries import MockEureka, MockJava
 
 SEEDS = range(12)
@@ -118,8 +119,8 @@ async def test_both_sides_converge_and_owners_win(world, seed):
         for application in list(applications):
             await scenario.leave(side, application)
     await world.agree({})
-    await eventually(lambda: not world.old.instances)
-    await eventually(lambda: is_empty(world))
+    await until_async(lambda: not world.old.instances)
+    await until_async(lambda: is_empty(world))
 
 
 async def is_empty(world):

@@ -17,10 +17,10 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.server.header_cache import CACHED_HEAD_BYTES_MAX, ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
+from jepsen_lite.waiting import until_async
 from tests.support.examples import examples
 from tests.support.http import NOW_MS, camel_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import until
 from tests.support.transports import ToldTransport
 
 CONNECTIONS_MAX = 10
@@ -151,7 +151,7 @@ def test_the_second_request_with_a_head_needs_no_parser(lines: tuple[str, ...]) 
         transport, protocol = Server(1_000_000).connect()
         for count in (1, 2):
             protocol.data_received(post(FIND, LOOK_UP, *lines))
-            await until(lambda count=count: transport.written.count(b"HTTP/1.1 200 OK") == count)  # type: ignore[misc]
+            await until_async(lambda count=count: transport.written.count(b"HTTP/1.1 200 OK") == count)  # type: ignore[misc]
             protocol.parser = None  # type: ignore[assignment]
 
     asyncio.run(story())
@@ -164,7 +164,7 @@ def test_heartbeats_that_share_a_command_are_all_answered() -> None:
         clients = [server.connect() for _ in range(2)]
         for _, protocol in clients:
             protocol.data_received(post(HEARTBEAT, WRITE))
-        await until(lambda: all(b'"status":"success"' in transport.written for transport, _ in clients))
+        await until_async(lambda: all(b'"status":"success"' in transport.written for transport, _ in clients))
 
     asyncio.run(story())
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from jepsen_lite.cluster import HOST, free_ports
 from tests.releases import reads, surface
 from tests.releases.installation import WORKING_TREE, Installation
 from tests.releases.writes import Writer
-from tools.local_cluster import HOST, free_ports
 from tools.releases import Release, ReleaseUnavailable, releases
 
 

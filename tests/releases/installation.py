@@ -11,6 +11,7 @@ from pathlib import Path
 
 import httpx
 
+from jepsen_lite.cluster import Address
 from tools.local_cluster import LocalCluster
 from tools.releases import Release
 
@@ -75,18 +76,21 @@ class Installation:
         """Run a single-node cluster on the data in ``directory / "n1"``, and kill it at the end."""
         known = [flag for flag in FLAGS if f"flag artemis-node {flag.partition('=')[0]}" in self.declared]
         known = [flag for flag in known if flag.partition("=")[0] != without]
-        cluster = LocalCluster(directory, ports[:1], ports[1:2])
-        cluster.start("n1", self.bin / "artemis-node", *known, *flags, environment=self.environment)
-        try:
-            cluster.wait_ready(["n1"])
+        cluster = LocalCluster(
+            directory,
+            addresses=[Address(http_port=ports[0], raft_port=ports[1])],
+            command=[str(self.bin / "artemis-node")],
+            arguments=[*known, *flags],
+            environment=self.environment,
+        )
+        with cluster:
             process = cluster.nodes["n1"]
-            token_file = process.data_dir / "admin-token"
+            token_file = cluster.data_dir("n1") / "admin-token"
             token = token_file.read_text().strip() if token_file.exists() else ""
             headers = {"x-artemis-timeout-ms": "30000"} | ({"authorization": f"Bearer {token}"} if token else {})
-            with httpx.Client(base_url=process.url, headers=headers, timeout=TIMEOUT_S, trust_env=False) as http:
-                yield Node(self, process.url, process.data_dir, process.log_path, token, http)
-            assert process.running, process.log_tail()
-        finally:
+            with httpx.Client(base_url=cluster.urls["n1"], headers=headers, timeout=TIMEOUT_S, trust_env=False) as http:
+                yield Node(self, cluster.urls["n1"], cluster.data_dir("n1"), process.log_path, token, http)
+            assert process.state == "running", process.log_tail()
             cluster.kill("n1")
 
 

@@ -7,10 +7,11 @@ from dataclasses import dataclass
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.releases import reads
 from tests.releases.installation import Installation
-from tests.releases.writes import Writer, instance, wait_for
-from tools.local_cluster import free_ports
+from tests.releases.writes import Writer, instance
 
 FILTER = """\
 def hide(service_id, instances):
@@ -124,7 +125,7 @@ def _wait_for_a_probe(node):
     """Have the node probe its own port. A counter shows its labels only after its first event."""
     check = {"type": "tcp", "address": node.url.removeprefix("http://"), "interval_ms": 1_000}
     Writer(node).register(instance("probed", "node", checks=[check]))
-    wait_for(lambda: "artemis_check_probes_total{" in node.http.get("/metrics").text, "a probe is counted")
+    until(lambda: "artemis_check_probes_total{" in node.http.get("/metrics").text, "a probe is counted")
 
 
 def breaks(old, new):

@@ -4,8 +4,8 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import Cluster
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
-from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -37,7 +37,7 @@ def test_nodes_can_be_written_at_any_member_before_during_and_after_the_upgrade(
             return {row["Node"]["Address"] for row in rows}, {each["ip"] for each in service.get("instances") or ()}
 
         for node in cluster.ids:
-            until_equal(lambda node=node: seen(node), (passing, listed))
+            until(lambda node=node: seen(node), equals=(passing, listed))
 
     def upgrade(node):
         cluster.kill(node)

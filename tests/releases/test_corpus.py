@@ -6,9 +6,9 @@ from importlib.util import find_spec
 
 import pytest
 
+from jepsen_lite.cluster import free_ports
 from tests.releases import corpus_runner
 from tests.releases.installation import WORKING_TREE, Installation
-from tools.local_cluster import free_ports
 from tools.releases import ReleaseUnavailable, releases
 
 PROGRAMS = corpus_runner.programs()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tools.local_cluster import free_ports
+from jepsen_lite.cluster import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

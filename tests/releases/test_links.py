@@ -4,8 +4,9 @@ import json
 
 import pytest
 
-from tests.releases.writes import BY, Writer, instance, key, wait_for
-from tools.local_cluster import free_ports
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
+from tests.releases.writes import BY, Writer, instance, key
 from tools.releases import releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -81,7 +82,7 @@ def test_a_link_between_versions(comparisons, release, tmp_path, exporter_is_new
         if exporter_is_new:
             file.write_text(command(eu, "region", "export", "us", "--rotate", f"--url={eu.url}"))
             command(us, "region", "import", file)
-            wait_for(lambda: not is_accepted(eu, first_invitation), "the old secret ends")
+            until(lambda: not is_accepted(eu, first_invitation), "the old secret ends")
         exporter.by_key("unregister", [instance("orders", "second", region_id="eu")])
         expect("orders")
         assert importer.link_states() == {"eu": "current"}

@@ -12,13 +12,13 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-from jepsen_lite.cluster import Cluster
+from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.releases import reads
 from tests.releases.installation import Installation
-from tests.releases.writes import Writer, instance, wait_for
+from tests.releases.writes import Writer, instance
 from tests.support import xds
 from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
-from tools.local_cluster import free_ports
 from tools.releases import ROOT, uv
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -136,7 +136,7 @@ def test_dns_works(node, dns_port):
         except dns.exception.Timeout:
             return False
 
-    wait_for(is_answered, "a DNS response")
+    until(is_answered, "a DNS response")
 
 
 def test_a_cluster_works_with_tls(lowest, tmp_path):

@@ -12,11 +12,12 @@ import tomllib
 import httpx
 import pytest
 
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.releases import reads, surface
 from tests.releases.installation import TIMEOUT_S
-from tests.releases.writes import Writer, instance, wait_for
+from tests.releases.writes import Writer, instance
 from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
-from tools.local_cluster import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -159,7 +160,7 @@ def start_and_stop(installation, log, port, *flags):
     with log.open("w") as output:
         process = subprocess.Popen([installation.bin / "artemis-node", *flags], stdout=output, stderr=output)
     try:
-        wait_for(lambda: process.poll() is not None or is_ready(port), "the node is ready")
+        until(lambda: process.poll() is not None or is_ready(port), "the node is ready")
         assert process.poll() is None, log.read_text()
     finally:
         process.terminate()

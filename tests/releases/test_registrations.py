@@ -8,8 +8,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from jepsen_lite.cluster import free_ports
 from tests.releases import registrations
-from tools.local_cluster import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

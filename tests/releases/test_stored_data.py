@@ -5,10 +5,11 @@ import shutil
 import pytest
 
 from artemis.commands import LOG_FORMAT
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.releases import reads
 from tests.releases.installation import WORKING_TREE
-from tests.releases.writes import Writer, instance, wait_for
-from tools.local_cluster import free_ports
+from tests.releases.writes import Writer, instance
 from tools.releases import releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -132,7 +133,7 @@ def test_the_command_of_the_release_saves_a_backup_of_this_version(release, comp
     ports = free_ports(2)
     with current.node(tmp_path / "source", ports) as node:
         Writer(node).register(instance("stock", "saved"))
-        wait_for(lambda: f"log format {LOG_FORMAT}" in node.http.get("/readyz?verbose").text, "the newest format")
+        until(lambda: f"log format {LOG_FORMAT}" in node.http.get("/readyz?verbose").text, "the newest format")
         script = "artemis snapshot save file.backup && artemis snapshot save - > piped.backup"
         saved = old.run("sh", "-c", script, cwd=tmp_path, **node.cli_environment)
         assert saved.returncode == 0, saved.stderr

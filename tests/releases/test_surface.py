@@ -5,10 +5,10 @@ import shutil
 
 import pytest
 
+from jepsen_lite.cluster import free_ports
 from tests.releases import surface
 from tests.releases.installation import Installation
 from tests.releases.introspect import signature_facts
-from tools.local_cluster import free_ports
 from tools.releases import ROOT, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

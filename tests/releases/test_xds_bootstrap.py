@@ -10,10 +10,10 @@ import grpc
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import xds
 from tests.support.paths import ROOT
-from tests.support.waiting import until_equal
 from tools.releases import ReleaseUnavailable, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -50,7 +50,7 @@ def test_older_members_are_left_out_and_dead_ones_are_kept(current, tmp_path):
         done = artemis("xds-bootstrap", "--language=go")
         assert sorted(servers(done)) == sorted(addresses.values())
         assert "n1 is left out" in done.stderr
-        until_equal(lambda: xds.first_weights(addresses["n2"], "orders"), [{"127.0.0.1:9": 1}])
+        until(lambda: xds.first_weights(addresses["n2"], "orders"), equals=[{"127.0.0.1:9": 1}])
 
         # All members have the same host here, so the assumed address of n2 is that of n3.
         cluster.kill("n2")

@@ -9,9 +9,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.releases.installation import CONTEXT
 from tests.support.sample_writes import issuer
-from tools.local_cluster import free_ports
 
 DAY_MS = 86_400_000
 AUTHOR = {"operatorId": "ann", "token": "ticket-7", "operation": "deploy", "reason": "größer <b>"}
@@ -40,13 +41,6 @@ def key(service, name, region="local"):
 
 def camel(fields):
     return {name.split("_")[0] + name.title().partition("_")[2].replace("_", ""): it for name, it in fields.items()}
-
-
-def wait_for(condition, what):
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: {what}"
-        time.sleep(0.05)
 
 
 def succeeded(response):
@@ -86,7 +80,7 @@ class Writer:
         return {each["instance_id"] for each in (found.get("service") or {}).get("instances") or ()}
 
     def wait_for_listed(self, service, instance_ids):
-        wait_for(lambda: self.listed(service) == instance_ids, f"{service} lists {instance_ids}")
+        until(lambda: self.listed(service) == instance_ids, f"{service} lists {instance_ids}")
 
     def both_rounds(self):
         self.sweep("fleet-1")
@@ -131,7 +125,7 @@ class Writer:
             self.register(*padding, variant="failed condition", expect_success=False)
             return set(self.snapshots()) - before
 
-        wait_for(filled, "a snapshot")
+        until(filled, "a snapshot")
 
     def instances(self, service):
         details = {"metadata": {"weight": "3", "näme": "<é>"}, "machine_name": "m1", "protocol": "http"}
@@ -149,7 +143,7 @@ class Writer:
         ):
             self.send("POST", f"/api/registry/{operation}", body)
         self.register(instance(service, "expired", lease_ttl_ms=1000))
-        wait_for(lambda: "expired" not in self.listed(service), "the lease expires")
+        until(lambda: "expired" not in self.listed(service), "the lease expires")
         self.send("POST", "/api/lost-services/dismiss", {"service_ids": [service]})
 
     def java(self, service):
@@ -289,7 +283,7 @@ class Writer:
             self.accept(invitation)
             self.wait_for_listed(f"{remote}@{region}", {f"up@{region}"})
             self.send("POST", "/api/regions/remove", {"name": region})
-            wait_for(lambda: region not in self.link_states(), "the import is removed")
+            until(lambda: region not in self.link_states(), "the import is removed")
             self.accept(invitation | {"pinned": True, "instances_max": 50})
             self.wait_for_listed(f"{service}-remote@{region}", {f"out@{region}", f"gone@{region}"})
             exporter.register(copied[0])
@@ -318,7 +312,7 @@ class Writer:
             assert response.status_code in (200, 503), response.text  # on a busy machine, the exporter can be too slow
             return response.is_success
 
-        wait_for(is_imported, "the invitation is accepted")
+        until(is_imported, "the invitation is accepted")
 
     def link_states(self):
         found = self.node.http.get("/api/regions")
@@ -326,7 +320,7 @@ class Writer:
 
     def wait_for_stale_links(self):
         """Until then, lookups would depend on how long the node has run."""
-        wait_for(lambda: set(self.link_states().values()) <= {"stale"}, "the links are stale")
+        until(lambda: set(self.link_states().values()) <= {"stale"}, "the links are stale")
 
     def overrides(self, service, number):
         ip = f"127.0.1.{number}"
@@ -503,4 +497,4 @@ class Writer:
                 r"^artemis_protection_held_leases [1-9]", self.node.http.get("/metrics").text, re.MULTILINE
             )
 
-        wait_for(is_protecting, "protection holds the leases")
+        until(is_protecting, "protection holds the leases")

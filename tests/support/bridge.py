@@ -23,6 +23,7 @@ from artemis.client.coordination import contender
 from artemis.client.testing import registry
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.coordination.model import CoordinationQuota
+from jepsen_lite.waiting import until_async
 
 TIMEOUT_S = 60
 
@@ -45,17 +46,6 @@ def in_memory(test):
     signature = inspect.signature(test)
     run.__signature__ = signature.replace(parameters=list(signature.parameters.values())[2:])
     return run
-
-
-async def eventually(condition, timeout_s=TIMEOUT_S):
-    """Wait until ``condition``, a function or a coroutine function, returns something true."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        result = condition()
-        if await result if inspect.isawaitable(result) else result:
-            return
-        assert time.monotonic() < deadline, f"line {condition.__code__.co_firstlineno}: still false"
-        await asyncio.sleep(0.005)
 
 
 def set_session_quota(memory, count):
@@ -137,10 +127,10 @@ class World:
         for _ in range(2):
             value = os.urandom(8).hex().encode()
             self.old.put_key(marker, value)
-            await eventually(lambda: has_marker(value))  # noqa: B023
+            await until_async(lambda: has_marker(value))  # noqa: B023
         self.old.delete_key(marker)
         self.old.put_key("other/marker", value)  # or the deletion of the last key might look like a restore
-        await eventually(lambda: has_marker(None))
+        await until_async(lambda: has_marker(None))
 
     def consul_api(self):
         """A transport to the Consul API of Artemis."""
@@ -172,7 +162,7 @@ class World:
             )
 
         for _ in range(count):
-            await eventually(lambda before=listings(): listings() > before)  # noqa: B008
+            await until_async(lambda before=listings(): listings() > before)  # noqa: B008
             await self.rows()
 
 

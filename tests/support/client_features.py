@@ -22,7 +22,7 @@ from artemis.client import (
     WatchInterrupted,
     WatchState,
 )
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 TTL_MS = 6_000
 LOOP_THREAD = "application-loop"

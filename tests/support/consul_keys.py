@@ -5,7 +5,8 @@ from base64 import b64decode, b64encode
 
 import httpx
 
-from tests.support.coordination import succeeded, until
+from jepsen_lite.waiting import until_async
+from tests.support.coordination import succeeded
 
 
 class Consul:
@@ -63,7 +64,7 @@ class Consul:
 
         async def run():
             query = asyncio.ensure_future(self.sending("GET", target))
-            await until(waiting.total)
+            await until_async(waiting.total)
             for write in writes:
                 succeeded(await self.sending(*write))
             for _ in range(200):  # nothing but the event loop lies between a write and the response

@@ -19,9 +19,9 @@ from urllib.parse import unquote
 
 import httpx
 
+from jepsen_lite.waiting import until
 from tests.support import old_servers
 from tests.support.old_registries import MockRegistry
-from tests.support.waiting import until
 
 GRANTS = {"service": "write", "node": "read", "key": "read", "session": "read"}
 

@@ -66,10 +66,3 @@ class Caller:
 def succeeded(response):
     assert response.status_code == 200, response.text
     return response.json()
-
-
-async def until(condition):
-    """Let other tasks run until ``condition()`` holds."""
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 (the condition has no event)
-            await asyncio.sleep(0.001)

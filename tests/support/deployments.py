@@ -10,9 +10,9 @@ import httpx
 
 from artemis.client import Instance, ServiceTransport, WatchChanges
 from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.support.applications import python_module
 from tests.support.callers import Server
-from tests.support.waiting import until
 
 DRAIN_S = 2.0
 

@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -160,13 +160,6 @@ class Sdk:
 
 def _ids(service: dict[str, Any]) -> frozenset[str]:
     return frozenset(one["instanceId"] for one in service["instances"] or ())
-
-
-async def until(condition: Callable[[], bool], what: str, deadline_s: float) -> None:
-    end = asyncio.get_running_loop().time() + deadline_s
-    while not condition():
-        assert asyncio.get_running_loop().time() < end, f"not within {deadline_s:g} s: {what}"
-        await asyncio.sleep(0.02)
 
 
 HURRIED = {

@@ -4,7 +4,6 @@ import contextlib
 import os
 import shutil
 import subprocess
-import time
 from pathlib import Path
 
 import httpx
@@ -62,13 +61,10 @@ def java_server(port, directory):
     settings = [f"-D{name}={value}" for name, value in (SETTINGS | {"server.port": port, "app.port": port}).items()]
     java = ["java", "-Xmx256m", *QUICK, f"-Djava.io.tmpdir={directory}", *settings, "-cp", _build(directory)]
     process, reaper = NodeProcess("java-server", [*java, "launcher.JavaServer"], directory / "server.log", {}), Reaper()
-    url, deadline = f"http://127.0.0.1:{port}", time.monotonic() + START_S
+    url = f"http://127.0.0.1:{port}"
     process.start(reaper)
     try:
-        while not _is_up(url):
-            assert process.state != "dead", process.log_tail(40)
-            assert time.monotonic() < deadline, process.log_tail(40)
-            time.sleep(0.25)
+        process.wait_until(lambda: _is_up(url), "is up", START_S)
         yield url
     finally:
         process.strike()

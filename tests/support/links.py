@@ -17,6 +17,7 @@ from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.settings import TransportSettings
 from artemis.consensus.transport.tcp import TcpTransport, fresh_nonce
 from artemis.consensus.transport.tls import LinkTls
+from jepsen_lite.waiting import until_async
 
 DEADLINE_S = 20.0
 SECRET = b"a shared secret for tests"
@@ -29,12 +30,6 @@ def uvloop_runner() -> asyncio.Runner:
 
 
 RUNNERS: list[Callable[[], asyncio.Runner]] = [asyncio.Runner, uvloop_runner]
-
-
-async def eventually(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110  conditions of any object, most of which tell nobody
-            await asyncio.sleep(0.001)
 
 
 def run_clean(new_runner: Callable[[], asyncio.Runner], scenario: Callable[[], Coroutine[None, None, None]]) -> None:
@@ -167,7 +162,7 @@ class Nodes:
 
     async def all_up(self) -> None:
         pairs = [(a, b) for a in self.links for b in self.links if a != b]
-        await eventually(lambda: all(self.links[a].connected(b) for a, b in pairs))
+        await until_async(lambda: all(self.links[a].connected(b) for a, b in pairs))
 
 
 class RawDialer:

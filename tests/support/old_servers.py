@@ -5,18 +5,17 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import httpx
 
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
+from jepsen_lite.waiting import until
 from tests.differential.consul import servers
 from tests.support import spring
-from tests.support.waiting import until
-from tools.local_cluster import HOST, free_ports
 
 START_S = 300.0
 ADMIN_TOKEN = "admin-of-this-test"
@@ -50,14 +49,7 @@ class OldRegistry:
         self.process.start(self._reaper)
 
     def wait_until_serving(self) -> None:
-        deadline = time.monotonic() + START_S
-        while True:
-            with contextlib.suppress(httpx.TransportError):
-                if self.http.get(self._ready_path).is_success:
-                    return
-            assert self.process.state != "dead", f"{self.kind} exited:\n{self.process.log_tail(40)}"
-            assert time.monotonic() < deadline, f"{self.kind} did not start:\n{self.process.log_tail(40)}"
-            time.sleep(0.1)
+        self.process.wait_until(lambda: self.http.get(self._ready_path).is_success, "serves", START_S)
 
     def kill(self) -> None:
         self.process.strike()

@@ -8,7 +8,7 @@ import shutil
 
 from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 
 class Operator:

@@ -10,6 +10,7 @@ from typing import Any
 import httpx
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, RetryPolicy, ServiceView
+from jepsen_lite.waiting import until, until_async
 from tests.support.fake_cluster import NODES, FakeCluster
 
 DEADLINE_S = 10.0
@@ -75,10 +76,7 @@ class Blocking:
         return self.client.follow(*arguments, **options)
 
     def until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert time.monotonic() < deadline, "the condition never held"
-            time.sleep(0.002)
+        until(condition, seconds=DEADLINE_S)
 
     def close(self) -> None:
         self.client.close()
@@ -96,12 +94,7 @@ class Awaiting:
         return self._runner.run(self.client.follow(*arguments, **options))
 
     def until(self, condition: Callable[[], bool]) -> None:
-        async def wait() -> None:
-            async with asyncio.timeout(DEADLINE_S):
-                while not condition():  # noqa: ASYNC110 - as an application would see it
-                    await asyncio.sleep(0.002)
-
-        self._runner.run(wait())
+        self._runner.run(until_async(condition, seconds=DEADLINE_S))
 
     def close(self) -> None:
         self._runner.run(self.client.close())

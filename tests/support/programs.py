@@ -6,16 +6,13 @@ What a page leaves to its reader is added here: where a program listens, and tha
 from __future__ import annotations
 
 import contextlib
-import http.client
 import re
 import shutil
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster
@@ -49,18 +46,6 @@ def running(directory: Path, name: str, *arguments: str) -> Iterator[NodeProcess
         process.strike()
         process.reap()
         reaper.close()
-
-
-def eventually(attempt: Callable[[], T], what: str) -> T:
-    """The first result of ``attempt`` that fails neither by an assertion nor by the connection."""
-    deadline = time.monotonic() + SETTLE_S
-    while True:
-        try:
-            return attempt()
-        except (AssertionError, OSError, http.client.HTTPException, httpx.TransportError) as exc:
-            if time.monotonic() > deadline:
-                raise AssertionError(f"not within {SETTLE_S:g} s: {what}: {exc}") from exc
-        time.sleep(0.1)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from jepsen_lite.waiting import until_async
 from tests.support.http import NOW_MS
 
 P = ParamSpec("P")
@@ -100,17 +101,12 @@ async def serving(
     server = _Server(uvicorn_config(app, connections_max=1_000, keep_alive_s=5, shutdown_timeout_s=1))
     running = asyncio.ensure_future(server.serve([listener]))
     try:
-        await until(lambda: server.started)
+        await until_async(lambda: server.started)
         yield Site(listener.getsockname()[1], metrics, app, server)
     finally:
         server.should_exit = True
         await running
         listener.close()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110  conditions of any object, most of which tell nobody
-        await asyncio.sleep(0.005)
 
 
 def play(story: Callable[[], Awaitable[None]]) -> None:

@@ -12,7 +12,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -108,14 +107,7 @@ class Program(NodeProcess):
         self.url = f"http://{HOST}:{port}"
 
     def wait_until_serving(self, path: str = "/") -> None:
-        deadline = time.monotonic() + START_S
-        while True:
-            with contextlib.suppress(httpx.TransportError):
-                if httpx.get(self.url + path, timeout=30, trust_env=False, verify=False).is_success:
-                    return
-            assert self.state != "dead", f"{self.node_id} exited:\n{self.log_tail(40)}"
-            assert time.monotonic() < deadline, f"{self.node_id} did not start:\n{self.log_tail(40)}"
-            time.sleep(0.25)
+        self.wait_until(lambda: httpx.get(self.url + path, timeout=30, verify=False).is_success, "serves", START_S)
 
     def instances(self, service: str) -> list[str]:
         """The sorted URLs of ``service``, as the application's discovery client knows them."""

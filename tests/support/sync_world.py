@@ -1,9 +1,7 @@
 """Replicas of the Kubernetes sync in the test's event loop, between an API server and a registry in memory."""
 
 import asyncio
-import time
 from contextlib import asynccontextmanager
-from inspect import isawaitable
 from typing import NamedTuple
 
 from artemis.api.kubernetes import catalog, exporter, informer, sync
@@ -13,6 +11,7 @@ from artemis.api.kubernetes.status import Status
 from artemis.api.mirror import leadership, wakeup
 from artemis.client import Instance, RetryPolicy
 from artemis.client.testing import registry
+from jepsen_lite.waiting import until_async
 from tests.support.fake_kubernetes import Connection, FakeKubernetes
 
 NAMESPACE = "shop"
@@ -32,17 +31,6 @@ def hurry(monkeypatch):
     monkeypatch.setattr(exporter, "HIDDEN_RELOAD_S", 0.5)
     monkeypatch.setattr(sync, "TICK_S", 0.05)
     monkeypatch.setattr(leadership, "RELEASE_S", 60)  # in memory, a lock that is not released never expires
-
-
-async def until(observe, expected=True, timeout_s=60):
-    deadline = time.monotonic() + timeout_s
-    while True:
-        found = observe()
-        found = await found if isawaitable(found) else found
-        if found == expected or time.monotonic() > deadline:
-            assert found == expected
-            return
-        await asyncio.sleep(0.02)
 
 
 class Replica(NamedTuple):
@@ -81,7 +69,7 @@ class World:
 
     async def start_ready(self, *exports, **options):
         replica = self.start(*exports, **options)
-        await until(lambda: replica.status.is_ready)
+        await until_async(lambda: replica.status.is_ready)
         return replica
 
     async def register(self, service_id, ip, port=8080, **fields):

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 ARTEMIS = Path(sys.executable).with_name("artemis")
 

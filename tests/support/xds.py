@@ -118,13 +118,6 @@ def first_weights(address, name):
         return weights_of(resources_of(DiscoveryResponse.FromString(next(responses)))[name])
 
 
-async def eventually(condition):
-    """Return when ``condition()`` is true."""
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
 @contextlib.asynccontextmanager
 async def xds_server(app, host="127.0.0.1"):
     """Both sides in this process. Yields the ``XdsProcess`` and its port at once, while the port may be closed."""

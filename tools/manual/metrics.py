@@ -9,7 +9,8 @@ from pathlib import Path
 
 import httpx
 
-from tools.local_cluster import LocalCluster, free_ports
+from jepsen_lite.cluster import free_ports
+from tools.local_cluster import LocalCluster
 from tools.manual.markup import definition, escaped, indexed
 
 FAMILY = re.compile(r"^# HELP (\w+) (.*)\n# TYPE \w+ (\w+)", re.MULTILINE)
@@ -17,20 +18,16 @@ FAMILY = re.compile(r"^# HELP (\w+) (.*)\n# TYPE \w+ (\w+)", re.MULTILINE)
 
 def scrape() -> str:
     """Start a node on loopback with its optional listeners, and return its ``/metrics``."""
-    http, raft, dns, xds = free_ports(4)
+    dns, xds = free_ports(2)
     with tempfile.TemporaryDirectory() as directory:
-        cluster = LocalCluster(Path(directory), [http], [raft])
-        try:
-            cluster.start_all(
-                f"--dns-listen=127.0.0.1:{dns}",
-                f"--xds-listen=127.0.0.1:{xds}",
-                "--check-networks=127.0.0.1",
-                f"--backup-dir={directory}/backups",
-            )
-            cluster.wait_ready(["n1"])
-            return httpx.get(f"http://127.0.0.1:{http}/metrics", timeout=30, trust_env=False).raise_for_status().text
-        finally:
-            cluster.stop()
+        flags = [
+            f"--dns-listen=127.0.0.1:{dns}",
+            f"--xds-listen=127.0.0.1:{xds}",
+            "--check-networks=127.0.0.1",
+            f"--backup-dir={directory}/backups",
+        ]
+        with LocalCluster(Path(directory), size=1, arguments=flags) as cluster:
+            return httpx.get(f"{cluster.urls['n1']}/metrics", timeout=30, trust_env=False).raise_for_status().text
 
 
 def render() -> Iterator[str]:

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from jepsen_lite.cluster import free_ports
 from tests.releases import command_runner, reads
 from tests.releases.installation import Installation
 from tests.support.command_line import ARTEMIS, SERVER_COMMANDS
-from tools.local_cluster import free_ports
 
 pytestmark = pytest.mark.cluster
 

@@ -21,10 +21,10 @@ from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.reaper import Reaper
+from jepsen_lite.waiting import eventually, until
 from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.grpc_callers import LANGUAGES
-from tests.support.waiting import until_equal
 
 HOSTS = {"n1": "127.0.0.11", "n2": "127.0.0.12", "n3": "127.0.0.13"}
 """Where the members serve xDS. They share a port, as they must behind one DNS name."""
@@ -185,7 +185,7 @@ class Scenario:
         path = self.directory / "envoy.yml"
         path.write_text(edit(config))
         self.run("proxy", ["envoy", "-c", str(path), "--concurrency", "1", "--disable-hot-restart", "-l", "warn"])
-        programs.eventually(lambda: self.envoy_admin("ready"), "Envoy is ready")
+        eventually(lambda: self.envoy_admin("ready"), "Envoy is ready")
         self.callers["envoy"] = self.run("envoy", [*self._commands["python"], f"{HOST}:{port}", "envoy"])
 
     def start_all_callers(self, cluster, envoy_extra=""):
@@ -218,7 +218,7 @@ class Scenario:
                     del starts[caller]
             return {caller: samples[caller] for caller in starts}
 
-        until_equal(lagging, {})
+        until(lagging, equals={})
 
     def failures(self):
         lines = {name: process.log_path.read_text().splitlines() for name, process in self.callers.items()}

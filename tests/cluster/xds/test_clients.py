@@ -21,12 +21,12 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION
+from jepsen_lite.waiting import eventually, until
 from tests.cluster.calls import checked
 from tests.cluster.xds.scenario import SeverableXdsCluster, metric, start_cluster
 from tests.support import programs
 from tests.support.grpc_callers import LANGUAGES
 from tests.support.identity import Provider
-from tests.support.waiting import until, until_equal
 from tests.support.xds import certificate_pem, key_pem
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -56,12 +56,12 @@ def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypat
     bootstrap = scenario.start_all_callers(cluster, ENVOY_RUNTIME)
 
     # The service appears after its callers, whose calls fail at once until then.
-    until_equal(lambda: {name for name, _ in scenario.failures()}, {*LANGUAGES, "envoy"})
+    until(lambda: {name for name, _ in scenario.failures()}, equals={*LANGUAGES, "envoy"})
     scenario.deploy("a1")
     scenario.deploy("a2")
     scenario.expect(a1=1, a2=1)
     failures = scenario.failures()
-    until_equal(lambda: "v3.Runtime', which is not served" in scenario.artemis("status"), True)
+    until(lambda: "v3.Runtime', which is not served" in scenario.artemis("status"), equals=True)
 
     # A rolling deploy.
     for old, new, kept in (("a1", "b1", "a2"), ("a2", "b2", "b1")):
@@ -145,14 +145,14 @@ def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypat
         report = json.loads(cluster.text("n3", "/api/status/report", 10))
         return report.get("state_age_ms", 0)
 
-    until_equal(lambda: state_age_ms() > 10_000, True)
+    until(lambda: state_age_ms() > 10_000, equals=True)
     refused = metric(cluster, "n3", 'artemis_xds_refused_total{code="UNAVAILABLE"}')
     # New callers skip the dead members in their file, and the last one serves them what it has.
     late = scenario.start_grpc_callers(all_members, suffix="-late")
     scenario.expect(a=1, b=1)
     assert scenario.failures() == []
     scenario.stop_callers(late)
-    until_equal(lambda: state_age_ms() > 45_000, True, seconds=90)
+    until(lambda: state_age_ms() > 45_000, equals=True, seconds=90)
     assert metric(cluster, "n3", 'artemis_xds_refused_total{code="UNAVAILABLE"}') == refused, (
         "clients were sent away in vain"
     )
@@ -182,11 +182,11 @@ def test_callers_leave_a_member_that_is_cut_off(scenario, monkeypatch, can_ask_o
         for node in ("n2", "n3"):
             cluster.restart(node, f"--advertise=http://{HOST}:{silent.getsockname()[1]}/{node}")
     cluster.heal()
-    until_equal(lambda: metric(cluster, "n1", "artemis_xds_streams"), len(scenario.callers))
+    until(lambda: metric(cluster, "n1", "artemis_xds_streams"), equals=len(scenario.callers))
 
     cluster.links.isolate("n1")
     scenario.artemis(f"pull-out orders a --reason test --by ann --timeout 30s --server {cluster.addresses['n2'].url}")
-    until_equal(lambda: metric(cluster, "n1", "artemis_xds_streams"), 0, seconds=150)
+    until(lambda: metric(cluster, "n1", "artemis_xds_streams"), equals=0, seconds=150)
     scenario.expect(b=1)
     assert scenario.failures() == []
 
@@ -201,7 +201,7 @@ def test_callers_outlive_the_xds_process(scenario, monkeypatch):
     scenario.deploy("b")
     scenario.expect(a=1, b=1)
     assert metric(cluster, "n1", 'artemis_child_process_failures_total{process="xds"}') == 1
-    until_equal(lambda: "the xds process was restarted, because it has exited" in scenario.artemis("status"), True)
+    until(lambda: "the xds process was restarted, because it has exited" in scenario.artemis("status"), equals=True)
     assert scenario.failures() == []
 
 
@@ -228,7 +228,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     monkeypatch.setenv("ARTEMIS_SERVERS", f"https://{HOST}:{http_port}")
     monkeypatch.setenv("ARTEMIS_CACERT", str(folder / "ca.pem"))
     monkeypatch.setenv("ARTEMIS_TOKEN_FILE", str(folder / "data" / "admin-token"))
-    programs.eventually(lambda: scenario.artemis("token create billing --right read --certificate"), "the node serves")
+    eventually(lambda: scenario.artemis("token create billing --right read --certificate"), "the node serves")
     token = json.loads(scenario.artemis("token create proxy --right read --json"))["token"]
     scenario.deploy("a")
     until(lambda: served_certificate(xds_port, folder / "edge"), "the xDS port is open")
@@ -247,7 +247,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     def expect_refusal(name, reason):
         """Of a new caller in each language that has client certificates."""
         refused = scenario.start_grpc_callers(bootstrap(name), suffix=f"-{name}", languages=["python", "go"])
-        until_equal(lambda: {caller for caller, line in scenario.failures() if re.search(reason, line)}, set(refused))
+        until(lambda: {caller for caller, line in scenario.failures() if re.search(reason, line)}, equals=set(refused))
         scenario.stop_callers(refused)
 
     scenario.start_grpc_callers(bootstrap("billing"), languages=["python", "go"])
@@ -266,7 +266,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
             anonymous = scenario.artemis(f"{command} --id {language}")
             refused = scenario.start_grpc_callers(anonymous, suffix="-anonymous", languages=[language])
             finding = f"the xDS client '{language}' at {HOST} was refused with UNAUTHENTICATED"
-            until_equal(lambda finding=finding: finding in scenario.artemis("status"), True)
+            until(lambda finding=finding: finding in scenario.artemis("status"), equals=True)
             scenario.stop_callers(refused)
         with_token = scenario.artemis(f"{command} --caller-token-file {folder / 'token'}")
         scenario.start_grpc_callers(with_token, suffix="-token", languages=[language])
@@ -305,7 +305,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     scenario.artemis(f"tls issue {folder} n1 {HOST}")
     scenario.artemis("config reload")
     renewed = ssl.PEM_cert_to_DER_cert((folder / "n1" / "cert.pem").read_text())
-    until_equal(lambda: served_certificate(xds_port, folder / "edge"), renewed)
+    until(lambda: served_certificate(xds_port, folder / "edge"), equals=renewed)
     scenario.deploy("b")
     scenario.expect(a=1, b=1)
 

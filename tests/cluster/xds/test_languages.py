@@ -9,10 +9,10 @@ from collections import Counter
 import grpc
 import pytest
 
+from jepsen_lite.waiting import until
 from tests.cluster.xds.scenario import HOSTS, REFERENCE, metric, start_cluster
 from tests.support import programs
 from tests.support.grpc_callers import LANGUAGES
-from tests.support.waiting import until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -117,7 +117,7 @@ def test_the_default_file_moves_to_another_member_or_says_what_to_use(scenario, 
     scenario.expect(b=1)
     cluster.heal()
     listeners = f"listeners orders --server {cluster.addresses[first].url}"
-    until_equal(lambda: "gRPC Go" in scenario.artemis(listeners), True, seconds=150)
+    until(lambda: "gRPC Go" in scenario.artemis(listeners), equals=True, seconds=150)
     scenario.deploy("c")
     scenario.expect(b=1, c=1)
     scenario.artemis("unregister orders b")
@@ -140,6 +140,6 @@ def test_new_channels_work_without_a_quorum(scenario, monkeypatch, fault):
         for language in ("python", "go"):  # they start quickly enough to meet those moments
             assert scenario.failed_calls(language, "xds:///orders", ["{}", "Count=1"], bootstrap) == {}
     assert bool(metric(cluster, "n3", 'artemis_xds_refused_total{code="UNAVAILABLE"}')) == (fault == "pause")
-    until_equal(lambda: metric(cluster, "n3", "artemis_xds_streams"), len(LANGUAGES))
+    until(lambda: metric(cluster, "n3", "artemis_xds_streams"), equals=len(LANGUAGES))
     assert scenario.failures() == []
     cluster.heal()

@@ -15,9 +15,9 @@ from random import Random
 import hpack
 from hyperframe.frame import DataFrame, HeadersFrame, PingFrame, RstStreamFrame, SettingsFrame, WindowUpdateFrame
 
+from jepsen_lite.cluster import HOST
 from tests.support.check_servers import NOT_SERVING, SERVING, goaway
 from tests.support.check_tls import authorities
-from tools.local_cluster import HOST
 
 
 @dataclass

@@ -18,8 +18,10 @@ from urllib.parse import quote, urlencode
 
 import pytest
 
-from tests.support.programs import eventually, running
-from tools.local_cluster import HOST, LocalCluster, free_ports
+from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.waiting import eventually
+from tests.support.programs import running
+from tools.local_cluster import LocalCluster
 
 NODE = "n1"
 """The name of both servers."""
@@ -141,16 +143,11 @@ def consul(directory: Path) -> Iterator[Server]:
 @contextlib.contextmanager
 def artemis(directory: Path, *flags: str) -> Iterator[Server]:
     """A single node that may probe only 127.0.0.1."""
-    http_port, raft_port = free_ports(2)
-    cluster = LocalCluster(directory, [http_port], [raft_port])
     patient = ("--request-timeout-ms", "20000", "--keep-alive-s", "600")
-    cluster.start_all("--consul", "--no-rate-limiting", "--check-networks", HOST, *patient, *flags)
-    try:
-        cluster.wait_ready([NODE])
-        with contextlib.closing(_when_ready(http_port, "Artemis")) as server:
+    arguments = ("--consul", "--no-rate-limiting", "--check-networks", HOST, *patient, *flags)
+    with LocalCluster(directory, size=1, arguments=arguments) as cluster:
+        with contextlib.closing(_when_ready(cluster.addresses[NODE].http_port, "Artemis")) as server:
             yield server
-    finally:
-        cluster.stop()
 
 
 class _StatusFromPath(BaseHTTPRequestHandler):

@@ -5,12 +5,12 @@ import time
 
 import pytest
 
+from jepsen_lite.waiting import eventually
 from tests.differential.consul import servers
 from tests.differential.consul.comparison import allowed, assert_same
 from tests.differential.consul.key_machine import KeyMachine
 from tests.differential.consul.machine import ConsulMachine
 from tests.differential.harness import run
-from tests.support.programs import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

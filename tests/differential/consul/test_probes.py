@@ -13,13 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.waiting import eventually
 from tests.differential.consul import servers
 from tests.differential.consul.generated_targets import Case, generated_cases
 from tests.differential.harness import allowed
 from tests.support.check_servers import grpc_health_server
 from tests.support.check_tls import authorities, python_server
-from tests.support.programs import eventually, nginx_command, running
-from tools.local_cluster import HOST, free_ports
+from tests.support.programs import nginx_command, running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

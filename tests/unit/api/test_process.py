@@ -22,8 +22,8 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.support.paths import ROOT
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 

@@ -10,9 +10,10 @@ import pytest
 from artemis.part import StateLimits
 from benchmarks.watch_sockets import Listener, Watcher, join, join_all
 from benchmarks.wrk import BenchmarkError
+from jepsen_lite.waiting import until_async
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
-from tests.support.sockets import played, serving, until
+from tests.support.sockets import played, serving
 
 pytestmark = pytest.mark.tools
 
@@ -31,10 +32,10 @@ async def test_it_counts_changes_in_frames_of_every_length(pad_bytes: int) -> No
             pads = [{"pad": "x" * (pad_bytes // 2)}] * 2
             both = [instance(service_id, str(number), metadata=pad) for number, pad in enumerate(pads)]
             await node.propose(register(*both), timeout_ms=1_000)
-        await until(lambda: heard == [2, 4])
+        await until_async(lambda: heard == [2, 4])
         assert (watcher.changes, watcher.closed) == (4, False)
         watcher.abort()
-        await until(lambda: site.metric("artemis_sockets", kind="watch") == 0)
+        await until_async(lambda: site.metric("artemis_sockets", kind="watch") == 0)
 
 
 @played
@@ -46,7 +47,7 @@ async def test_a_stalled_one_hears_nothing_and_a_refused_one_says_why() -> None:
         quick = Watcher("a", lambda _, changes: heard.append(-changes))
         await join_all(site.port, [stalled, quick])
         await node.propose(register(instance("a")), timeout_ms=1_000)
-        await until(lambda: quick.changes == 1)
+        await until_async(lambda: quick.changes == 1)
         assert (heard, stalled.changes) == ([-1], 0)
         with pytest.raises(BenchmarkError, match="services: must be service ids"):
             await join(site.port, Watcher("a,,b", lambda _, changes: None))

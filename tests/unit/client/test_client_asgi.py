@@ -27,9 +27,10 @@ from artemis.client.adapters.serving import ServerOptions, remove_if_last
 from artemis.client.asgi import lifespan
 from artemis.client.testing import registry
 from artemis.worker_ids import worker_instance
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.support.fake_cluster import FakeCluster
 from tests.support.socket_cluster import serving
-from tests.support.waiting import until
 
 DEADLINE_S = 30.0
 
@@ -61,8 +62,7 @@ def service(
 ) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
     """uvicorn with the application above, and its port."""
     (directory / "application.py").write_text(APPLICATION, "utf-8")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     command = [sys.executable, "-m", "uvicorn", "application:app", "--port", str(port), *options]
     settings = {"REGISTRY": registry, "OWN_URL": f"http://127.0.0.1:{port}", "DRAIN_S": str(drain_s)}
     process = subprocess.Popen(command, cwd=directory, env={**os.environ, **settings})

@@ -9,7 +9,7 @@ from artemis.client import Instance, ServiceTransport
 from artemis.client.discovery.disk_cache import DiskCache
 from artemis.client.discovery.service_cache import CachedService
 from artemis.client.testing import registry
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 
 def member(name, group, zone="a"):

@@ -21,6 +21,7 @@ from artemis.client import (
     InvalidInput,
     NoInstance,
 )
+from jepsen_lite.waiting import until
 from tests.support.polling import DEADLINE_S, FEED, POLICY, Awaiting, Blocking, PollingCluster, ids
 from tests.support.socket_cluster import serving
 
@@ -297,10 +298,7 @@ def test_no_thread_waits_for_a_poll_after_close(cluster: PollingCluster, address
     client.follow("orders")
     watching = threading.Thread(target=lambda: list(client.watch("stock", wait_s=LONG_S)))
     watching.start()
-    deadline = time.monotonic() + DEADLINE_S
-    while sorted(cluster.polls) != ["orders", "stock"]:
-        assert time.monotonic() < deadline, "the polls never began"
-        time.sleep(0.002)
+    until(lambda: sorted(cluster.polls), equals=["orders", "stock"])
     client.close()
     assert FEED not in [thread.name for thread in set(threading.enumerate()) - others]
     watching.join(DEADLINE_S)

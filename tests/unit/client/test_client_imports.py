@@ -11,8 +11,9 @@ from artemis.client.connection.responses import decode_imports
 from artemis.client.discovery.disk_cache import DiskCache
 from artemis.client.discovery.service_cache import CachedService
 from artemis.regions.imports import STALE_AFTER_MS
+from jepsen_lite.waiting import until_async
 from tests.support.linked_node import EXPORTER_REVISION, at, in_failover, put, three_regions
-from tests.support.sockets import played, until
+from tests.support.sockets import played
 
 URL = "http://node.test"
 CURRENT = ImportStatus("current", 500, EXPORTER_REVISION)
@@ -70,9 +71,11 @@ async def test_follow_and_the_transport_move_with_the_failover_and_the_disk_cach
         assert (await http.get("http://orders%40ap/")).text == "10.3.0.1"
         linked.remove(at("lab", "orders"))
         linked.add(at("ap", "orders", 2))
-        await until(lambda: (ids(orders.instances), len(remote.instances)) == (["db-1@eu"], 2))
+        await until_async(lambda: (ids(orders.instances), len(remote.instances)) == (["db-1@eu"], 2))
         assert (await http.get("http://orders/")).text == "10.2.0.1"
-        await until(lambda: is_on_disk(tmp_path, "orders", "db-1@eu") and is_on_disk(tmp_path, "orders@ap", "db-2@ap"))
+        await until_async(
+            lambda: is_on_disk(tmp_path, "orders", "db-1@eu") and is_on_disk(tmp_path, "orders@ap", "db-2@ap")
+        )
 
     def restart_during_an_outage():
         outage = httpx.MockTransport(lambda _: httpx.Response(503))
@@ -110,7 +113,7 @@ async def test_failover_instances_are_known_by_their_origin_and_not_by_their_ids
     async with client_of(linked, cache_dir=tmp_path) as watching, client_of(linked) as reading:
         watched = await watching.follow("orders")
         linked.policy("orders", "eu", min_up=3)
-        await until(lambda: is_on_disk(tmp_path, "orders", "db-2@eu"))
+        await until_async(lambda: is_on_disk(tmp_path, "orders", "db-2@eu"))
         assert picked(watched) == picked(await reading.follow("orders")) == ["123@lab"]
     restored = CachedService("orders")
     DiskCache(tmp_path).load(restored, 0)

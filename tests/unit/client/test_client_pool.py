@@ -8,7 +8,8 @@ import pytest
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, RetryPolicy
 from artemis.errors import Unavailable
-from tests.support.sockets import played, until
+from jepsen_lite.waiting import until_async
+from tests.support.sockets import played
 
 SUCCESS = b'{"response_status":{"status":"success","error_code":"success"}}'
 SERVED = b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(SUCCESS), SUCCESS)
@@ -41,9 +42,9 @@ async def test_a_refused_second_connection_does_not_displace_the_open_one(client
         client._parts.factory.nodes._discover_at = float("inf")
         try:
             served = call(client.request, "/api/status/report")
-            await until(lambda: len(handlers) == 1)
+            await until_async(lambda: len(handlers) == 1)
             refused = call(client.request, "/api/status/report")
-            await until(lambda: len(handlers) == 2)
+            await until_async(lambda: len(handlers) == 2)
             may_respond[0].set()
             await served
             may_respond[1].set()

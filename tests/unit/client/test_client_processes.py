@@ -15,10 +15,10 @@ import pytest
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, Put, RetryPolicy, ServiceView
 from artemis.client.runtime.base import Environment
 from artemis.client.testing import registry
+from jepsen_lite.waiting import until
 from tests.support.fake_cluster import NODES
 from tests.support.forks import holds_in_child
 from tests.support.polling import DEADLINE_S, FEED, POLICY, Blocking, PollingCluster, ids
-from tests.support.waiting import until
 
 
 def test_a_forked_child_goes_on_with_its_own_watch() -> None:

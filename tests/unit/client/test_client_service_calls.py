@@ -41,11 +41,11 @@ from artemis.client.adapters.targets import MISDIRECTED_HEADER, TARGET_HEADER, T
 from artemis.client.aiohttp import service_session
 from artemis.client.requests import ServiceAdapter
 from artemis.client.testing import registry
+from jepsen_lite.waiting import until
 from tests.support.callers import CALLERS, HTTPX2_CALLERS, Server, Tls, disconnect, unresponsive_port
 from tests.support.client_tls import server_side
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.forks import holds_in_child
-from tests.support.waiting import until
 
 POLICY = RetryPolicy(attempts_max=2, backoff_max_s=0.01)
 

@@ -12,9 +12,10 @@ from artemis.client import ArtemisClient, AsyncArtemisClient, RetryPolicy
 from artemis.client.connection import streams
 from artemis.client.discovery import service_cache, streamed_watch
 from artemis.model import Instance
+from jepsen_lite.waiting import until_async
 from tests.support.loopback import LoopbackCluster
 from tests.support.recording_proxy import proxying
-from tests.support.sockets import played, serving, until
+from tests.support.sockets import played, serving
 
 pytestmark = pytest.mark.parametrize("client_type", [ArtemisClient, AsyncArtemisClient])
 
@@ -54,10 +55,10 @@ class Scene:
     async def change_arrives(self, view):
         name = f"i{self.cluster['n2'].registry.revision}"
         await self.writer.register(Instance(service_id=view.service_id, instance_id=name, url="http://a/"), 600_000)
-        await until(lambda: name in [each.instance_id for each in view.instances])
+        await until_async(lambda: name in [each.instance_id for each in view.instances])
 
     async def is_streaming(self, *counts):
-        await until(lambda: tuple(site.metric("artemis_watch_subscriptions") for site in self.sites) == counts)
+        await until_async(lambda: tuple(site.metric("artemis_watch_subscriptions") for site in self.sites) == counts)
 
 
 @asynccontextmanager
@@ -100,14 +101,14 @@ async def test_the_watch_continues_at_another_node_without_a_read(client_type, f
     async with scene(client_type) as s:
         view = await s.follow("a")
         timeouts = []
-        await until(lambda: s.stream is not None)
+        await until_async(lambda: s.stream is not None)
         if fault == "dead":
             s.proxies[0].disconnect_all()
         elif fault == "frozen":
             # The timeout is shortened for this stream only, so that a slow machine does not fail other requests.
             read_line = s.stream.read_line
             s.stream.read_line = lambda timeout_s: timeouts.append(timeout_s) or read_line(0.3)
-            await until(lambda: bool(timeouts))
+            await until_async(lambda: bool(timeouts))
             assert timeouts[0] == 0.1 + 15
             s.proxies[0].is_frozen = True
         elif fault == "cut off":
@@ -117,7 +118,7 @@ async def test_the_watch_continues_at_another_node_without_a_read(client_type, f
         else:
             for connection in s.sites[0].connections():
                 connection.move_to = s.proxies[1].url
-        await until(lambda: bool(s.proxies[1].requests(WATCH)))
+        await until_async(lambda: bool(s.proxies[1].requests(WATCH)))
         await s.change_arrives(view)
         assert not view.stale
         assert not s.proxies[1].requests(LOOKUP)
@@ -129,11 +130,11 @@ async def test_a_node_that_ignores_the_header_is_polled(client_type):
         s.proxies[0].hidden_header = b"x-artemis-stream"
         view = await s.follow("a")
         await s.change_arrives(view)
-        await until(lambda: len(s.proxies[0].requests(WATCH)) >= 3)
+        await until_async(lambda: len(s.proxies[0].requests(WATCH)) >= 3)
         assert {packet.connection for packet in s.proxies[0].packets} == {0}
         s.proxies[0].hidden_header = None  # the node is upgraded
         await s.change_arrives(view)
-        await until(lambda: s.stream is not None)
+        await until_async(lambda: s.stream is not None)
 
 
 @pytest.mark.sample(1)
@@ -145,9 +146,11 @@ async def test_behind_buffering_proxies_the_client_polls_and_tries_again_later(c
         for proxy in s.proxies:
             proxy.buffers_streams = True
         view = await s.follow("a")
-        await until(lambda: any(b"x-artemis-stream" not in each.data for p in s.proxies for each in p.requests(WATCH)))
+        await until_async(
+            lambda: any(b"x-artemis-stream" not in each.data for p in s.proxies for each in p.requests(WATCH))
+        )
         await s.change_arrives(view)
         for proxy in s.proxies:
             proxy.buffers_streams = False
-        await until(lambda: s.stream is not None)
+        await until_async(lambda: s.stream is not None)
         await s.change_arrives(view)

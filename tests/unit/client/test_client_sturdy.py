@@ -36,9 +36,9 @@ from artemis.client import (
 )
 from artemis.client.connection.resolver import Resolver
 from artemis.client.errors import Attempt
+from jepsen_lite.waiting import until
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.socket_cluster import serving
-from tests.support.waiting import until
 
 ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
 DEADLINE_S = 10.0

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from artemis.client import Instance, RetryPolicy, Unavailable
 from artemis.client.testing import MemoryRegistry, registry
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
 

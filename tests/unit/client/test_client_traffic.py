@@ -21,7 +21,7 @@ from artemis.client.testing import MemoryRegistry, registry
 from artemis.management.edits import Edit, Manage, PutGroup, PutLink, PutRule, ReleaseLink
 from artemis.management.model import Author, GroupKey
 from artemis.model import key_of
-from tests.support.waiting import until
+from jepsen_lite.waiting import until
 
 ANN: dict[str, Any] = {"by": "ann", "reason": "its disk fails"}
 

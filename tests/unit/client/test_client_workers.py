@@ -11,6 +11,7 @@ from artemis.api.protocols.artemis.registry import renewal_times
 from artemis.client import Instance
 from artemis.client.runtime.base import Environment
 from artemis.client.testing import registry
+from jepsen_lite.waiting import until
 
 TTL_S = 18
 ORDERS = Instance(service_id="Orders", instance_id="orders-1", ip="10.0.0.7", port=80, url="http://10.0.0.7/")
@@ -65,10 +66,7 @@ class Fleet:
         return waits is not None and not waits[0].is_set() and self.now < waits[1]
 
     def complete(self):
-        deadline = time.monotonic() + 20
-        while not all(map(self.is_idle, self.running)):
-            assert time.monotonic() < deadline
-            time.sleep(0.0005)
+        until(lambda: all(map(self.is_idle, self.running)))
 
     def run(self, seconds):
         for _ in range(int(seconds * 2)):

@@ -27,3 +27,10 @@ def test_processes_whose_ids_have_the_same_remainder_get_different_shares(monkey
     monkeypatch.setattr(os, "getpid", lambda: other_pid)
     (other,) = free_ports(1)
     assert own % HARNESSES != other % HARNESSES
+
+
+def test_ports_at_an_offset_are_reserved_in_the_same_share():
+    lower = free_ports(20, offset=1000)
+    ports = [*lower, *(port + 1000 for port in lower), *free_ports(100)]
+    assert len(set(ports)) == 140
+    assert len({port % HARNESSES for port in ports}) == 1

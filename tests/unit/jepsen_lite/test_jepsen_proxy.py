@@ -11,7 +11,7 @@ import pytest
 
 from jepsen_lite.cluster import HOST
 from jepsen_lite.proxy import Proxies
-from tests.support.links import eventually
+from jepsen_lite.waiting import until_async
 
 pytestmark = [pytest.mark.anyio, pytest.mark.tools]
 DEADLINE_S = 10.0
@@ -99,7 +99,7 @@ async def test_a_delay_adds_latency_and_keeps_reading() -> None:
         proxies.delay("a", ["b"], 3_600)
         for data in (b"first", b"second"):
             near[1].write(data)
-            await eventually(partial(proxies.tapes["a", "b"][0].endswith, data))
+            await until_async(partial(proxies.tapes["a", "b"][0].endswith, data))
         near[1].close()
         far[1].close()
 

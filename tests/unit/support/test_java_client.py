@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from jepsen_lite.waiting import until_async
 from tests.support.java_client import JavaSettings, Observed, RegistryClient, java1, java2
 from tests.support.java_client.addresses import AddressManager
 from tests.support.java_client.http import ArtemisHttpClient, NodeFailed, Pool, Rejected
@@ -100,17 +101,10 @@ async def test_five_connects_in_its_window_and_no_more() -> None:
     client = RegistryClient("http://127.0.0.1:9", settings, seen)
     await client.start()
     try:
-        await until(lambda: seen.counts["reconnect held back"] >= 3)
+        await until_async(lambda: seen.counts["reconnect held back"] >= 3)
     finally:
         await client.stop()
     assert seen.counts["connect failed"] == 5
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    deadline = asyncio.get_running_loop().time() + 10.0
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline, "not within 10 s"
-        await asyncio.sleep(0.005)
 
 
 @contextlib.asynccontextmanager
@@ -156,9 +150,9 @@ async def test_no_pong_is_seen_while_a_message_is_being_handled() -> None:
         socket = await WebSocket.connect(
             url, on_text, lambda: order.append("pong"), lambda: None, timeout_s=5, message_chars_max=8_192
         )
-        await until(lambda: order == ["one"])
+        await until_async(lambda: order == ["one"])
         go_on.set()
-        await until(lambda: order == ["one", "done", "pong"])
+        await until_async(lambda: order == ["one", "done", "pong"])
         socket.close()
 
 
@@ -173,7 +167,7 @@ async def test_a_message_that_is_too_long_ends_the_session_with_1009() -> None:
         async with asyncio.timeout(5):
             await closed.wait()
         assert socket.too_long == 1
-        await until(lambda: bool(received))
+        await until_async(lambda: bool(received))
     (frame,) = received
     mask, masked = frame[2:6], frame[6:]
     assert bytes(byte ^ mask[at % 4] for at, byte in enumerate(masked)) == (1009).to_bytes(2, "big")
@@ -185,7 +179,7 @@ async def test_a_ping_is_masked_and_empty() -> None:
     async with server() as (url, received):
         socket = await WebSocket.connect(url, on_text, lambda: None, lambda: None, timeout_s=5, message_chars_max=8_192)
         socket.ping()
-        await until(lambda: bool(received))
+        await until_async(lambda: bool(received))
         assert received[0][:2] == bytes([0x80 | PING, 0x80])
         assert len(received[0]) == 6
         socket.close()
@@ -199,7 +193,7 @@ async def test_a_long_text_goes_in_frames_of_eight_kilobytes() -> None:
         socket = await WebSocket.connect(url, on_text, lambda: None, lambda: None, timeout_s=5, message_chars_max=8_192)
         socket.send_text(text)
         frame_bytes = 8 + 8_192
-        await until(lambda: sum(map(len, received)) == 2 * frame_bytes + 8 + 20_000 - 2 * 8_192)
+        await until_async(lambda: sum(map(len, received)) == 2 * frame_bytes + 8 + 20_000 - 2 * 8_192)
         sent = b"".join(received)
         assert [sent[at] for at in (0, frame_bytes, 2 * frame_bytes)] == [TEXT, CONTINUATION, 0x80 | CONTINUATION]
         socket.close()
@@ -212,7 +206,7 @@ async def test_a_pong_that_is_missing_is_noticed_now_and_then(noticed: bool) -> 
     async with server() as (url, _):
         client = RegistryClient(url.replace("ws:", "http:").removesuffix("/x"), settings, seen)
         running = asyncio.ensure_future(client.session.run())
-        await until(lambda: seen.counts["pong missing"] + seen.counts["pong missing, not noticed"] >= 3)
+        await until_async(lambda: seen.counts["pong missing"] + seen.counts["pong missing, not noticed"] >= 3)
         client.session.stop()
         await running
     assert (seen.counts["pong missing"] > 0, seen.counts["reconnected"] > 0) == (noticed, noticed)
@@ -250,9 +244,9 @@ async def test_a_client_that_stops_in_the_middle_leaves_no_connection() -> None:
         client = RegistryClient(url, java2(), Observed())
         client.run(client.session.run())
         client.run(client._ask_for_nodes())
-        await until(lambda: len(ended) == 2)
+        await until_async(lambda: len(ended) == 2)
         await client.stop()
-        await until(lambda: all(ended))
+        await until_async(lambda: all(ended))
 
 
 async def test_a_pool_that_was_closed_keeps_no_connection() -> None:

@@ -9,7 +9,8 @@ import pytest
 from artemis.api.bridge import bridge as bridge_module
 from artemis.api.bridge.adapter import MARKER, Key
 from artemis.client import AsyncArtemisClient, LockTimeout, Refused, RetryPolicy, testing
-from tests.support.bridge import bridged, eventually, set_session_quota
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import bridged, set_session_quota
 from tests.support.old_registries import MockEureka, MockJava, MockRust
 
 BOTH = MockEureka, MockJava
@@ -22,7 +23,7 @@ async def pair(world, **options):
     await world.start("web", "new", 2)
     bridge = world.run(**options)
     await world.agree(PAIR)
-    await eventually(lambda: bridge.status.is_ready)
+    await until_async(lambda: bridge.status.is_ready)
     return bridge
 
 
@@ -51,7 +52,7 @@ async def test_directions_and_patterns_select_what_is_copied(world):
         await world.start(service, "new")
     for direction in "in", "out":
         bridge = world.run(directions=(direction,), services=("shop-*",))
-        await eventually(lambda: bridge.status.is_ready)  # noqa: B023
+        await until_async(lambda: bridge.status.is_ready)  # noqa: B023
         await world.stop()
         assert set(await world.listed()) == {"shop-a/new", "other/new", "shop-a/old"}
         assert set(world.old.listed()) - {"shop-a/old", "other/old"} == (
@@ -113,7 +114,7 @@ async def test_a_removal_spares_an_application_that_the_listing_does_not_show_ye
     world.old.start("web", "new", 3)
     await world.leave("web", "new")
     requests = len(world.old.requests)
-    await eventually(lambda: len(world.old.requests) > requests)
+    await until_async(lambda: len(world.old.requests) > requests)
     del adapter.fetch
     await world.agree({"web/old": 1, "web/new": 3})
     assert world.old.is_own("web", "new")
@@ -124,7 +125,7 @@ async def test_a_copy_yields_to_a_eureka_client_and_leaves_it_no_status(world):
     world.old.start("web", "a")
     world.old.instances["WEB", "a"] |= {"status": "OUT_OF_SERVICE", "overriddenStatus": "OUT_OF_SERVICE"}
     world.run()
-    await eventually(world.rows)
+    await until_async(world.rows)
     assert (await http(world, "GET", "/eureka/apps/WEB/a")).json()["instance"]["status"] == "OUT_OF_SERVICE"
     assert not (await world.client.lookup("web")).instances
     earlier = world.old.info("web", "a", 2, lastDirtyTimestamp="1000000000000")
@@ -151,7 +152,7 @@ async def test_a_copy_without_its_metadata_is_neither_copied_back_nor_rewritten_
 async def test_two_bridges_do_not_keep_each_others_copies_alive(world):
     await pair(world)
     other = world.run(name="other")
-    await eventually(lambda: other.status.is_ready)
+    await until_async(lambda: other.status.is_ready)
     world.old.stop("web", "old")
     await world.leave("web", "new")
     await world.agree({})
@@ -182,10 +183,10 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
         "/api/rules/set",
         body={"service_id": "web", "rule": "canary", "groups": groups, "by": "ann", "reason": "a test"},
     )
-    await eventually(lambda: "web/canary" not in world.old.listed())
+    await until_async(lambda: "web/canary" not in world.old.listed())
 
     await operate("pull-out", "old")
-    await eventually(lambda: any("drain it there" in line for line in bridge.status.describe()))
+    await until_async(lambda: any("drain it there" in line for line in bridge.status.describe()))
 
 
 @bridged(*BOTH)
@@ -235,10 +236,10 @@ async def test_a_blind_bridge_only_renews(world):
     world.old.start("web", "old", 1)
     await world.agree({"web/gone": 3, "web/old": 1})
     world.old.go_down()
-    await eventually(lambda: not bridge.status.is_ready)
+    await until_async(lambda: not bridge.status.is_ready)
     await world.leave("web", "gone")
     renewals = bridge.status.writes.labels("in", "renew")._value
-    await eventually(lambda before=renewals.get(): renewals.get() > before)  # noqa: B008
+    await until_async(lambda before=renewals.get(): renewals.get() > before)  # noqa: B008
     assert await world.listed() == {"web/old": 1}
 
 
@@ -255,13 +256,13 @@ async def test_an_empty_or_restarted_registry_is_not_believed_until_it_has_settl
     old_view._settled_at = 0
     if restarts:
         world.old.go_down()
-        await eventually(lambda: not bridge.status.is_ready)
+        await until_async(lambda: not bridge.status.is_ready)
     world.old.lose_data()
     if restarts:  # it has a part of the registry from its peers
         world.old.start("web", "0")
         world.old.start("web", "1")
     world.old.fault = None
-    await eventually(lambda: any("may have lost data" in line for line in bridge.status.describe()))
+    await until_async(lambda: any("may have lost data" in line for line in bridge.status.describe()))
     await world.polls()
     assert await world.listed() == everyone
     old_view._settled_at = 0
@@ -281,7 +282,7 @@ async def test_an_instance_that_one_node_of_eureka_knows_stays(world):
     nodes["peer"].start("web", "rare")
     transport = httpx.MockTransport(lambda request: nodes[request.url.host].handle_async_request(request))
     bridge = world.run(transport=transport, urls=("http://old", "http://peer"), settle_s=3600)
-    await eventually(world.listed)
+    await until_async(world.listed)
     bridge.tenure.old._settled_at = 0
     world.old.start("web", "a")
     world.old.start("web", "b")
@@ -298,7 +299,7 @@ async def test_an_empty_artemis_keeps_its_copies_at_the_old_registry(world):
     await world.stop()
     await world.leave("web", "new")
     bridge = world.run(settle_s=3600)
-    await eventually(lambda: bridge.status.is_ready)
+    await until_async(lambda: bridge.status.is_ready)
     await world.polls()
     assert world.old.listed() == PAIR
 
@@ -312,7 +313,7 @@ async def test_copies_at_the_old_registry_are_renewed_while_artemis_is_down(worl
     async with AsyncArtemisClient([testing.URL], transport=testing._Transport(world.memory), policy=policy) as client:
         world.old.renewed.clear()
         bridge = world.run(client=client, renew_s=0.05)
-        await eventually(lambda: len(world.old.renewed) > 1)
+        await until_async(lambda: len(world.old.renewed) > 1)
         assert (set(world.old.renewed), bridge.status.is_ready) == ({"web/new"}, False)
         await world.stop()
 
@@ -323,14 +324,14 @@ async def test_a_restart_or_takeover_changes_nothing_and_a_dead_bridge_leaves_no
     first = await pair(world)
     before = await world.revision(), world.old.writes()
     second = world.run()
-    await eventually(lambda: second.status.role == "standby")
+    await until_async(lambda: second.status.role == "standby")
     await asyncio.to_thread(world.memory.lose_lock, "artemis-bridge/test")
-    await eventually(lambda: second.status.role == "leader" and second.status.is_ready and world.old.renewed)
+    await until_async(lambda: second.status.role == "leader" and second.status.is_ready and world.old.renewed)
     assert first.status.role != "leader"
     await world.stop(first, second)
     await asyncio.to_thread(world.memory.advance, 100)
     third = world.run()
-    await eventually(lambda: third.status.is_ready)
+    await until_async(lambda: third.status.is_ready)
     await world.stop()
     await asyncio.to_thread(world.memory.advance, 100)
     assert (await world.revision(), world.old.writes()) == before
@@ -358,12 +359,12 @@ async def test_a_replica_that_cannot_read_the_old_registry_is_unready_and_steps_
         patch.setattr(bridge_module, "STEP_DOWN_S", 0.1)
         patch.setattr(bridge_module, "TICK_S", 0.01)
         blind = world.run(transport=cut_off)
-        await eventually(lambda: blind.status.role == "leader")
+        await until_async(lambda: blind.status.role == "leader")
         await pair(world)
-        await eventually(lambda: blind.status.role == "standby" and blind.status.problems("in"))
+        await until_async(lambda: blind.status.role == "standby" and blind.status.problems("in"))
         assert not blind.status.is_ready
         cut_off.fault = None
-        await eventually(lambda: blind.status.is_ready)
+        await until_async(lambda: blind.status.is_ready)
 
 
 @bridged(*BOTH)
@@ -374,7 +375,7 @@ async def test_a_bad_instance_is_skipped_counted_and_named(world):
     world.old.start("web", "old", 1)
     await world.start("web", "new", 2)
     bridge = world.run()
-    await eventually(lambda: bridge.status.is_ready and len(bridge.status.describe()) == 3)
+    await until_async(lambda: bridge.status.is_ready and len(bridge.status.describe()) == 3)
     assert (set(await world.listed()) >= set(PAIR), set(world.old.listed()) >= set(PAIR)) == (True, True)
     named = [
         (each.reason, each.message.split("'")[1])
@@ -396,9 +397,9 @@ async def test_a_write_that_hangs_or_fails_delays_no_other(world):
     world.old.fault = fault
     await world.start("slow", "a")
     await world.start("bad", "a")
-    await eventually(lambda: {("POST", "/eureka/apps/SLOW"), ("POST", "/eureka/apps/BAD")} <= set(world.old.requests))
+    await until_async(lambda: {("POST", "/eureka/apps/SLOW"), ("POST", "/eureka/apps/BAD")} <= set(world.old.requests))
     await world.leave("web", "new")
-    await eventually(lambda: world.old.listed() == {"web/old": 1}, timeout_s=9)  # the write times out after 10 s
+    await until_async(lambda: world.old.listed() == {"web/old": 1}, seconds=9)  # the write times out after 10 s
 
 
 @bridged(*BOTH)
@@ -411,7 +412,7 @@ async def test_retry_after_is_honoured(world):
 
     world.old.fault = throttle
     world.run()
-    await eventually(lambda: len(times) > 1)
+    await until_async(lambda: len(times) > 1)
     assert times[1] - times[0] >= 0.99
 
 
@@ -467,7 +468,7 @@ async def test_dry_run_and_check_say_why_an_instance_gets_no_copy(world):
 async def test_clean_finds_a_bridge_that_runs_with_other_options(world):
     world.old.start("web", "old", 1)
     bridge = world.run(directions=("in",), services=("web",))
-    await eventually(lambda: bridge.status.is_ready)
+    await until_async(lambda: bridge.status.is_ready)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(bridge_module, "CLEAN_WAIT_S", 0)
         for options in {}, {"directions": ("in",)}, {"services": ("web",)}:
@@ -494,7 +495,7 @@ async def test_an_instance_without_a_lease_is_no_copy_of_ours_although_it_has_th
     await world.client.request("/api/registry/register", body={"instances": [far | {"metadata": {MARKER: "test"}}]})
     assert (await world.rows())["web/far"]["lease_ttl_ms"] == 0
     world.run()
-    await eventually(lambda: world.old.listed() == {"web/far": 3})
+    await until_async(lambda: world.old.listed() == {"web/far": 3})
     assert list(await world.listed()) == ["web/far"]
 
 
@@ -506,8 +507,8 @@ async def test_the_rust_server_has_one_copy_although_the_zone_is_part_of_its_key
     for zone in None, "b":
         await world.start("Web", "new", 2, zone_id=zone, metadata={"empty": None})
         expected = {"own", ("lab", zone or "default", "web", "", "new")}
-        await eventually(lambda: set(world.old.instances) == expected)  # noqa: B023
+        await until_async(lambda: set(world.old.instances) == expected)  # noqa: B023
         await world.polls()  # a copy that no listing has shown yet takes one more write to replace
     assert (await world.listed(), len(world.old.writes())) == ({"Web/old": 1, "Web/new": 2}, 3)
     await world.leave("Web", "new")
-    await eventually(lambda: list(world.old.instances) == ["own"])
+    await until_async(lambda: list(world.old.instances) == ["own"])

@@ -9,7 +9,8 @@ import pytest
 from artemis.api.bridge.adapter import SourceError
 from artemis.api.bridge.consul import keys
 from artemis.client import Put, testing
-from tests.support.bridge import bridged, eventually
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import bridged
 from tests.support.consuls import MockConsul, MockNewerConsul, RealConsul
 
 REAL = pytest.param(RealConsul, marks=pytest.mark.slow)
@@ -28,7 +29,7 @@ def reports(bridge, text):
 
 
 async def has_keys(world, *names):
-    await eventually(lambda: has_keys_now(world, *names))
+    await until_async(lambda: has_keys_now(world, *names))
 
 
 async def has_keys_now(world, *names):
@@ -40,8 +41,8 @@ async def copied_keys(world, *names):
     for name in names:
         world.old.put_key(f"config/{name}", b"1")
     bridge = world.run(**KEYS)
-    await eventually(lambda: includes_keys(world, names))
-    await eventually(lambda: bridge.status.is_ready)
+    await until_async(lambda: includes_keys(world, names))
+    await until_async(lambda: bridge.status.is_ready)
     return bridge
 
 
@@ -77,7 +78,7 @@ async def test_keys_that_consul_has_lost_stay_although_others_write(world, loss,
     async def has_decided():
         return reports(bridge, "seems to have lost") or not await world.keys()
 
-    await eventually(has_decided)
+    await until_async(has_decided)
     await world.key_passes()
     assert await has_keys_now(world, "a", "b", "dir/c")
     report = await world.bridge(**KEYS).check()
@@ -127,7 +128,7 @@ async def test_the_deletion_of_other_keys_after_a_restore_takes_no_lost_key_with
     if not is_last_write:
         write_unrelated_keys(world)
     bridge = world.run(**KEYS)
-    await eventually(lambda: reports(bridge, "seems to have lost"))
+    await until_async(lambda: reports(bridge, "seems to have lost"))
     await world.key_passes()
     assert await has_keys_now(world, "kept", *lost)
 
@@ -159,7 +160,7 @@ async def test_deletions_arrive_whenever_they_were_made(world):
     async def has_no_receipts():
         return not await world.client.keys.list("_bridge/")
 
-    await eventually(has_no_receipts)
+    await until_async(has_no_receipts)
 
 
 @pytest.mark.slow
@@ -169,7 +170,7 @@ async def test_an_emptied_prefix_looks_like_a_restore_until_the_next_write(world
     await world.stop()
     world.old.delete_key("config/a")
     bridge = world.run(**KEYS)
-    await eventually(lambda: reports(bridge, "the next change of any key"))
+    await until_async(lambda: reports(bridge, "the next change of any key"))
     assert await has_keys_now(world, "a")
     world.old.put_key("other/a", b"1")
     await has_keys(world)
@@ -303,24 +304,24 @@ async def test_a_bridge_that_loses_permissions_removes_nothing_and_recovers(worl
     first = world.run()
     await world.agree(everyone)
     second = world.run()
-    await eventually(lambda: first.status.is_ready and second.status.role == "standby")
+    await until_async(lambda: first.status.is_ready and second.status.role == "standby")
 
     world.old.hide(hidden)
     world.old.start("web", "a", 4)  # so the cached service is read again
-    await eventually(lambda: not first.status.is_ready, timeout_s=20)
+    await until_async(lambda: not first.status.is_ready, seconds=20)
     await world.polls()
     assert await world.listed() == everyone
     await world.stop(first)
-    await eventually(lambda: second.status.role == "leader" and reports(second, "may not read"))
+    await until_async(lambda: second.status.role == "leader" and reports(second, "may not read"))
     await world.polls()
     assert (await world.listed(), second.status.is_ready) == (everyone, False)
 
     world.old.stop("db", "c")
     if hidden[1] is not None:  # it still sees that service
-        await eventually(lambda: is_listed(world, {"web/a": 1, "db/b": 2}))
+        await until_async(lambda: is_listed(world, {"web/a": 1, "db/b": 2}))
     world.old.hide()
     await world.agree({"web/a": 4, "db/b": 2})
-    await eventually(lambda: second.status.is_ready)
+    await until_async(lambda: second.status.is_ready)
 
 
 async def is_listed(world, expected):
@@ -340,7 +341,7 @@ async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world, hidd
     world.old.fault = allow_everything
     world.old.hide(hidden)
     world.old.start("web", "a", 2)  # so the cached service is read again
-    await eventually(lambda: not bridge.status.is_ready, timeout_s=20)
+    await until_async(lambda: not bridge.status.is_ready, seconds=20)
     await world.polls()
     assert await world.listed() == {"web/a": 1}
 
@@ -352,14 +353,14 @@ async def test_hidden_keys_stay_and_the_others_follow(world):
     world.old.hide(("key", "config/b"))
     world.old.delete_key("config/a")
     await has_keys(world, "b", "c")
-    await eventually(lambda: not bridge.status.is_ready)
+    await until_async(lambda: not bridge.status.is_ready)
     world.old.hide(("key", None))
     world.old.delete_key("config/c")
-    await eventually(lambda: reports(bridge, "2 not current"))
+    await until_async(lambda: reports(bridge, "2 not current"))
     assert (await has_keys_now(world, "b", "c"), bridge.status.is_ready) == (True, False)
     world.old.hide()
     await has_keys(world, "b")
-    await eventually(lambda: bridge.status.is_ready)
+    await until_async(lambda: bridge.status.is_ready)
 
 
 @bridged(*ONE_VERSION)
@@ -387,10 +388,10 @@ async def test_a_standby_without_permissions_is_not_ready(world):
     world.old.hide(("service", None))
     async with world.client.lock("artemis-bridge/test"):
         standby = world.run()
-        await eventually(lambda: reports(standby, "may not read"), timeout_s=20)
+        await until_async(lambda: reports(standby, "may not read"), seconds=20)
         assert not standby.status.is_ready
         world.old.hide()
-        await eventually(lambda: standby.status.is_ready)
+        await until_async(lambda: standby.status.is_ready)
         await world.stop()
 
 
@@ -410,13 +411,13 @@ async def test_instances_that_a_restore_has_lost_stay_while_consul_settles(world
     bridge.tenure.old._settled_at = 0
     world.old.restore(snapshot)
     world.old.start("web", "d", 4)  # the indexes are now higher than before
-    await eventually(lambda: has_instance(world, "web/d"))
+    await until_async(lambda: has_instance(world, "web/d"))
     await world.polls()
     assert await world.listed() == {"web/a": 1, "web/b": 2, "web/c": 3, "web/d": 4}
-    await eventually(lambda: bridge._adapter._restores.period)
+    await until_async(lambda: bridge._adapter._restores.period)
     await world.polls()
     world.old.stop("web", "a")
-    await eventually(lambda: is_listed(world, {"web/b": 2, "web/c": 3, "web/d": 4}))
+    await until_async(lambda: is_listed(world, {"web/b": 2, "web/c": 3, "web/d": 4}))
 
 
 async def has_instance(world, name):

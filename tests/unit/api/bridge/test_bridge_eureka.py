@@ -4,7 +4,8 @@ import httpx
 import pytest
 
 from artemis.api.bridge.adapter import Key, SourceError
-from tests.support.bridge import bridged, eventually
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import bridged
 from tests.support.old_registries import MockEureka
 
 
@@ -28,9 +29,9 @@ async def copied_to_both(world):
 async def test_a_drain_and_a_removal_reach_peers_that_are_cut_apart(world):
     peer, _ = await copied_to_both(world)
     await world.start("web", "new", 2, up=False)
-    await eventually(lambda: (world.old.listed(), peer.listed()) == ({}, {}), timeout_s=20)
+    await until_async(lambda: (world.old.listed(), peer.listed()) == ({}, {}), seconds=20)
     await world.leave("web", "new")
-    await eventually(lambda: (world.old.instances, peer.instances) == ({}, {}))
+    await until_async(lambda: (world.old.instances, peer.instances) == ({}, {}))
 
 
 @pytest.mark.parametrize("drops_metadata", [False, True])
@@ -63,7 +64,7 @@ async def test_a_peer_that_has_missed_a_change_is_reported_and_repaired(world):
     peer.fault = None
     assert "outdated" in (await world.bridge(**options).check()).differences[Key("web", "new")]
     world.run(**options)
-    await eventually(lambda: peer.listed() == {})
+    await until_async(lambda: peer.listed() == {})
 
 
 @bridged(MockEureka)
@@ -81,7 +82,7 @@ async def test_clean_removes_the_copies_that_the_cache_does_not_list_yet(world):
     world.run()
     for number in range(6):
         await world.start("web", str(number))
-        await eventually(lambda: len(world.old.instances) > number)  # noqa: B023
+        await until_async(lambda: len(world.old.instances) > number)  # noqa: B023
         if number == 1:
             world.old.refresh()
     await world.stop()

@@ -16,7 +16,8 @@ from artemis.api.cli import tools
 from artemis.api.mirror import connections as mirror_connections
 from artemis.client import AsyncArtemisClient
 from artemis.client.testing import registry
-from tests.support.bridge import bridged, eventually
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import bridged
 from tests.support.consuls import MockConsul
 from tests.support.old_registries import MockEureka, MockJava
 
@@ -75,7 +76,7 @@ async def test_a_bad_listing_changes_nothing(world):
     await world.agree({"web/old": 1, "web/new": 2})
     before = await world.revision(), world.old.writes()
     world.old.fault = lambda _: asyncio.sleep(0, httpx.Response(200, content=b"{}"))
-    await eventually(lambda: not running.status.is_ready)
+    await until_async(lambda: not running.status.is_ready)
     await world.polls(3)
     assert (await world.revision(), world.old.writes()) == before
 

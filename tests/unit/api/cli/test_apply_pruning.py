@@ -13,8 +13,8 @@ import pytest
 
 from artemis.api.cli import changes
 from artemis.api.cli.apply import pruning
+from jepsen_lite.waiting import until
 from tests.support.applying import Site, write
-from tests.support.waiting import until
 
 TEAM = Path("team")
 

@@ -27,13 +27,13 @@ from artemis.api.mirror.connections import artemis_client
 from artemis.api.server.statuses import TLS_REQUIRED
 from artemis.client import ArtemisClient, AsyncArtemisClient, InvalidInput, Refused, RetryPolicy, Unavailable
 from artemis.consensus.tls.connection import TlsConnection
+from jepsen_lite.waiting import until
 from tests.support.access import SERVICES, Site
 from tests.support.client_tls import both_clients, server_side, trusting
 from tests.support.fake_cluster import FakeCluster
 from tests.support.paths import ROOT
 from tests.support.sample_programs import RUST
 from tests.support.socket_cluster import serving
-from tests.support.waiting import until
 
 CONFIGS = ROOT / "configs"
 

@@ -12,8 +12,9 @@ import pytest
 from artemis.api.kubernetes import sync
 from artemis.api.mirror.leadership import Leadership
 from artemis.client import InvalidInput, Refused
+from jepsen_lite.waiting import until_async
 from tests.support.fake_kubernetes import failure
-from tests.support.sync_world import IMPORT, NAMESPACE, hurry, new_world, until
+from tests.support.sync_world import IMPORT, NAMESPACE, hurry, new_world
 
 EXPORTS = ("db-a", "db-b", "db-c")
 IMPORTS = ("web-a", "web-b", "web-c")
@@ -143,8 +144,8 @@ async def play(seed):
         for replica in run.running:
             replica.connection.intercept = None
             replica.connection.set_state("up")
-        await until(run.actual, run.expected())
-        await until(lambda: all(replica.status.is_ready for replica in run.running))
+        await until_async(run.actual, equals=run.expected())
+        await until_async(lambda: all(replica.status.is_ready for replica in run.running))
         for (plural, name), resource in run.theirs.items():
             assert world.kubernetes.items(NAMESPACE, plural)[name] == resource
         # Nor was an object changed that its user has rewritten or deleted since.

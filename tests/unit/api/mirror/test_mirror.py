@@ -17,7 +17,8 @@ from artemis.api.mirror.status import BaseStatus
 from artemis.client import AsyncArtemisClient, ClusterUnavailable, Instance, LockLost, RetryPolicy, testing
 from artemis.model import NativeRegistration
 from artemis.nodes.registrations import Check, Node, Registration, Service
-from tests.support.bridge import eventually, in_memory, set_session_quota
+from jepsen_lite.waiting import until_async
+from tests.support.bridge import in_memory, set_session_quota
 
 
 def web(name, **fields):
@@ -157,15 +158,15 @@ class Replica:
 @in_memory
 async def test_a_standby_takes_over_and_the_replaced_process_cannot_write(memory, client):
     first = Replica(client)
-    await eventually(lambda: first.is_working)
+    await until_async(lambda: first.is_working)
     second = Replica(client)
-    await eventually(lambda: second.status.role == "standby")
+    await until_async(lambda: second.status.role == "standby")
     assert (second.is_working, second.status.is_ready) == (False, True)
     await first.registry.register([Write(web("a"), 0)], 60_000)
 
     fence = first.leadership.check()
     await asyncio.to_thread(memory.lose_lock, "test")
-    await eventually(lambda: second.is_working and first.status.role == "standby")
+    await until_async(lambda: second.is_working and first.status.role == "standby")
     assert not first.is_working
     with pytest.raises(LockLost, match="does not hold"):
         await first.registry.renew([Write(web("a"), None)])
@@ -179,7 +180,7 @@ async def test_a_standby_takes_over_and_the_replaced_process_cannot_write(memory
     assert list(await rows(client)) == ["a"]
 
     await second.stop()  # the clock of this registry stands still, so only a release frees the lock
-    await eventually(lambda: first.is_working)
+    await until_async(lambda: first.is_working)
     await first.stop()
 
 
@@ -190,11 +191,11 @@ async def test_a_replica_without_locks_works_alone_until_it_can_wait(memory, cli
     transport = Altered(memory, status, "/sessions/")
     async with transport.client() as limited, client.lock("test"):
         replica = Replica(limited)
-        await eventually(lambda: replica.is_working)
+        await until_async(lambda: replica.is_working)
         await replica.registry.register([Write(web("a"), 0)], 60_000)
         assert "[!]alone: works without the lock" in replica.status.describe()[-1]
         transport.texts = ()
-        await eventually(lambda: replica.status.role == "standby")
+        await until_async(lambda: replica.status.role == "standby")
         assert not replica.is_working
         await replica.stop()
     assert list(await rows(client)) == ["a"]
@@ -204,7 +205,7 @@ async def test_a_replica_without_locks_works_alone_until_it_can_wait(memory, cli
 async def test_an_outage_is_no_reason_to_work_alone(memory, client):
     async with Altered(memory, 503, "/").client() as cut_off:
         replica = Replica(cut_off)
-        await eventually(lambda: replica.status.problems("in"))
+        await until_async(lambda: replica.status.problems("in"))
         assert (replica.is_working, replica.status.is_ready) == (False, False)
         await replica.stop()
 
@@ -213,14 +214,14 @@ async def test_an_outage_is_no_reason_to_work_alone(memory, client):
 async def test_a_full_quota_of_sessions_is_no_reason_to_work_alone(memory, client):
     await asyncio.to_thread(set_session_quota, memory, 1)
     leader = Replica(client)
-    await eventually(lambda: leader.is_working)
+    await until_async(lambda: leader.is_working)
     async with memory.async_client() as other:
         standby = Replica(other)
-        await eventually(lambda: standby.is_working or standby.status.problems("in"))
+        await until_async(lambda: standby.is_working or standby.status.problems("in"))
         assert (standby.is_working, standby.status.is_ready) == (False, False)
         assert "quota_sessions" in standby.status.problems("in")[0].message
         await asyncio.to_thread(set_session_quota, memory, 10)
-        await eventually(lambda: standby.status.role == "standby" and standby.status.is_ready)
+        await until_async(lambda: standby.status.role == "standby" and standby.status.is_ready)
         await standby.stop()
     await leader.stop()
 
@@ -230,7 +231,7 @@ async def test_a_full_quota_of_sessions_is_no_reason_to_work_alone(memory, clien
 async def test_anonymous_access_works_alone_and_a_wrong_token_does_not(memory, client, path, works):
     async with Altered(memory, 401, path).client() as limited:
         replica = Replica(limited)
-        await eventually(lambda: replica.is_working or replica.status.problems("in"))
+        await until_async(lambda: replica.is_working or replica.status.problems("in"))
         assert replica.is_working is works
         await replica.stop()
 

@@ -9,9 +9,9 @@ from typing import cast
 from artemis.api.protocols.artemis.push.reloads import RELOAD_BATCH_SIZE, ReloadQueue
 from artemis.api.protocols.artemis.push.sessions import PushSession
 from artemis.api.service.discovery.catalog import CatalogReads
+from jepsen_lite.waiting import until_async
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import instance, register
-from tests.support.sockets import until
 
 SERVICES = [f"svc{number:03}" for number in range(50)]
 
@@ -69,15 +69,15 @@ def test_the_next_few_wait_for_the_client_and_each_is_told_once() -> None:
             reloads.add(one, "subscribed")
             reloads.add(one, "behind")
         for done in range(RELOAD_BATCH_SIZE, len(SERVICES), RELOAD_BATCH_SIZE):
-            await until(lambda done=done: len(slow.told) >= done)  # type: ignore[misc]
+            await until_async(lambda done=done: len(slow.told) >= done)  # type: ignore[misc]
             for _ in range(5):
                 await asyncio.sleep(0)
             assert len(slow.told) == done
             slow.may_go_on.set()
-        await until(lambda: len(slow.told) == len(SERVICES))
+        await until_async(lambda: len(slow.told) == len(SERVICES))
         reloads.add(SERVICES[0], "behind")
         slow.may_go_on.set()
-        await until(lambda: len(slow.told) == len(SERVICES) + 1)
+        await until_async(lambda: len(slow.told) == len(SERVICES) + 1)
 
     told = play(story)
     assert sorted(told[:-1]) == SERVICES

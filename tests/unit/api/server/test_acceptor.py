@@ -16,7 +16,7 @@ from artemis.api.server import acceptor
 from artemis.api.server.acceptor import WAITING_MIN, Acceptor
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
-from tests.support.links import eventually
+from jepsen_lite.waiting import until_async
 from tests.support.loopback import LoopbackCluster
 
 REGISTER = "POST /api/registry/register"
@@ -224,7 +224,7 @@ def test_backpressure_outlasts_a_brief_lull_and_ends_without_another_connection(
     async def afterwards():
         assert backlogs[-1] == WAITING_MIN
         server.now += LATE_S
-        await eventually(lambda: backlogs[-1] > WAITING_MIN)
+        await until_async(lambda: backlogs[-1] > WAITING_MIN)
 
     assert server.responses(["GET /"] * 40, afterwards=afterwards) == [b"admitted"] * 40
 

@@ -28,10 +28,10 @@ from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import ELAPSED
 from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.consensus.tls.connection import CHUNK_BYTES, TlsConnection
+from jepsen_lite.waiting import until_async
 from tests.support import sockets
 from tests.support.client_tls import server_side
 from tests.support.cycles import freed_at_once
-from tests.support.sockets import until
 from tests.support.transports import ToldTransport, WorkClock
 
 PIECE = 1_000
@@ -116,7 +116,7 @@ def test_the_address_of_a_client_is_parsed_once_for_each_connection(monkeypatch:
     async def story(scene: Scene) -> None:
         for answered in (1, 2):  # the second request has a cached head
             scene.sent(b"GET / HTTP/1.1" + END, PIECE)
-            await until(lambda answered=answered: scene.answered == answered)
+            await until_async(lambda answered=answered: scene.answered == answered)
             monkeypatch.setattr(scene.resources, "client_at", None)
             assert scene.resources.client_of(scene.cycle.scope) == bytes((127, 0, 0, 1))
 
@@ -153,7 +153,7 @@ def test_a_connection_that_ends_before_its_answers_is_freed_at_once(requests: in
 def test_a_head_without_end_is_refused_and_read_no_further(head: bytes, piece: int) -> None:
     async def story(scene: Scene) -> None:
         assert scene.sent(head, piece) <= max(HEAD_BYTES_MAX + 2 * PIECE, piece)
-        await until(lambda: scene.transport.closing)
+        await until_async(lambda: scene.transport.closing)
         assert scene.transport.written.startswith(b"HTTP/1.1 431 Request Header Fields Too Large\r\n")
         assert b"x-artemis-outcome: not-applied\r\n" in scene.transport.written
         assert scene.requests == []
@@ -167,7 +167,7 @@ def test_a_head_just_within_the_bound_is_served(piece: int) -> None:
     async def story(scene: Scene) -> None:
         start = b"GET /x HTTP/1.1\r\nx: "
         scene.sent(start + b"a" * (HEAD_BYTES_MAX - len(start) - len(END)) + END, piece)
-        await until(lambda: scene.transport.written.endswith(b"\r\n\r\n0"))
+        await until_async(lambda: scene.transport.written.endswith(b"\r\n\r\n0"))
         assert not scene.transport.closing
 
     play(story)
@@ -179,13 +179,13 @@ def test_bodies_and_requests_one_after_another_are_not_taken_for_a_head(piece: i
     async def story(scene: Scene) -> None:
         size = 5 * HEAD_BYTES_MAX
         scene.sent(b"POST /x HTTP/1.1\r\ncontent-length: %d\r\n\r\n" % size + b"a" * size, piece)
-        await until(lambda: scene.transport.written.endswith(b"\r\n\r\n%d" % size))
+        await until_async(lambda: scene.transport.written.endswith(b"\r\n\r\n%d" % size))
         scene.sent(
             b"POST /x HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * size + b"0\r\n\r\n", piece
         )
-        await until(lambda: scene.transport.written.count(b"\r\n\r\n%d" % size) == 2)
+        await until_async(lambda: scene.transport.written.count(b"\r\n\r\n%d" % size) == 2)
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n" * 4_000, piece)
-        await until(lambda: scene.transport.written.count(b"\r\n\r\n0") == 4_000)
+        await until_async(lambda: scene.transport.written.count(b"\r\n\r\n0") == 4_000)
         assert not scene.transport.closing
 
     play(story)
@@ -197,7 +197,7 @@ def test_a_turn_takes_a_limited_number_of_chunks() -> None:
         head = b"POST /x HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n"
         scene.protocol.data_received(head + b"1\r\na\r\n" * size + b"0\r\n\r\n")
         assert 0 < len(scene.cycle.body) < 3 * CHUNKS_PER_ITERATION
-        await until(lambda: scene.transport.written.endswith(b"\r\n\r\n%d" % size))
+        await until_async(lambda: scene.transport.written.endswith(b"\r\n\r\n%d" % size))
 
     play(story)
 
@@ -222,7 +222,7 @@ def test_probes_are_answered_also_by_a_node_with_as_many_connections_as_it_may(p
             scene.limiter.mark_active(transport)
         scene.connect()
         scene.sent(b"GET %b HTTP/1.1\r\n\r\n" % path.encode(), PIECE)
-        await until(lambda: scene.cycle.response_complete)
+        await until_async(lambda: scene.cycle.response_complete)
         assert (scene.requests == [path]) == served
         assert scene.transport.written.startswith(b"HTTP/1.1 200" if served else b"HTTP/1.1 503")
 
@@ -235,7 +235,7 @@ def test_a_refusal_comes_after_the_answer_to_the_request_before() -> None:
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n" + b"GET /y HTTP/1.1\r\nx: " + b"a" * 2 * HEAD_BYTES_MAX, PIECE)
         assert scene.transport.written == b""
         scene.answer.set()
-        await until(lambda: scene.transport.closing)
+        await until_async(lambda: scene.transport.closing)
         answers = scene.transport.written.split(b"HTTP/1.1 ")[1:]
         assert [answer[:3] for answer in answers] == [b"200", b"431"]
 
@@ -261,8 +261,8 @@ def test_of_thousands_of_requests_in_one_packet_few_are_begun_at_a_time(request_
         memory = scene.limiter.memory
         assert memory.used > 90_000
         scene.answer.set()
-        await until(lambda: scene.transport.written.count(b"HTTP/1.1 200 ") == number)
-        await until(lambda: scene.transport.reading)
+        await until_async(lambda: scene.transport.written.count(b"HTTP/1.1 200 ") == number)
+        await until_async(lambda: scene.transport.reading)
         assert memory.used == 0
 
     play(story)
@@ -275,7 +275,7 @@ def test_a_request_that_waited_for_an_earlier_one_is_as_old_as_it_is() -> None:
         scene.protocol.data_received(b"GET /y HTTP/1.1\r\n\r\n")
         await asyncio.sleep(0.05)
         scene.answer.set()
-        await until(lambda: len(scene.ages_s) == 2)
+        await until_async(lambda: len(scene.ages_s) == 2)
         assert scene.ages_s[1] >= 0.05
 
     play(story)
@@ -285,7 +285,7 @@ def test_a_long_answer_is_whole_and_that_to_head_has_no_body() -> None:
     async def story(scene: Scene) -> None:
         for method in (b"GET", b"HEAD", b"GET"):
             scene.sent(method + b" /long HTTP/1.1\r\n\r\n", PIECE)
-        await until(lambda: scene.transport.written.count(LONG) == 2)
+        await until_async(lambda: scene.transport.written.count(LONG) == 2)
         bodies = [answer.partition(END)[2] for answer in scene.transport.written.split(b"HTTP/1.1 200 OK\r\n")[1:]]
         assert bodies == [LONG, b"", LONG]
 
@@ -296,7 +296,7 @@ def test_a_connection_without_another_request_is_closed() -> None:
     async def story(scene: Scene) -> None:
         scene.protocol.timeout_keep_alive = 0.02  # type: ignore[assignment]
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
-        await until(lambda: scene.transport.closing)
+        await until_async(lambda: scene.transport.closing)
         assert scene.transport.written.endswith(END + b"0")
 
     play(story)
@@ -312,14 +312,14 @@ def test_the_timer_of_an_earlier_answer_does_not_close_a_connection_that_is_in_u
             assert not scene.transport.closing
 
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
-        await until(lambda: scene.protocol.idle)
+        await until_async(lambda: scene.protocol.idle)
         timer_goes_off()  # before its time, as when the answer is a newer one
         scene.sent(b"GET /y HTTP/1.1\r\n", PIECE)
         assert not scene.protocol.idle
         timer_goes_off()  # in the middle of a head
         assert scene.protocol.timeout_keep_alive_task is None
         scene.sent(b"\r\n", PIECE)
-        await until(lambda: scene.protocol.idle)
+        await until_async(lambda: scene.protocol.idle)
         timer_goes_off()
         assert scene.transport.written.count(END + b"0") == 2
 
@@ -334,11 +334,11 @@ def test_requests_of_a_greedy_client_wait_for_its_turn(size: int) -> None:
         greedy = scene.protocol
         scene.connect()
         scene.sent(b"GET /livez HTTP/1.1\r\n\r\n", PIECE)
-        await until(lambda: scene.answered == 1)
+        await until_async(lambda: scene.answered == 1)
         assert scene.requests == ["/livez"]
         assert scene.queue.throttled_steps > 0
         scene.clock.work(1.0)
-        await until(lambda: scene.answered == 2)
+        await until_async(lambda: scene.answered == 2)
         greedy.connection_lost(None)
 
     play(story)
@@ -349,10 +349,10 @@ def test_an_answer_to_a_connection_that_was_just_cut_is_dropped(caplog: pytest.L
     async def story(scene: Scene) -> None:
         scene.answer.clear()
         scene.sent(b"GET %b HTTP/1.1\r\n\r\n" % path.encode(), PIECE)
-        await until(lambda: len(scene.ages_s) == 1)
+        await until_async(lambda: len(scene.ages_s) == 1)
         scene.transport.abort()
         scene.answer.set()
-        await until(lambda: scene.answered == 1)
+        await until_async(lambda: scene.answered == 1)
 
     play(story)
     assert not caplog.records
@@ -361,7 +361,7 @@ def test_an_answer_to_a_connection_that_was_just_cut_is_dropped(caplog: pytest.L
 def test_a_connection_that_is_lost_leaves_no_timer() -> None:
     async def story(scene: Scene) -> None:
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
-        await until(lambda: scene.protocol.idle)
+        await until_async(lambda: scene.protocol.idle)
         timer = scene.protocol.timeout_keep_alive_task
         scene.protocol.connection_lost(ConnectionResetError())
         assert timer is not None
@@ -376,7 +376,7 @@ def test_an_answer_of_which_nothing_is_read_is_given_up(monkeypatch: pytest.Monk
 
     async def story(scene: Scene) -> None:
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
-        await until(lambda: scene.cycle.response_complete)
+        await until_async(lambda: scene.cycle.response_complete)
         # As when keep-alive is over: the transport closes once everything is written, which is never.
         scene.transport.closing = closing
         scene.transport.unread = 3_000_000
@@ -390,7 +390,7 @@ def test_an_answer_of_which_nothing_is_read_is_given_up(monkeypatch: pytest.Monk
 
         slow = SlowClientMonitor(connections)
         slow.start(asyncio.get_running_loop())
-        await until(lambda: scene.transport.aborted)
+        await until_async(lambda: scene.transport.aborted)
         slow.stop()
         assert aborted == [False] * 5
 
@@ -400,14 +400,14 @@ def test_an_answer_of_which_nothing_is_read_is_given_up(monkeypatch: pytest.Monk
 def test_an_answer_that_waits_behind_an_unread_one_takes_memory_too() -> None:
     async def story(scene: Scene) -> None:
         scene.protocol.data_received(b"GET /long HTTP/1.1" + END)
-        await until(lambda: scene.answered == 1)
+        await until_async(lambda: scene.answered == 1)
         scene.protocol.pause_writing()
         scene.protocol.data_received(b"GET /long HTTP/1.1" + END)
-        await until(lambda: len(scene.requests) == 2)
+        await until_async(lambda: len(scene.requests) == 2)
         assert scene.transport.resumes_at == 0
         stalled = scene.limiter.memory.used
         scene.protocol.resume_writing()
-        await until(lambda: scene.answered == 2)
+        await until_async(lambda: scene.answered == 2)
         assert (stalled, scene.limiter.memory.used) == (2 * len(LONG), 0)
 
     play(story)
@@ -418,13 +418,13 @@ def test_the_requests_of_a_connection_share_one_task_that_ends_with_it() -> None
         tasks = set()
         for count in (1, 2, 3):
             scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
-            await until(lambda count=count: scene.answered == count)
+            await until_async(lambda count=count: scene.answered == count)
             tasks |= scene.protocol.tasks
         assert len(tasks) == 1
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n" * 5, PIECE)
-        await until(lambda: scene.answered == 8 and len(scene.protocol.tasks) == 1)
+        await until_async(lambda: scene.answered == 8 and len(scene.protocol.tasks) == 1)
         scene.protocol.connection_lost(None)
-        await until(lambda: not scene.protocol.tasks)
+        await until_async(lambda: not scene.protocol.tasks)
 
     play(story)
 
@@ -435,10 +435,10 @@ def test_the_task_of_a_connection_ends_when_the_server_cancels_it(idle: bool) ->
         if not idle:
             scene.answer.clear()
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
-        await until(lambda: len(scene.ages_s) == 1)
+        await until_async(lambda: len(scene.ages_s) == 1)
         (task,) = scene.protocol.tasks
         task.cancel()
-        await until(task.done)
+        await until_async(task.done)
 
     play(story)
 
@@ -448,11 +448,11 @@ def test_a_client_that_is_asked_to_move_gets_its_response_and_then_the_connectio
     async def story(scene: Scene) -> None:
         scene.answer.clear()
         scene.protocol.data_received(b"GET %b HTTP/1.1\r\nhost: a" % path + END)
-        await until(lambda: bool(scene.ages_s))
+        await until_async(lambda: bool(scene.ages_s))
         assert scene.protocol.ask_to_move("http://n3:8080")
         assert not scene.transport.closing
         scene.answer.set()
-        await until(lambda: scene.transport.closing)
+        await until_async(lambda: scene.transport.closing)
         head = scene.transport.written.partition(END)[0].split(b"\r\n")
         assert head[0] == b"HTTP/1.1 200 OK"
         assert head.count(b"connection: close") == head.count(b"x-artemis-move-to: http://n3:8080") == 1
@@ -472,7 +472,7 @@ def test_only_an_overdue_request_whose_client_has_left_is_refused_unread(kind, w
         Account(scene.queue, "renewal").start_later(lambda: None)  # otherwise a renewal would skip the queue
         if has_left:
             scene.protocol.eof_received()
-        await until(lambda: scene.transport.written)
+        await until_async(lambda: scene.transport.written)
         is_refused = has_left and waited_s == OVERDUE_S
         assert (b"not-applied" in scene.transport.written) == is_refused == (not scene.requests)
         assert bool(scene.resources.pressure.turned_away) == (is_refused and kind == "renewal")
@@ -486,7 +486,7 @@ def test_a_busy_server_closes_an_abandoned_connection_later(is_busy):
         scene.queue.spend(ITERATION_S if is_busy else 0)
         stays_open = scene.protocol.eof_received()
         assert stays_open == is_busy
-        await until(lambda: scene.transport.closing == is_busy)
+        await until_async(lambda: scene.transport.closing == is_busy)
 
     play(story)
 
@@ -533,7 +533,7 @@ def test_the_encryption_of_a_large_response_is_charged_to_its_client():
 
         tcp.write = lambda data: scene.clock.work(ITERATION_S)
         tls.writelines([b"a" * (CHUNK_BYTES + 1)])
-        await until(lambda: scene.clock.now > 0)
+        await until_async(lambda: scene.clock.now > 0)
         assert scene.protocol.accounts["request"].heavy_until > scene.clock.now
         tls.abort()
 
@@ -545,10 +545,10 @@ def test_a_lost_connection_leaves_nothing_in_the_work_queue(size):
     async def story(scene):
         scene.clock.exhaust(scene.queue)
         scene.sent(b"GET /x HTTP/1.1\r\nx: %b\r\n\r\n" % (b"a" * size), 3 * SMALL_BYTES)
-        await until(lambda: scene.queue.throttled_steps)
+        await until_async(lambda: scene.queue.throttled_steps)
         scene.protocol.connection_lost(None)
         assert not any(scene.queue._lanes.values())
-        await until(lambda: not scene.protocol.tasks)
+        await until_async(lambda: not scene.protocol.tasks)
         assert scene.requests == []
         scene.connect()
 

@@ -18,9 +18,9 @@ from artemis.api.server import socket_protocol
 from artemis.api.server.extensions import SOCKET
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.socket_protocol import SocketProtocol
+from jepsen_lite.waiting import until_async
 from tests.support import sockets
 from tests.support.cycles import freed_at_once
-from tests.support.sockets import until
 from tests.support.transports import ToldTransport, WorkClock
 
 HANDSHAKE = (
@@ -73,11 +73,11 @@ class Scene:
 def play(story: Callable[[Scene], Awaitable[None]]) -> None:
     async def within() -> None:
         scene = Scene()
-        await until(lambda: scene.protocol.handshake_complete)
+        await until_async(lambda: scene.protocol.handshake_complete)
         scene.transport.written = b""
         await story(scene)
         scene.protocol.connection_lost(None)
-        await until(lambda: scene.ended)
+        await until_async(lambda: scene.ended)
 
     sockets.play(within)
 
@@ -86,11 +86,11 @@ def test_an_unfinished_message_takes_memory_until_the_handler_is_done_with_it() 
     async def story(scene: Scene) -> None:
         size = 60_000
         scene.protocol.data_received(b"\x81\xfe" + size.to_bytes(2) + b"\0\0\0\0" + b"a" * 40_000)
-        await until(lambda: scene.protocol._unparsed == b"")
+        await until_async(lambda: scene.protocol._unparsed == b"")
         assert scene.memory.used >= 40_000
         scene.protocol.data_received(b"a" * 20_000)
-        await until(lambda: len(scene.heard) == 1)
-        await until(lambda: scene.memory.used == 0)
+        await until_async(lambda: len(scene.heard) == 1)
+        await until_async(lambda: scene.memory.used == 0)
 
     play(story)
 
@@ -99,7 +99,7 @@ def test_a_message_for_which_there_is_no_memory_closes_its_socket() -> None:
     async def story(scene: Scene) -> None:
         scene.memory.capacity = 20_000
         scene.protocol.data_received(b"\x81\xfe" + (60_000).to_bytes(2) + b"\0\0\0\0" + b"a" * 40_000)
-        await until(lambda: scene.ended)
+        await until_async(lambda: scene.ended)
         assert scene.transport.closing
         assert b"held_bytes_max" in scene.transport.written
 
@@ -111,7 +111,7 @@ def test_a_bad_frame_before_the_answer_to_the_handshake_waits_for_it(early: byte
     async def story() -> None:
         scene = Scene()
         scene.protocol.data_received(early)
-        await until(lambda: scene.ended)
+        await until_async(lambda: scene.ended)
         assert scene.transport.written.startswith(b"HTTP/1.1 101")
         assert b"\r\n\r\n\x88" in scene.transport.written
         scene.protocol.connection_lost(None)
@@ -180,7 +180,7 @@ def test_messages_of_a_greedy_client_wait_for_its_turn() -> None:
             await asyncio.sleep(0)
         assert not scene.heard
         scene.clock.work(1.0)
-        await until(lambda: scene.heard == ["hi"])
+        await until_async(lambda: scene.heard == ["hi"])
 
     play(story)
 
@@ -216,7 +216,7 @@ def test_reading_goes_on_whatever_has_paused_it(padding: int, steps: list[str | 
         scene.clock.work(1.0)
         if not scene.protocol.writable.is_set():
             scene.protocol.resume_writing()
-        await until(lambda: arrive(9_000))
+        await until_async(lambda: arrive(9_000))
         assert scene.transport.written.count(PONG) == 3
         scene.protocol.connection_lost(None)
 
@@ -241,7 +241,7 @@ def test_one_that_fails_says_why_and_is_cut_when_its_client_does_not_end_it(monk
         assert scene.transport.closing
         with pytest.raises(WebSocketDisconnect):
             scene.protocol.write_frame(b"\x81\x00")
-        await until(lambda: scene.transport.aborted)
+        await until_async(lambda: scene.transport.aborted)
         scene.protocol.fail(1011, "again")
         assert scene.transport.written == b"\x88\x0a\x03\xf5too slow"
 
@@ -266,8 +266,8 @@ def test_one_of_a_node_that_stops_is_told_to_connect_again_and_cut(monkeypatch: 
     async def story(scene: Scene) -> None:
         scene.protocol.shutdown()
         assert scene.transport.written == b"\x88\x02\x03\xf4"
-        await until(lambda: scene.ended)
-        await until(lambda: scene.transport.aborted)
+        await until_async(lambda: scene.ended)
+        await until_async(lambda: scene.transport.aborted)
 
     play(story)
 
@@ -293,7 +293,7 @@ def test_a_round_trip_ends_with_the_answer_to_its_own_ping_or_with_the_socket() 
 
     async def story(scene: Scene) -> None:
         around = asyncio.ensure_future(scene.protocol.round_trip())
-        await until(lambda: scene.transport.written == b"\x89\x07artemis")
+        await until_async(lambda: scene.transport.written == b"\x89\x07artemis")
         scene.protocol.data_received(frame(0x8A, b""))
         scene.protocol.data_received(frame(0x8A, b"other"))
         await asyncio.sleep(0)
@@ -314,12 +314,12 @@ def test_sockets_opened_together_are_not_pinged_together() -> None:
         times = []
         for _ in range(8):
             scene = Scene()
-            await until(lambda scene=scene: scene.protocol.handshake_complete)  # type: ignore[misc]
+            await until_async(lambda scene=scene: scene.protocol.handshake_complete)  # type: ignore[misc]
             timer = scene.protocol.ping_timer
             assert timer is not None
             times.append(timer.when() - asyncio.get_running_loop().time())
             scene.protocol.connection_lost(None)
-            await until(lambda scene=scene: scene.ended)  # type: ignore[misc]
+            await until_async(lambda scene=scene: scene.ended)  # type: ignore[misc]
         return sorted(times)
 
     times = asyncio.run(look())
@@ -354,7 +354,7 @@ def test_a_flood_of_messages_gives_others_a_turn_between_any_two_and_none_is_los
             await asyncio.sleep(0)
             assert len(scene.heard) - before <= 2  # one and, where a part was parsed, one of that
         assert scene.heard == texts
-        await until(lambda: scene.transport.reading)
+        await until_async(lambda: scene.transport.reading)
 
     play(story)
 
@@ -369,7 +369,7 @@ def test_a_client_that_does_not_read_its_pongs_stops_the_parsing_too() -> None:
             await asyncio.sleep(0)
         assert len(scene.transport.written) == written
         scene.protocol.resume_writing()
-        await until(lambda: len(scene.transport.written) == 5_000 * len(PONG))
+        await until_async(lambda: len(scene.transport.written) == 5_000 * len(PONG))
 
     play(story)
 
@@ -378,7 +378,7 @@ def test_a_message_that_is_taken_does_not_make_it_read_while_its_client_does_not
     async def story(scene: Scene) -> None:
         scene.protocol.pause_writing()
         scene.protocol.data_received(frame(0x81, b"hi"))
-        await until(lambda: scene.heard == ["hi"])
+        await until_async(lambda: scene.heard == ["hi"])
         assert not scene.transport.reading
         scene.protocol.resume_writing()
         assert scene.transport.reading
@@ -395,7 +395,7 @@ def test_fragments_of_any_size_are_one_message_and_empty_ones_cost_nothing() -> 
         scene.protocol.data_received(frame(0x00, "\u00e9".encode()[:1]))
         scene.protocol.data_received(frame(0x80, "\u00e9".encode()[1:]))
         scene.protocol.data_received(frame(0x82, b"\xff"))
-        await until(lambda: scene.heard == ["h\u00e9", b"\xff"])
+        await until_async(lambda: scene.heard == ["h\u00e9", b"\xff"])
 
     play(story)
 
@@ -404,7 +404,7 @@ def test_a_text_that_is_none_ends_the_socket_and_leaves_the_log_clean(caplog: py
     async def story(scene: Scene) -> None:
         scene.protocol.data_received(frame(0x81, b"\xff\xfe"))
         assert scene.transport.written == b"\x88\x02\x03\xef"
-        await until(lambda: scene.ended)
+        await until_async(lambda: scene.ended)
 
     play(story)
     assert [record.message for record in caplog.records if record.levelname != "DEBUG"] == []

@@ -19,11 +19,11 @@ from artemis.changes import LOCAL, Change
 from artemis.model import canonical
 from artemis.part import StateLimits
 from artemis.regions.commands import ImportBatch, PutImport
+from jepsen_lite.waiting import until_async
 from tests.support import sockets
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.regions import LINK, put
 from tests.support.replica import change, instance, register, unregister
-from tests.support.sockets import until
 
 
 class Scene:
@@ -558,9 +558,9 @@ def test_a_watcher_whose_changes_are_deferred_gets_bookmarks_and_then_misses_not
         watching = asyncio.ensure_future(scene.feed.subscribe(services=["orders"]).next(0.01, sink))
         await turns()
         await scene.register("orders")
-        await until(lambda: deferred)
+        await until_async(lambda: deferred)
         batches.clear()
-        await until(lambda: len(batches) >= 2)
+        await until_async(lambda: len(batches) >= 2)
         assert set(batches) == {(0, 0)}
         deferred.pop()()
         assert batches[-1] == (1, 1)

@@ -8,8 +8,8 @@ import pytest
 import artemis.client
 from artemis.client import ConditionFailed, Delete, InvalidInput, KeyState, LockLost, Put, RetryPolicy, Unavailable
 from artemis.client.testing import registry
+from jepsen_lite.waiting import until
 from tests.support.paths import ROOT
-from tests.support.waiting import until
 
 PAGE = ROOT / "docs/coordination.md"
 OUTPUTS = [

@@ -12,8 +12,8 @@ import pytest
 from artemis.client import ClientClosed, Instance, InvalidInput, LockLost, LockTimeout, RetryPolicy, Unavailable
 from artemis.client.runtime.base import Environment
 from artemis.client.testing import _Transport, registry
+from jepsen_lite.waiting import until
 from tests.support.forks import holds_in_child
-from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ import pytest
 
 from artemis.client import Instance, InvalidInput, LockLost
 from artemis.client.testing import registry
+from jepsen_lite.waiting import until
 from tests.support.forks import holds_in_child
-from tests.support.waiting import until
 
 LONG_MS = 600_000
 

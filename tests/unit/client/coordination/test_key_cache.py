@@ -10,7 +10,7 @@ import pytest
 from artemis.client import ArtemisClient, InvalidInput, Refused, RetryPolicy, Unavailable
 from artemis.client.coordination import key_cache
 from artemis.client.testing import registry
-from tests.support.waiting import until, until_equal
+from jepsen_lite.waiting import until
 
 QUICK = RetryPolicy(budget_s=0.2, backoff_max_s=0.01)
 
@@ -61,7 +61,7 @@ def test_an_application_starts_from_disk_and_catches_up(running, tmp_path):
         running.available = True
         until(lambda: not settings.stale)
         assert values(settings) == {"size": b"9"}
-        until_equal(lambda: during_an_outage(tmp_path), {"size": b"9"})
+        until(lambda: during_an_outage(tmp_path), equals={"size": b"9"})
 
 
 def test_the_asyncio_client_shares_the_file(running, tmp_path):
@@ -139,5 +139,5 @@ def test_keys_that_cannot_be_stored_are_still_followed(running, tmp_path, monkey
     with running.client(cache_dir=tmp_path / "cache") as client:
         settings = client.keys.follow("shop/", persist=True)
         client.keys.put("shop/color", "green")
-        until_equal(lambda: values(settings), {"color": b"green"})
+        until(lambda: values(settings), equals={"color": b"green"})
     assert caplog.text.count("cannot write the keys 'shop/' to disk") == 1

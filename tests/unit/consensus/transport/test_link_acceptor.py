@@ -10,7 +10,8 @@ import pytest
 
 from artemis.consensus.transport import acceptor
 from artemis.consensus.transport.settings import TransportSettings
-from tests.support.links import Nodes, closed_by_peer, eventually, run_clean
+from jepsen_lite.waiting import until_async
+from tests.support.links import Nodes, closed_by_peer, run_clean
 
 
 class Exhausted(socket.socket):
@@ -75,7 +76,7 @@ def test_a_connection_that_cannot_join_is_closed_and_makes_room(monkeypatch: pyt
                 patch.setattr(asyncio.get_running_loop(), "connect_accepted_socket", broken, raising=False)
                 for _ in range(failing):
                     assert await closed_by_peer(*await asyncio.open_connection(*nodes.members["n1"])) == b""
-            await eventually(lambda: failing == 0)
+            await until_async(lambda: failing == 0)
             await nodes.start("n2")
             await nodes.all_up()
             assert nodes.links["n1"].counters.refused.total() == 0

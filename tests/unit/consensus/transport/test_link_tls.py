@@ -24,7 +24,8 @@ from artemis.consensus.transport.inbound import InboundConnection
 from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
 from jepsen_lite.proxy import Proxies
-from tests.support.links import RUNNERS, SECRET, Nodes, Run, closed_by_peer, eventually, hint, run_clean
+from jepsen_lite.waiting import until_async
+from tests.support.links import RUNNERS, SECRET, Nodes, Run, closed_by_peer, hint, run_clean
 
 Mode = Literal["off", "accept", "send", "require"]
 MODES: tuple[Mode, ...] = ("off", "accept", "send", "require")
@@ -70,7 +71,7 @@ def test_each_step_of_a_rolling_change_works_with_the_next(member: Member, one: 
         async with Nodes("n1", "n2", tls={"n1": member("n1", one), "n2": member("n2", other)}) as nodes:
             for dialer, listener, works in (("n1", "n2", connects(one, other)), ("n2", "n1", connects(other, one))):
                 links = nodes.links[dialer]
-                await eventually(partial(links.connected, listener) if works else links.counters.lost.total)
+                await until_async(partial(links.connected, listener) if works else links.counters.lost.total)
                 assert links.connected(listener) == works
 
     run_clean(RUNNERS[1], scenario)
@@ -104,7 +105,7 @@ def test_messages_of_every_size_arrive_in_order(run: Run, member: Member, secret
             for message in (*sent, *hints):
                 nodes.links["n1"].send("n2", message)
             heard = nodes.told["n2"].messages
-            await eventually(lambda: len(heard) == len(sent) + len(hints))
+            await until_async(lambda: len(heard) == len(sent) + len(hints))
             assert [message for _, message in heard] == [*sent, *hints]
 
     run(scenario)
@@ -131,8 +132,8 @@ def test_both_ends_say_why_a_member_is_refused(
 ) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2", tls={"n1": member(name, mode, days), "n2": member("n2")}) as nodes:
-            await eventually(lambda: nodes.links["n2"].counters.refused[reason] > 0)
-            await eventually(lambda: nodes.links["n1"].counters.lost[reason] > 0)
+            await until_async(lambda: nodes.links["n2"].counters.refused[reason] > 0)
+            await until_async(lambda: nodes.links["n1"].counters.lost[reason] > 0)
             assert not nodes.links["n1"].connected("n2")
 
     run(scenario)
@@ -161,7 +162,7 @@ def test_much_garbage_at_once_is_refused_and_leaves_nothing(
             writer.write(b"x" * 10_000)
             await closed_by_peer(reader, writer)
             assert nodes.links["n1"].counters.refused.total() == 1
-            await eventually(lambda: not alive)
+            await until_async(lambda: not alive)
 
     monkeypatch.setattr(InboundConnection, "get_buffer", with_room)
     gc.disable()
@@ -176,9 +177,9 @@ def test_a_grown_cluster_accepts_only_certificates_that_were_named(run: Run, mem
         async with Nodes("n1", "n2", tls={"n1": member("n1"), "n2": member("n2")}) as nodes:
             peer_set = PeerSet({}, frozenset({"n1"}), "grown")
             nodes.links["n1"].set_peers(peer_set)
-            await eventually(lambda: nodes.links["n2"].counters.lost["certificate"] > 0)
+            await until_async(lambda: nodes.links["n2"].counters.lost["certificate"] > 0)
             nodes.links["n1"].set_peers(peer_set._replace(named=frozenset({"n2"})))
-            await eventually(lambda: nodes.links["n2"].connected("n1"))
+            await until_async(lambda: nodes.links["n2"].connected("n1"))
 
     run(scenario)
 
@@ -187,7 +188,7 @@ def test_a_member_with_a_revoked_certificate_has_no_link(run: Run, member: Membe
     async def scenario() -> None:
         async with Nodes("n1", "n2", tls={"n1": member("n1", revoked=True), "n2": member("n2")}) as nodes:
             n2 = nodes.links["n2"]
-            await eventually(lambda: n2.counters.refused["tls"] > 0 and n2.counters.lost["tls"] > 0)
+            await until_async(lambda: n2.counters.refused["tls"] > 0 and n2.counters.lost["tls"] > 0)
             assert not n2.connected("n1")
             assert not nodes.links["n1"].connected("n2")
 
@@ -197,7 +198,7 @@ def test_a_member_with_a_revoked_certificate_has_no_link(run: Run, member: Membe
 def test_a_member_that_shows_a_certificate_of_another_one_gets_no_proof(run: Run, member: Member) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2", tls={"n1": member("n1"), "n2": member("orders")}) as nodes:
-            await eventually(lambda: nodes.links["n1"].counters.lost["certificate"] > 0)
+            await until_async(lambda: nodes.links["n1"].counters.lost["certificate"] > 0)
             assert not nodes.links["n1"].connected("n2")
 
     run(scenario)

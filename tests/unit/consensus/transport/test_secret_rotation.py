@@ -6,7 +6,8 @@ import pytest
 
 from artemis.consensus.transport.local_identity import RETIRING_MAX, LocalIdentity
 from artemis.consensus.transport.settings import TransportSettings
-from tests.support.links import SECRET, Nodes, eventually, run_clean, uvloop_runner
+from jepsen_lite.waiting import until_async
+from tests.support.links import SECRET, Nodes, run_clean, uvloop_runner
 
 NEW = b"the next secret of the tests"
 QUICK = TransportSettings(stall_s=0.5, redial_max_s=0.05)
@@ -22,19 +23,19 @@ def test_members_switch_one_by_one(restarts, caplog):
             await nodes.all_up()
             assert links["n1"].rotation_laggards() == ["n2", "n3"]
             links["n2"].rotate_secrets([NEW])
-            await eventually(lambda: links["n1"].rotation_laggards() == links["n2"].rotation_laggards() == ["n3"])
+            await until_async(lambda: links["n1"].rotation_laggards() == links["n2"].rotation_laggards() == ["n3"])
             await nodes.all_up()
             if restarts:
                 await nodes.stop("n3")
                 await nodes.start("n3", secret=NEW)
             else:
                 links["n3"].rotate_secrets([NEW])
-            await eventually(lambda: caplog.text.count("no longer accepted") == 3 - restarts)
+            await until_async(lambda: caplog.text.count("no longer accepted") == 3 - restarts)
             await nodes.all_up()
 
             await nodes.stop("n3")
             await nodes.start("n3", secret=SECRET)
-            await eventually(lambda: links["n3"].counters.lost["proof"] >= 4)
+            await until_async(lambda: links["n3"].counters.lost["proof"] >= 4)
             assert (links["n3"].counters.connects, links["n3"].counters.accepted) == (0, 0)
 
     caplog.set_level("INFO")

@@ -18,19 +18,8 @@ from artemis.consensus.transport.handshake import NONCE_BYTES, PROCESS_MARK
 from artemis.consensus.transport.settings import RateLimitedLog, TransportSettings
 from artemis.consensus.transport.tcp import TcpTransport
 from artemis.errors import InvalidInput
-from tests.support.links import (
-    RUNNERS,
-    SECRET,
-    Nodes,
-    RawDialer,
-    Recorder,
-    Run,
-    bound_socket,
-    eventually,
-    hint,
-    run_clean,
-    term_of,
-)
+from jepsen_lite.waiting import until_async
+from tests.support.links import RUNNERS, SECRET, Nodes, RawDialer, Recorder, Run, bound_socket, hint, run_clean, term_of
 
 
 @pytest.fixture(params=RUNNERS, ids=["asyncio", "uvloop"])
@@ -49,8 +38,8 @@ def test_every_pair_exchanges_messages_in_order(run: Run, secret: bytes | None) 
                     for peer in nodes.links:
                         if peer != sender:
                             links.send(peer, hint(term))
-            await eventually(lambda: all(len(told.messages) == 2 * count for told in nodes.told.values()))
-            await eventually(lambda: all(told.finished == 2 * count for told in nodes.told.values()))
+            await until_async(lambda: all(len(told.messages) == 2 * count for told in nodes.told.values()))
+            await until_async(lambda: all(told.finished == 2 * count for told in nodes.told.values()))
             for name, told in nodes.told.items():
                 for peer in nodes.links:
                     if peer != name:
@@ -68,7 +57,7 @@ def test_messages_of_every_size_pass(run: Run) -> None:
             sent = [messages.SnapshotChunk(1, 1, 1, size, 0, random.Random(size).randbytes(size)) for size in sizes]
             for message in sent:
                 nodes.links["n1"].send("n2", message)
-            await eventually(lambda: len(nodes.told["n2"].messages) == len(sent))
+            await until_async(lambda: len(nodes.told["n2"].messages) == len(sent))
             assert [message for _, message in nodes.told["n2"].messages] == sent
 
     run(scenario)
@@ -83,7 +72,7 @@ def test_one_turn_of_sends_is_one_write(run: Run) -> None:
                     nodes.links["n1"].send("n2", hint(turn * 100 + term))
                 await asyncio.sleep(0)
                 assert nodes.links["n1"].counters.writes == turn + 1
-            await eventually(lambda: len(nodes.told["n2"].messages) == 500)
+            await until_async(lambda: len(nodes.told["n2"].messages) == 500)
             assert nodes.links["n1"].counters.frames_out == 500
             assert nodes.links["n1"].counters.bytes_out < nodes.links["n2"].counters.bytes_in
 
@@ -101,7 +90,7 @@ def test_sends_to_a_peer_that_is_not_there_are_dropped_and_counted(run: Run) -> 
             await nodes.start("n2")
             await nodes.all_up()
             nodes.links["n1"].send("n2", hint(2))
-            await eventually(lambda: nodes.told["n2"].terms_from("n1") == [2])
+            await until_async(lambda: nodes.told["n2"].terms_from("n1") == [2])
 
     run(scenario)
 
@@ -112,11 +101,11 @@ def test_a_restarted_peer_is_reported_and_reached_again(run: Run) -> None:
             await nodes.all_up()
             for restart in range(1, 4):
                 await nodes.stop("n2")
-                await eventually(lambda: not nodes.links["n1"].connected("n2"))
+                await until_async(lambda: not nodes.links["n1"].connected("n2"))
                 await nodes.start("n2")
                 await nodes.all_up()
                 nodes.links["n1"].send("n2", hint(restart))
-                await eventually(lambda: len(nodes.told["n2"].messages) == 1)
+                await until_async(lambda: len(nodes.told["n2"].messages) == 1)
                 assert nodes.told["n2"].terms_from("n1") == [restart]
                 assert nodes.links["n1"].counters.reconnects == restart
             assert nodes.told["n1"].events == [("up", "n2"), ("down", "n2")] * 3 + [("up", "n2")]
@@ -129,7 +118,7 @@ def test_a_peer_that_shows_up_is_dialed_without_waiting_out_the_pause(run: Run) 
 
     async def scenario() -> None:
         async with Nodes("n1", "n2", started=("n1",), settings=patient) as nodes:
-            await eventually(lambda: nodes.links["n1"].counters.lost["connect"] == 1)
+            await until_async(lambda: nodes.links["n1"].counters.lost["connect"] == 1)
             await nodes.start("n2")
             await nodes.all_up()
             assert nodes.links["n1"].counters.lost.total() == 1
@@ -146,14 +135,14 @@ def test_a_newer_connection_ends_the_older_one_at_once(run: Run) -> None:
             older.writer.write(b"".join(older.message(hint(term)) for term in range(5000)))
             newer = await RawDialer.dial(nodes, "n1", "n2")
             newer.writer.write(newer.message(hint(9999)))
-            await eventually(lambda: 9999 in told.terms_from("n2"))
+            await until_async(lambda: 9999 in told.terms_from("n2"))
             await older.closed_by_peer()
             terms = told.terms_from("n2")
             assert terms == [*range(len(terms) - 1), 9999]
             assert len(terms) < 5000
             assert nodes.links["n1"].counters.refused == {"replaced": 1}
             newer.writer.write(newer.message(hint(10000)))
-            await eventually(lambda: told.terms_from("n2")[-1] == 10000)
+            await until_async(lambda: told.terms_from("n2")[-1] == 10000)
             newer.writer.transport.abort()
 
     run(scenario)
@@ -181,7 +170,7 @@ def test_a_second_process_of_a_node_is_refused_and_the_first_keeps_its_links(
             with pytest.raises(InvalidInput, match="node_id: another process runs with this id"):
                 await second.refuse_second_process()
             second.start(Recorder())
-            await eventually(lambda: second.counters.lost["second_process"] > 2)
+            await until_async(lambda: second.counters.lost["second_process"] > 2)
             second.close()
             await second.wait_closed()
             assert nodes.links["n1"].counters.lost.total() == 0
@@ -206,7 +195,7 @@ def test_versions_with_other_messages_say_so_once(
 
     async def scenario() -> None:
         async with nodes:
-            await eventually(lambda: nodes.links["n1"].counters.connects > 5)
+            await until_async(lambda: nodes.links["n1"].counters.connects > 5)
 
     monkeypatch.setattr("tests.support.links.Recorder", Greeter)
     nodes = Nodes("n1", "n2", settings=TransportSettings(redial_max_s=0.05))
@@ -230,8 +219,8 @@ def test_a_burst_of_one_peer_leaves_turns_to_others(run: Run) -> None:
             raw = await RawDialer.dial(nodes, "n1", "n2")
             raw.writer.write(b"".join(raw.message(hint(term)) for term in range(2000)))
             each_turn()
-            await eventually(lambda: len(told.messages) == 2000)
-            await eventually(lambda: at_turn[-1] == 2000)
+            await until_async(lambda: len(told.messages) == 2000)
+            await until_async(lambda: at_turn[-1] == 2000)
             assert max(after - before for before, after in itertools.pairwise(at_turn)) <= 10
             assert told.terms_from("n2") == list(range(2000))
             raw.writer.transport.abort()
@@ -275,14 +264,14 @@ def test_callbacks_never_run_inside_a_call(run: Run) -> None:
             links.start(told)
             inside = False
             await links.start_server()
-            await eventually(lambda: links.connected("n2"))
+            await until_async(lambda: links.connected("n2"))
             inside = True
             links.send("n2", hint(1))
             links.send("n2", messages.SnapshotChunk(1, 1, 1, 2000, 0, bytes(2000)))
             assert not links.connected("n2")
             inside = False
-            await eventually(lambda: ("down", "n2") in told.events)
-            await eventually(lambda: links.connected("n2"))
+            await until_async(lambda: ("down", "n2") in told.events)
+            await until_async(lambda: links.connected("n2"))
             inside = True
             links.close()
             inside = False
@@ -328,7 +317,7 @@ def test_what_is_sent_in_on_connected_arrives(run: Run) -> None:
                 rng=random.Random(1),
             )
             greeter.links.start(greeter)
-            await eventually(lambda: nodes.told["n2"].terms_from("n1") == [7])
+            await until_async(lambda: nodes.told["n2"].terms_from("n1") == [7])
             greeter.links.close()
             await greeter.links.wait_closed()
 

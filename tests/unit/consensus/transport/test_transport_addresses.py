@@ -12,7 +12,8 @@ import uvloop
 
 from artemis.consensus.transport.addresses import LEARNED_MAX, LEARNED_SECONDS, PeerAddresses, parse_ip
 from artemis.consensus.transport.settings import TransportSettings
-from tests.support.links import RUNNERS, Nodes, eventually, hint, run_clean
+from jepsen_lite.waiting import until_async
+from tests.support.links import RUNNERS, Nodes, hint, run_clean
 
 STALE = "127.0.0.9"
 PATIENT = TransportSettings(connect_s=600, attempt_s=600, handshake_s=600)
@@ -45,11 +46,11 @@ def test_a_peer_is_dialed_where_its_handshake_came_from(runner, occupant):
 
             server = occupant and await asyncio.start_server(serve, STALE, nodes.members["n2"][1])
             await nodes.start("n1", members=with_host(nodes, "n2", STALE))
-            await eventually(lambda: served or nodes.links["n1"].counters.lost)
+            await until_async(lambda: served or nodes.links["n1"].counters.lost)
             await nodes.start("n2")
             await nodes.all_up()
             nodes.links["n1"].send("n2", hint(7))
-            await eventually(lambda: nodes.told["n2"].terms_from("n1") == [7])
+            await until_async(lambda: nodes.told["n2"].terms_from("n1") == [7])
             assert nodes.links["n1"].connected_addresses() == {"n2": "127.0.0.1"}
             assert nodes.told["n1"].events == [("up", "n2")]
         if server:
@@ -64,7 +65,7 @@ def test_a_failed_handshake_reveals_no_address():
         async with Nodes("n1", "n2", started=()) as nodes:
             await nodes.start("n1", members=with_host(nodes, "n2", STALE))
             await nodes.start("n2", secret=b"another secret of 16 bytes")
-            await eventually(lambda: nodes.links["n1"].counters.refused["proof"] >= 3)
+            await until_async(lambda: nodes.links["n1"].counters.refused["proof"] >= 3)
             assert not nodes.links["n2"].counters.refused
 
     run_clean(RUNNERS[1], scenario)
@@ -78,7 +79,7 @@ def test_a_suggested_address_is_dialed_and_must_be_an_ip_address():
             links = nodes.links["n1"]
             links.suggest_address("n2", "localhost")
             links.suggest_address("n7", "127.0.0.1")
-            await eventually(lambda: links.counters.lost["connect"] >= 3)
+            await until_async(lambda: links.counters.lost["connect"] >= 3)
             assert not links.connected("n2")
             links.suggest_address("n2", "127.0.0.1")
             await nodes.all_up()
@@ -107,7 +108,7 @@ def test_two_addresses_of_one_peer_give_one_connection():
             nodes.links["n1"].suggest_address("n2", "127.0.0.1")
             await nodes.all_up()
             nodes.links["n1"].send("n2", hint(7))
-            await eventually(lambda: nodes.told["n2"].messages)
+            await until_async(lambda: nodes.told["n2"].messages)
             assert nodes.links["n2"].counters.accepted == 1
         server.close()
         await asyncio.gather(*pumps, return_exceptions=True)
@@ -133,7 +134,7 @@ def test_the_log_blames_dns_and_the_peer_is_reached_without_it(host, problem, ca
     async def scenario():
         async with Nodes("n1", "n2", started=(), settings=TransportSettings(connect_s=0.2)) as nodes:
             await nodes.start("n1", members=with_host(nodes, "n2", host))
-            await eventually(lambda: nodes.links["n1"].counters.lost["dns"] >= 2)
+            await until_async(lambda: nodes.links["n1"].counters.lost["dns"] >= 2)
             (line,) = caplog.messages
             assert line.startswith(f"cannot resolve {host}, the host name of n2: {problem}")
             assert host == "unknown.test" or asyncio.get_running_loop().lookups == 1
@@ -178,9 +179,9 @@ def test_a_silent_peer_is_dialed_again_while_earlier_attempts_continue(answered,
             await nodes.all_up()
             monkeypatch.setattr(loop, "create_connection", connect_late)
             nodes.links["n1"]._dialers["n2"].disconnect("the test closes it")
-            await eventually(lambda: len(syn_acks) >= 3)
+            await until_async(lambda: len(syn_acks) >= 3)
             syn_acks[answered].set_result(None)
             await nodes.all_up()
-            await eventually(lambda: all(each.done() for each in syn_acks))
+            await until_async(lambda: all(each.done() for each in syn_acks))
 
     run_clean(asyncio.Runner, scenario)

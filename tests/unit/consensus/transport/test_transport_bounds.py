@@ -16,17 +16,8 @@ from artemis.consensus.transport.handshake_listener import ListenerHandshake
 from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.settings import TransportSettings
 from artemis.consensus.transport.tcp import fresh_nonce
-from tests.support.links import (
-    RUNNERS,
-    SECRET,
-    Nodes,
-    RawDialer,
-    Run,
-    closed_by_peer,
-    eventually,
-    hint,
-    run_clean,
-)
+from jepsen_lite.waiting import until_async
+from tests.support.links import RUNNERS, SECRET, Nodes, RawDialer, Run, closed_by_peer, hint, run_clean
 
 STRANGERS = {
     "http": b"GET / HTTP/1.1\r\nHost: n1\r\n\r\n",
@@ -63,8 +54,8 @@ def test_nodes_configured_differently_refuse_each_other_and_both_say_why(
                 difference["members"] = {**nodes.members, "n3": ("127.0.0.1", 9)}
             await nodes.start("n2", **difference)  # type: ignore[arg-type]
             n1, n2 = nodes.links["n1"], nodes.links["n2"]
-            await eventually(lambda: n1.counters.refused[reason] >= 1 and n2.counters.lost[reason] >= 1)
-            await eventually(lambda: n2.counters.refused.total() >= 1 and n1.counters.lost.total() >= 1)
+            await until_async(lambda: n1.counters.refused[reason] >= 1 and n2.counters.lost[reason] >= 1)
+            await until_async(lambda: n2.counters.refused.total() >= 1 and n1.counters.lost.total() >= 1)
             assert nodes.told["n1"].events == nodes.told["n2"].events == []
             assert n1.counters.accepted == n2.counters.accepted == 0
 
@@ -80,7 +71,7 @@ def test_the_address_of_another_member_is_noticed(run: Run) -> None:
             swapped = {**nodes.members, "n2": nodes.members["n3"], "n3": nodes.members["n2"]}
             await nodes.start("n1", members=swapped)
             n1 = nodes.links["n1"]
-            await eventually(lambda: n1.counters.lost["listener_id"] >= 2)
+            await until_async(lambda: n1.counters.lost["listener_id"] >= 2)
             assert not n1.connected("n2")
             assert not n1.connected("n3")
 
@@ -112,7 +103,7 @@ def test_strangers_get_nothing_and_their_bytes_are_never_decoded(
             assert refused.total() == len(STRANGERS)
             assert decoded == []
             nodes.links["n2"].send("n1", hint(5))
-            await eventually(lambda: nodes.told["n1"].terms_from("n2") == [5])
+            await until_async(lambda: nodes.told["n1"].terms_from("n2") == [5])
             assert len(decoded) == 1
 
     run(scenario)
@@ -137,7 +128,7 @@ def test_a_listener_that_does_not_answer_in_time_is_given_up(run: Run) -> None:
         async with Nodes("n1", "n2", started=()) as nodes:
             nodes.sockets["n2"].listen()
             await nodes.start("n1", settings=TransportSettings(attempt_s=0.1))
-            await eventually(lambda: nodes.links["n1"].counters.lost["handshake_time"] >= 1)
+            await until_async(lambda: nodes.links["n1"].counters.lost["handshake_time"] >= 1)
             assert nodes.told["n1"].events == []
 
     run(scenario)
@@ -157,7 +148,7 @@ def test_of_too_many_unproven_connections_the_oldest_gives_way(run: Run) -> None
             assert counters.refused == {"too_many": 3}
             # All places are taken by strangers that never leave by themselves: a member gets in all the same.
             await nodes.start("n2")
-            await eventually(lambda: nodes.links["n2"].connected("n1"))
+            await until_async(lambda: nodes.links["n2"].connected("n1"))
             assert counters.refused == {"too_many": 4}
             for _, writer in idle[3:]:
                 writer.transport.abort()
@@ -195,7 +186,7 @@ def test_a_connection_that_said_who_it_is_outlasts_silent_ones(run: Run) -> None
 def test_a_bad_frame_closes_its_connection_and_no_other(run: Run, secret: bytes | None, fault: str) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2", "n3", started=("n1", "n3"), secret=secret) as nodes:
-            await eventually(lambda: nodes.links["n3"].connected("n1"))
+            await until_async(lambda: nodes.links["n3"].connected("n1"))
             raw = await RawDialer.dial(nodes, "n1", "n2")
             good = raw.message(hint(1))
             bad = {
@@ -213,7 +204,7 @@ def test_a_bad_frame_closes_its_connection_and_no_other(run: Run, secret: bytes 
             assert counters.refused == {"frame": 1}
             assert nodes.told["n1"].terms_from("n2") == [1]
             nodes.links["n3"].send("n1", hint(9))
-            await eventually(lambda: nodes.told["n1"].terms_from("n3") == [9])
+            await until_async(lambda: nodes.told["n1"].terms_from("n3") == [9])
 
     run(scenario)
 
@@ -235,7 +226,7 @@ def test_an_idle_link_stays_however_often_it_is_looked_at(run: Run) -> None:
         async with Nodes("n1", "n2") as nodes:
             await nodes.all_up()
             nodes.links["n1"].send("n2", hint(1))
-            await eventually(lambda: len(nodes.told["n2"].messages) == 1)
+            await until_async(lambda: len(nodes.told["n2"].messages) == 1)
             out = nodes.links["n1"]._dialers["n2"].connection
             inbound = nodes.links["n2"]._inbound
             assert out is not None
@@ -244,7 +235,7 @@ def test_an_idle_link_stays_however_often_it_is_looked_at(run: Run) -> None:
                 out.sweep(now)
                 inbound.sweep(now)
             nodes.links["n1"].send("n2", hint(2))
-            await eventually(lambda: len(nodes.told["n2"].messages) == 2)
+            await until_async(lambda: len(nodes.told["n2"].messages) == 2)
             assert nodes.told["n1"].events == [("up", "n2")]
 
     run(scenario)
@@ -284,7 +275,7 @@ async def with_deaf_n2(settings: TransportSettings, fill: int, expected: set[str
         server = await loop.create_server(new_deaf, sock=nodes.sockets.pop("n2"))
         await nodes.start("n1", settings=settings)
         n1, told = nodes.links["n1"], nodes.told["n1"]
-        await eventually(lambda: n1.connected("n2") and n1.connected("n3"))
+        await until_async(lambda: n1.connected("n2") and n1.connected("n3"))
         payload = messages.SnapshotChunk(1, 1, 1, 0, 0, bytes(200_000))
         sent = 0
         while n1.connected("n2") and sent < fill:
@@ -295,11 +286,11 @@ async def with_deaf_n2(settings: TransportSettings, fill: int, expected: set[str
         if leaves:
             assert n1.connected("n2")
             next(listener for listener in deaf if listener.dialer == "n1").transport.write_eof()
-        await eventually(lambda: ("down", "n2") in told.events)
+        await until_async(lambda: ("down", "n2") in told.events)
         assert told.events.count(("up", "n3")) == 1
         assert ("down", "n3") not in told.events
-        await eventually(lambda: nodes.told["n3"].terms_from("n1") == list(range(sent)))
-        await eventually(lambda: told.events.count(("up", "n2")) >= 2)
+        await until_async(lambda: nodes.told["n3"].terms_from("n1") == list(range(sent)))
+        await until_async(lambda: told.events.count(("up", "n2")) >= 2)
         assert set(n1.counters.lost) <= expected
         await nodes.stop("n1")
         server.close()
@@ -337,7 +328,7 @@ def test_proven_connections_do_not_count_as_unproven(run: Run) -> None:
             dialed = [await RawDialer.dial(nodes, "n1", name) for name in ("n2", "n3")]
             for raw in dialed:
                 raw.writer.write(raw.message(hint(1)))
-            await eventually(lambda: len(nodes.told["n1"].messages) == 2)
+            await until_async(lambda: len(nodes.told["n1"].messages) == 2)
             assert nodes.links["n1"].counters.refused.total() == 0
             for raw in dialed:
                 raw.writer.transport.abort()
@@ -354,7 +345,7 @@ def test_a_message_too_large_for_a_frame_ends_the_link(run: Run) -> None:
             n1.send("n2", messages.SnapshotChunk(1, 1, 1, 0, 0, bytes(FRAME_BYTES_MAX)))
             n1.send("n2", hint(3))
             assert not n1.connected("n2")
-            await eventually(lambda: told.events == [("up", "n2"), ("down", "n2"), ("up", "n2")])
+            await until_async(lambda: told.events == [("up", "n2"), ("down", "n2"), ("up", "n2")])
             assert n1.counters.lost == {"message_size": 1}
             assert 3 not in nodes.told["n2"].terms_from("n1")
 

@@ -18,6 +18,7 @@ from artemis.api.service.checks.targets import resolve_target
 from artemis.api.service.checks.text import reason_text
 from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance
+from jepsen_lite.waiting import until_async
 from tests.support.check_servers import OK, grpc_health_server, scripted_server
 from tests.support.check_tls import authorities, python_server
 from tests.support.probes import VERSIONS, redirect
@@ -31,12 +32,6 @@ async def check(prober, type="http", **fields):
     """Probe a definition, and return ``pass`` or the text that operators see."""
     result = await prober.probe(resolve_target(CheckDefinition(type=type, timeout_ms=20_000, **fields), INSTANCE))
     return "pass" if result == PASS else reason_text(result.reason, result.code).removeprefix("TLS handshake failed: ")
-
-
-async def until(condition):
-    async with asyncio.timeout(15):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 @pytest.mark.sample(5)
@@ -123,7 +118,7 @@ async def test_a_requested_probe_sees_a_replaced_certificate_and_a_closed_listen
         assert await check(prober, url=url) == "the certificate has expired"
         authorities().certificates["good"].configure_cert(context)
         assert await check(prober, url=url) == "pass"
-        await until(lambda: len(server.finished) == 5)
+        await until_async(lambda: len(server.finished) == 5)
     assert await check(prober, url=url) == "connection refused"
 
 
@@ -156,7 +151,7 @@ async def test_probes_leave_no_error_in_a_python_server(prober, scheme):
                 assert await check(prober, url=f"{scheme}://{address}/{path}", headers=headers) == expected
                 assert await check(prober, "tcp", address=address, tls=scheme == "https") == "pass"
                 probes += 2
-                await until(lambda: len(server.finished) == probes and not len(prober.closer))  # noqa: B023
+                await until_async(lambda: len(server.finished) == probes and not len(prober.closer))  # noqa: B023
     assert server.errors == []
 
 
@@ -182,7 +177,7 @@ async def test_probes_leave_no_error_in_uvicorn(prober, caplog):
         await server.startup([listener])
         assert await check(prober, url=f"https://{address}/") == "pass"
         assert await check(prober, "tcp", address=address, tls=True) == "pass"
-        await until(lambda: ends and not server.server_state.connections and not server.server_state.tasks)
+        await until_async(lambda: ends and not server.server_state.connections and not server.server_state.tasks)
         server.servers[0].close()
     assert (ends, caplog.records) == (["served"], [])
 
@@ -195,7 +190,7 @@ async def test_a_server_that_greets_is_not_reset(prober):
                 connection.sendall(b"220 ready\r\n")
                 await asyncio.sleep(0.01)
             assert connection.recv(1) == b""
-    await until(lambda: not len(prober.closer))
+    await until_async(lambda: not len(prober.closer))
 
 
 async def test_connections_that_do_not_close_are_bounded(prober):
@@ -204,7 +199,7 @@ async def test_connections_that_do_not_close_are_bounded(prober):
         for _ in range(10):
             await prober.probe(resolve_target(definition, INSTANCE))
         assert 0 < len(prober.closer) <= 4
-        await until(lambda: not len(prober.closer))
+        await until_async(lambda: not len(prober.closer))
 
 
 async def test_an_endless_body_is_cut_off(prober):
@@ -226,5 +221,5 @@ async def test_an_endless_body_is_cut_off(prober):
 
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         assert await check(prober, url=f"http://localhost:{server.sockets[0].getsockname()[1]}/") == "pass"
-        await until(lambda: sent)
+        await until_async(lambda: sent)
     assert sent[0] < 2**25

@@ -14,6 +14,7 @@ from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.service.checks.results import PASS, ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
 from artemis.errors import Unavailable
+from jepsen_lite.waiting import until_async
 from tests.support.check_servers import OK, scripted_server
 
 pytestmark = pytest.mark.anyio
@@ -36,12 +37,6 @@ async def running(networks=("127.0.0.1",)):
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
 def target(server):
     return CheckTarget(type="http", host="127.0.0.1", is_name=False, port=server.port, timeout_ms=60_000)
 
@@ -59,7 +54,7 @@ async def test_probes_on_demand_follow_the_settings_and_are_bounded(monkeypatch)
     async with scripted_server(OK, None) as server, running() as process:
         assert await process.probe(target(server)) == PASS
         hanging = asyncio.create_task(process.probe(target(server)))
-        await until(lambda: len(server.requests) == 2)
+        await until_async(lambda: len(server.requests) == 2)
         with pytest.raises(Unavailable, match="already running"):
             await process.probe(target(server))
         process.configure(["127.0.0.2"], None)
@@ -74,16 +69,16 @@ async def test_assigned_checks_are_probed_until_released_and_a_dead_process_is_r
         observations = []
         process.on_observation = observations.append
         process.start()
-        await until(lambda: process.is_responsive)
+        await until_async(lambda: process.is_responsive)
         process.send([Assign(7, 3, target(server), interval_ms=100, is_healthy=True, immediately=True)])
-        await until(lambda: len(server.requests) == 3 and len(observations) == 2)
+        await until_async(lambda: len(server.requests) == 3 and len(observations) == 2)
         process.send([Release(7)])
-        await until(lambda: server.open == 0)
+        await until_async(lambda: server.open == 0)
         assert [(each.check_id, each.token, each.result) for each in observations] == [(7, 3, PASS)] * 2
         assert process.probes == {("http", "pass"): 2}
 
         os.kill(process.child._process.pid, signal.SIGKILL)
-        await until(lambda: process.generation == 2 and process.is_responsive)
+        await until_async(lambda: process.generation == 2 and process.is_responsive)
         assert await process.probe(target(server)) == PASS
         assert (process.child.failures, len(observations)) == (1, 2)
 
@@ -93,9 +88,9 @@ async def test_a_process_that_hangs_is_unresponsive_and_then_replaced(monkeypatc
     monkeypatch.setattr(process_module, "RESPONSIVE_SECONDS", 0.6)
     async with running() as process:
         process.start()
-        await until(lambda: process.is_responsive)
+        await until_async(lambda: process.is_responsive)
         os.kill(process.child._process.pid, signal.SIGSTOP)
-        await until(lambda: not process.is_responsive)
+        await until_async(lambda: not process.is_responsive)
         assert process.generation == 1
         monkeypatch.setattr(supervisor, "TICK_SECONDS", 0.01)
-        await until(lambda: process.child.problem == "it does not respond")
+        await until_async(lambda: process.child.problem == "it does not respond")
