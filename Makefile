@@ -8,6 +8,10 @@ BIN := $(VENV)/bin
 RUNTIME := $(VENV)/.runtime
 INSTALLED := $(VENV)/.installed
 DOCS_VENV := .venv-docs
+# Shells export such names for other purposes, so only make's command line sets them.
+ARGS :=
+TESTS :=
+PORT :=
 
 # Tools keep their caches inside .venv, so that no target but fix and lock changes a file of the worktree.
 CACHE := $(abspath $(VENV))/cache
@@ -15,16 +19,15 @@ export RUFF_CACHE_DIR := $(CACHE)/ruff
 export MYPY_CACHE_DIR := $(CACHE)/mypy
 export HYPOTHESIS_STORAGE_DIRECTORY := $(CACHE)/hypothesis
 export PYTHONPYCACHEPREFIX := $(CACHE)/pycache
-# Without a bytecode cache each node compiles the whole project when it starts.
-unexport PYTHONDONTWRITEBYTECODE
-PYTEST := $(BIN)/pytest -o cache_dir=$(CACHE)/pytest
-# More workers than processors, because tests wait: the slow ones for about half of their time.
-WORKERS = -n $$(($$(getconf _NPROCESSORS_ONLN) + 1))
-SLOW_WORKERS = -n $$(($$(getconf _NPROCESSORS_ONLN) + 2))
+# Settings that the caller's shell has for other projects. They act before tests/support/environment.py can remove them.
+unexport $(filter-out PYTHON PYTHONPYCACHEPREFIX,$(filter PYTHON% PYTEST_%,$(.VARIABLES)))
+unexport PIP_TARGET PIP_PREFIX PIP_CONSTRAINT UV_CONSTRAINT UV_OVERRIDE UV_SYSTEM_PYTHON CDPATH
+PYTEST_OPTIONS := -o cache_dir=$(VENV)/cache/pytest
+PYTEST := $(BIN)/pytest $(PYTEST_OPTIONS)
 
 # pip of the interpreter, where it has one: installing another one into .venv takes longer than all the rest. Without
 # the prefix it need not be compiled again.
-PIP = PYTHONPYCACHEPREFIX= $$(test -x $(BIN)/pip && echo $(BIN)/pip || echo $(PYTHON) -m pip)
+PIP = PYTHONPYCACHEPREFIX= PIP_USER=0 $$(test -x $(BIN)/pip && echo $(BIN)/pip || echo $(PYTHON) -m pip)
 # uv does not read pip's settings: it is told which package index pip uses here.
 PIP_INDEX = $(PIP) config list | sed -n "s/^[a-z:]*\.index-url='\(.*\)'/\1/p" | head -n 1
 UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
@@ -58,8 +61,8 @@ $(INSTALLED): $(RUNTIME) requirements/dev.txt | pyright-stubs
 	@$(INSTALL) --requirement requirements/dev.txt
 	@touch $@
 
-run: $(RUNTIME)  ## a three-node cluster on loopback in the foreground, data under .artemis/
-	@exec $(BIN)/python -m tools.run
+run: $(RUNTIME)  ## a three-node cluster on loopback in the foreground, data under .artemis/; other ports with PORT=7081
+	@exec $(BIN)/python -m tools.run $(PORT)
 
 run-regions: $(RUNTIME)  ## two linked regions, eu and us, of three nodes each; data under .artemis/
 	@exec $(BIN)/python -m tools.run_regions
@@ -88,17 +91,17 @@ docs: $(DOCS_VENV)/.installed  ## the manual as a searchable site in site/, whic
 test-docs: docs $(INSTALLED)  ## make docs, and check the site in the Chromium of this machine
 	$(PYTEST) -n 2 tests/manual/check_*.py $(ARGS)
 
-test: $(INSTALLED)  ## quick tests of every feature, on all cores; choose with ARGS="-k name"
-	$(PYTEST) $(WORKERS) -m "not slow and not tools" --hypothesis-profile=quick $(TESTS) $(ARGS)
+test: $(INSTALLED)  ## quick tests of every feature, in parallel; choose with ARGS="-k name"
+	$(PYTEST) --tier=quick $(TESTS) $(ARGS)
 
 test-slow: $(INSTALLED)  ## the product's other tests: more seeds, all examples, real faults, third-party programs, installations, earlier releases
-	$(PYTEST) $(SLOW_WORKERS) -m "(slow or hypothesis) and not tools and not repetition" $(ARGS)
+	$(PYTEST) --tier=slow $(ARGS)
 
 test-tools: $(INSTALLED)  ## tests of the testing tools: planted bugs, checkers, harness, benchmarks
-	$(PYTEST) $(WORKERS) -m "tools and not repetition" $(ARGS)
+	$(PYTEST) --tier=tools $(ARGS)
 
 test-rest: $(INSTALLED)  ## test-slow and test-tools in one run, which is faster than one after the other
-	$(PYTEST) $(SLOW_WORKERS) -m "(slow or hypothesis or tools) and not repetition" $(ARGS)
+	$(PYTEST) --tier=rest $(ARGS)
 
 # The client, real processes, and the code that is closest to asyncio, ssl, the garbage collector and the recursion limit.
 INTERPRETER_TESTS := tests/cluster tests/unit/client tests/unit/consensus $(addprefix tests/unit/api/,http server workers) \
@@ -109,7 +112,7 @@ test-interpreter:  ## the part of make test that depends most on the version of 
 	$(MAKE) test TESTS="$(INTERPRETER_TESTS)"
 
 test-repeats: $(INSTALLED)  ## before a release: further seeds, the middle releases, and all of make test on the newest Python
-	$(PYTEST) $(SLOW_WORKERS) -m "repetition" $(ARGS)
+	$(PYTEST) --tier=repeats $(ARGS)
 	@$(BIN)/python -m tools.upgrade --middle
 	$(MAKE) test PYTHON=python3.15 VENV=.venv-3.15
 
@@ -122,7 +125,7 @@ secure-test: $(INSTALLED)  ## an open cluster gets TLS and tokens, and then new 
 test-newest: $(INSTALLED)  ## make test and test-slow with the newest versions that pyproject.toml allows, in .venv-newest
 	@$(UV) venv --quiet --clear --python $(BIN)/python .venv-newest
 	@$(UV) pip install --quiet --upgrade --python .venv-newest --editable '.[dev]'
-	.venv-newest/bin/pytest -o cache_dir=$(CACHE)/pytest $(WORKERS) -m "not tools" $(ARGS)
+	.venv-newest/bin/pytest $(PYTEST_OPTIONS) -n auto -m "not tools" $(ARGS)
 
 sim: $(INSTALLED)  ## fresh simulated runs on all cores for SECONDS (600), a sweep of crash points, and their coverage
 	$(BIN)/python -m tests.simulation.harness.soak --seconds $(or $(SECONDS),600) $(ARGS)

@@ -31,6 +31,7 @@ from benchmarks import (
 )
 from benchmarks.fleet import command as fleet
 from benchmarks.locks import command as locks
+from jepsen_lite.environment import isolate
 
 NAMED = {
     "bridge": bridge.main,
@@ -63,6 +64,7 @@ NAMED = {
 }
 
 if sys.argv[1:2] and sys.argv[1] in NAMED:
+    isolate()
     NAMED[sys.argv[1]](sys.argv[2:], prog_name=f"python -m benchmarks {sys.argv[1]}")
 else:
     sys.exit(f"python -m benchmarks NAME, one of: {', '.join(NAMED)}")

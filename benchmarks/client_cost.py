@@ -255,8 +255,6 @@ def register(client: ArtemisClient, urls: Sequence[str]) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the tables.")
 def main(rounds: int, idle: float, as_json: bool) -> None:
     """Measure what calling by name adds to a direct call, and a worker's import time, memory and idle CPU."""
-    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
-        del os.environ[name]  # the direct calls of requests would go there
     try:
         with scratch("client-cost") as directory, Cluster(directory / "node", size=1) as cluster, instances() as urls:
             about = machine(RESULTS, "one call at a time")

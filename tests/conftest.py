@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
-import os
+from contextlib import ExitStack
 from functools import cache, partial
 
 import jinja2
@@ -13,15 +13,14 @@ from hypothesis import HealthCheck, Phase, settings
 from starlette import routing
 
 from artemis.api.server.interpreter import GC_THRESHOLDS
+from jepsen_lite.environment import download_environment
+from tests.support.examples import without_local_constants
 from tools import releases
 
-pytest_plugins = ["tests.support.skips", "tests.support.tiers"]
+pytest_plugins = ["tests.support.environment", "tests.support.scheduling", "tests.support.skips", "tests.support.tiers"]
 
 # As in a node. With Python's own thresholds, collections take a tenth of the time of all tests.
 gc.set_threshold(*GC_THRESHOLDS[:2], 700)  # tests have no GrowthCollector for the oldest generation
-
-# Nodes that tests start would compile the whole project each time: 1.5 s of processor time apiece.
-os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 # The same examples every time, and no verdict that depends on the speed of the machine.
 settings.register_profile("ci", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -38,10 +37,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.hypothesis_profile in ("quick", "written"):
+        # Finding the literals takes each process seconds, which a few examples do not repay.
+        stack = ExitStack()
+        stack.enter_context(without_local_constants())
+        config.add_cleanup(stack.close)
+
+
 @pytest.fixture(scope="session")
 def package_index() -> dict[str, str]:
-    """Environment variables that point uv at pip's package index."""
-    return releases.package_index()
+    """The environment in which uv reaches pip's package index."""
+    return releases.package_index() | download_environment()
 
 
 @pytest.fixture(scope="session", autouse=True)

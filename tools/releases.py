@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import fcntl
-import os
 import re
 import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+
+from jepsen_lite.environment import download_environment
 
 ROOT = Path(__file__).parents[1]
 LOCK = "requirements/run.txt"
@@ -79,7 +80,7 @@ def git(*arguments: str) -> bytes:
 def uv(*arguments: str | Path) -> None:
     """Run this environment's uv against pip's package index."""
     command = [Path(sys.executable).with_name("uv"), "--quiet", *arguments]
-    subprocess.run(command, check=True, env=package_index() | dict(os.environ))
+    subprocess.run(command, check=True, env=package_index() | download_environment())
 
 
 def package_index() -> dict[str, str]:

@@ -18,6 +18,7 @@ from playwright.sync_api import Browser
 
 from artemis.api.console.pages import PAGES
 from artemis.api.console.viewer import COOKIE
+from jepsen_lite.environment import isolate
 from jepsen_lite.process import ClusterError
 from jepsen_lite.waiting import WaitTimeout, until
 from tools import sample_data
@@ -136,4 +137,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    isolate()
     sys.exit(main())

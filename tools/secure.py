@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import io
 import json
-import os
 import random
 import ssl
 import sys
@@ -28,6 +27,7 @@ from artemis.api.cli import tools
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.client import ArtemisError, AsyncArtemisClient, Instance
 from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.environment import isolate
 from jepsen_lite.process import ClusterError
 from tools.local_cluster import LocalCluster
 
@@ -246,5 +246,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    isolate()
     sys.exit(main())

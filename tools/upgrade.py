@@ -9,7 +9,6 @@ rolled back until the last member runs the new version. Applications keep their 
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from artemis.client import ArtemisClient, Instance
 from artemis.commands import LOG_FORMAT
 from artemis.errors import ArtemisError
 from jepsen_lite.cluster import READY_S
+from jepsen_lite.environment import isolate
 from jepsen_lite.process import ClusterError
 from tools.local_cluster import LocalCluster
 from tools.releases import Release, ReleaseUnavailable, git, releases
@@ -159,5 +159,5 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    isolate()
     sys.exit(main(sys.argv[1:]))

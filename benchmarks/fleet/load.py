@@ -16,6 +16,7 @@ from benchmarks.fleet import jwts
 from benchmarks.report import Latency, latency
 from benchmarks.wrk import BenchmarkError
 from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.environment import download_environment
 
 SOURCE = Path(__file__).parent / "generator"
 APPLICATIONS_MAX = 8_000
@@ -55,7 +56,13 @@ def build(directory: Path, source: Path = SOURCE) -> Path:
     if shutil.which("go") is None:
         raise BenchmarkError("the load generator needs Go")
     program = directory / source.name
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", program, "."], cwd=source, check=True, timeout=900)
+    subprocess.run(
+        ["go", "build", "-buildvcs=false", "-o", program, "."],
+        cwd=source,
+        env=download_environment(),
+        check=True,
+        timeout=900,
+    )
     return program
 
 

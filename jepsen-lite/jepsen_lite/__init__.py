@@ -4,6 +4,7 @@
 
     http1      one HTTP/1.1 connection that knows whether the first byte of a request left
     registry   the registry operations as requests and answers; what an attempt proves (ok, fail, info)
+    environment a run's independence of the caller's shell
     waiting    polling a condition until a deadline
     process    one artemis-node process: start, signal, reap, log
     cluster    several of them: addresses, readiness, leader, teardown

@@ -31,6 +31,7 @@ from jepsen_lite.commands import (
     worker_flags,
     workers_option,
 )
+from jepsen_lite.environment import isolate
 from jepsen_lite.history import load
 from jepsen_lite.images import ImageError
 from jepsen_lite.nemesis import NEMESES, Target
@@ -140,4 +141,5 @@ for command in (
     main.add_command(command)
 
 if __name__ == "__main__":
+    isolate()
     main()

@@ -7,6 +7,7 @@ import random
 import sys
 import traceback
 
+from jepsen_lite.environment import isolate
 from tests.agreement.machine import AgreementMachine
 from tests.differential.harness import run
 
@@ -25,4 +26,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main()

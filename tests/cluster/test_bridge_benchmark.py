@@ -1,16 +1,14 @@
 """The benchmark of the bridge runs, at a small size."""
 
-import shutil
-
 import pytest
 
 from benchmarks.bridge import Figures
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
-@pytest.mark.skipif(shutil.which("consul") is None, reason="needs consul")
+@pytest.mark.needs("consul")
 def test_it_measures_both_directions_and_a_restart():
     options = ("--kind=consul", "--instances=100", "--services=2", "--changes=2", "--idle-seconds=1")
     (figures,) = figures_of("bridge", *options, kind=list[Figures])

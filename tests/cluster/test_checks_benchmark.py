@@ -5,7 +5,7 @@ import pytest
 from benchmarks.checks import VICTIMS, Figures
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_it_measures_with_and_without_checks():

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.client_cost import Report
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_a_short_run() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_it_reports_the_time_between_renewals():

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.report import Result
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_it_commits_at_the_leader_and_outlives_a_kill_of_it() -> None:

@@ -12,7 +12,9 @@ from playwright.sync_api import expect
 
 from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.environment import download_environment
 from jepsen_lite.waiting import eventually
+from tests.support.environment import require
 from tests.support.paths import ROOT
 from tests.support.programs import running
 from tools.browser import NoBrowser, chromium, new_page
@@ -25,8 +27,7 @@ ANN = "ann@shop.example"
 
 @pytest.fixture
 def browser():
-    if missing := [name for name in ("node", "npm", "oauth2-proxy") if shutil.which(name) is None]:
-        pytest.skip(f"needs {', '.join(missing)}")
+    require("node", "npm", "oauth2-proxy")
     try:
         with chromium() as browser:
             yield browser
@@ -58,7 +59,7 @@ def urls(registry, tmp_path, monkeypatch):
         config = config.replace(f'"{example}', f'"{local}')
     (tmp_path / "proxy.cfg").write_text(config)
     source = shutil.copytree(ROOT / "tests" / "oidc_provider", tmp_path / "provider")
-    subprocess.run(["npm", "ci", "--prefer-offline"], cwd=source, check=True, timeout=120)
+    subprocess.run(["npm", "ci", "--prefer-offline"], cwd=source, env=download_environment(), check=True, timeout=120)
 
     monkeypatch.setenv("OAUTH2_PROXY_CLIENT_SECRET", CLIENT_SECRET)
     monkeypatch.setenv("OAUTH2_PROXY_COOKIE_SECRET", secrets.token_hex(16))

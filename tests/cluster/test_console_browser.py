@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from artemis.api.console.pages import PAGES
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.waiting import eventually, until
 from tests.support import programs
+from tests.support.environment import require
 from tools.browser import NoBrowser, Theme, chromium, new_page
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -526,8 +526,7 @@ def test_without_a_quorum_everything_is_readable_and_nothing_changes(
 @pytest.fixture
 def proxied(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
     """The URL of node n1 below a path prefix of nginx, which is configured as the manual says."""
-    if shutil.which("nginx") is None:
-        pytest.skip("needs nginx")
+    require("nginx")
     (port,) = free_ports(1)
     manual = (Path(__file__).parents[2] / "docs" / "reference" / "console.md").read_text("utf-8")
     (location,) = re.findall(r"^```nginx\n(.*?)^```$", manual, re.MULTILINE | re.DOTALL)

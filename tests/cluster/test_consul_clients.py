@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import shutil
 import subprocess
 
 import consul
@@ -14,6 +13,7 @@ from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.waiting import until
 from tests.differential.consul import servers
 from tests.support import programs, spring
+from tests.support.environment import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -37,7 +37,7 @@ def in_traffic(node, service):
 
 
 def test_the_command_line(node, tmp_path):
-    servers.require_consul()
+    require("consul")
     environment = {"PATH": os.environ["PATH"], "CONSUL_HTTP_ADDR": str(node.base_url), "CHECKPOINT_DISABLE": "1"}
 
     def command(*arguments):
@@ -110,8 +110,7 @@ def test_py_consul(node):
 
 
 def test_prometheus_follows_instances_of_any_protocol(node, tmp_path):
-    if shutil.which(PROMETHEUS) is None:
-        pytest.skip(f"needs {PROMETHEUS}")
+    require(PROMETHEUS)
     port, first, second = free_ports(3)
     body = {"Name": "metrics", "Port": first, "Tags": ["blue"], "Meta": {"team": "shop"}}
     assert node.put("/v1/agent/service/register", json=body).is_success

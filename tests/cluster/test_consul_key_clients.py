@@ -6,7 +6,6 @@ With ``AGAINST_CONSUL=1``, the tests that need only one server run against a rea
 import contextlib
 import json
 import os
-import shutil
 import subprocess
 import sys
 from base64 import b64decode
@@ -16,10 +15,12 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.environment import download_environment
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.differential.consul import servers
 from tests.support import spring
+from tests.support.environment import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -35,7 +36,7 @@ def client_of(port):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    servers.require_consul()
+    require("consul")
     start = servers.consul if os.environ.get("AGAINST_CONSUL") else servers.artemis
     with start(tmp_path_factory.mktemp("server")) as started, client_of(started.port) as client:
         yield client
@@ -44,11 +45,14 @@ def server(tmp_path_factory):
 @pytest.fixture(scope="module")
 def go_programs():
     """The directory with ``consul-template``, and ``consul_go``, which holds a Lock or Semaphore."""
-    if shutil.which("go") is None:
-        pytest.skip("needs go")
+    require("go")
     directory = Path(sys.prefix) / "consul-go"
     subprocess.run(
-        ["go", "build", "-buildvcs=false", "-o", f"{directory}/", ".", "tool"], cwd=GO_MODULE, check=True, timeout=900
+        ["go", "build", "-buildvcs=false", "-o", f"{directory}/", ".", "tool"],
+        cwd=GO_MODULE,
+        env=download_environment(),
+        check=True,
+        timeout=900,
     )
     return directory
 
@@ -193,7 +197,7 @@ def test_a_holder_learns_that_its_session_was_destroyed(server, start, go_progra
 
 def test_holders_keep_their_locks_while_other_members_die_and_restart(start, go_programs, tmp_path):
     """The report hashicorp/consul#1290. The Go client gives a lock up at the first error of its blocking query."""
-    servers.require_consul()
+    require("consul")
     with checked(Cluster(tmp_path / "cluster", arguments=["--consul"])) as cluster:
         leader, (own, other) = cluster.leader(), cluster.followers()
         with client_of(cluster.addresses[own].http_port) as member:
@@ -247,8 +251,7 @@ def test_consul_template(server, start, go_programs, tmp_path, flags):
 
 
 def test_traefik_takes_its_routes_from_keys(server, start):
-    if shutil.which("traefik") is None:
-        pytest.skip("needs traefik")
+    require("traefik")
     (port,) = free_ports(1)
 
     def status(path):

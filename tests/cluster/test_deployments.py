@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import threading
 from pathlib import Path
 
@@ -34,7 +33,7 @@ def instance(name: str, **fields: object) -> dict[str, object]:
     return {**keys, "ip": HOST, "port": 9000, "url": f"http://{HOST}:9000/", "status": "up", **fields}
 
 
-@pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy, of Debian's package haproxy")
+@pytest.mark.needs("haproxy")
 def test_behind_haproxy_no_request_fails_when_the_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     config = block("load-balancers.md", "haproxy")
     for number, address in enumerate(cluster.addresses.values(), start=1):

@@ -4,7 +4,6 @@ A control without the adapter takes the same steps at the same time. The adapter
 """
 
 import os
-import shutil
 import signal
 import sys
 import tempfile
@@ -267,7 +266,7 @@ def may_reset_connections(sequence, kind):
     return kind == KINDS["uvicorn-0.29-workers"]
 
 
-@pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
+@pytest.mark.needs("nginx")
 @pytest.mark.parametrize(("sequence", "name"), CASES)
 def test_a_server_loses_no_call_and_ends_like_its_control(
     sequence, name, node, install, service, tmp_path, record_property

@@ -6,7 +6,6 @@ Spring's intervals are shortened, because its defaults make the test take severa
 
 import contextlib
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -16,9 +15,11 @@ import orjson
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.environment import download_environment
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import programs, spring
+from tests.support.environment import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -97,10 +98,15 @@ def test_two_spring_replicas_survive_a_pause_and_a_rolling_redeploy(node, tmp_pa
 
 @pytest.fixture(scope="module")
 def fargo():
-    if shutil.which("go") is None:
-        pytest.skip("needs go")
+    require("go")
     program = Path(sys.prefix) / "fargo"
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", program, "."], cwd=FARGO, check=True, timeout=900)
+    subprocess.run(
+        ["go", "build", "-buildvcs=false", "-o", program, "."],
+        cwd=FARGO,
+        env=download_environment(),
+        check=True,
+        timeout=900,
+    )
     return program
 
 
@@ -131,8 +137,7 @@ def test_fargo_registers_changes_and_unregisters_an_instance(node, fargo, wire_f
 
 
 def test_prometheus_discovers_instances_of_any_protocol(node, tmp_path):
-    if shutil.which("prometheus") is None:
-        pytest.skip("needs prometheus")
+    require("prometheus")
     port, first, second = free_ports(3)
     fields = {
         "app": "METRICS",

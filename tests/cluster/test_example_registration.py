@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -15,7 +14,7 @@ from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.skipif(not shutil.which("go"), reason="needs go")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("go")]
 
 
 def test_the_go_example_unregisters_at_another_node_and_then_drains(tmp_path):

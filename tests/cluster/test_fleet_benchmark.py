@@ -1,6 +1,5 @@
 """The fleet benchmark drives both systems, and its summary counts what the applications saw."""
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -12,8 +11,8 @@ from jepsen_lite.cluster import Cluster
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.tools,
-    pytest.mark.skipif(not (shutil.which("go") and shutil.which("etcd")), reason="needs go and etcd"),
+    pytest.mark.repetition,
+    pytest.mark.needs("go", "etcd"),
 ]
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import re
-import shutil
 import subprocess
 import time
 from contextlib import AsyncExitStack
@@ -18,7 +17,7 @@ from tests.support.loopback import LoopbackCluster
 from tests.support.recording_proxy import proxying
 from tests.support.sockets import serving
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools, pytest.mark.skipif(not shutil.which("go"), reason="needs go")]
+pytestmark = [pytest.mark.cluster, pytest.mark.tools, pytest.mark.needs("go")]
 
 TTL_S = 3
 WATCHED = ["svc-1", "svc-7", "svc-13", "svc-29", "svc-53"]

@@ -10,7 +10,7 @@ from benchmarks.java_clients import Figures
 from benchmarks.java_fleet import Witness
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_fifty_clients_keep_their_instances_when_the_leader_is_killed() -> None:

@@ -1,6 +1,5 @@
 """Short runs of jepsen-lite's lock workload and of the benchmark of locks."""
 
-import shutil
 import sys
 
 import pytest
@@ -77,7 +76,7 @@ def assert_caught(tmp_path, contender, violation):
 
 
 @pytest.mark.tools
-@pytest.mark.skipif(not (shutil.which("go") and shutil.which("etcd")), reason="needs go and etcd")
+@pytest.mark.needs("go", "etcd")
 def test_the_benchmark_drives_both_systems(tmp_path):
     driver, columns = load.build(tmp_path, command.SOURCE), {}
     for system, cluster in {"artemis": Cluster(tmp_path / "a"), "etcd": Etcd(tmp_path / "e", 0)}.items():

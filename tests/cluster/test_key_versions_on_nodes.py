@@ -1,7 +1,6 @@
 """Versions of keys on real nodes, and beside a real etcd."""
 
 import random
-import shutil
 from base64 import b64decode
 
 import httpx
@@ -37,7 +36,7 @@ def for_etcd(step):
     return {"requestDeleteRange": {**key, "range_end": encoded(step.key.encode() + b"\xff") if step.prefix else ""}}
 
 
-@pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd")
+@pytest.mark.needs("etcd")
 def test_past_reads_agree_with_etcd_after_a_crash(tmp_path):
     rng = random.Random(1)
     with Cluster(tmp_path / "a") as cluster, Etcd(tmp_path / "e", 0) as peer, client_of(cluster) as client:

@@ -6,7 +6,7 @@ from benchmarks.kubernetes import Figures
 from tests.support.benchmark import figures_of
 from tools.control_plane import missing_programs
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 @pytest.mark.skipif(bool(missing_programs()), reason="needs a Kubernetes control plane")

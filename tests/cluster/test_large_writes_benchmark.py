@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks import large_writes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_it_reports_each_write(capsys, monkeypatch):

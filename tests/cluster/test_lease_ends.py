@@ -4,6 +4,7 @@ has a say in it (C31)."""
 from __future__ import annotations
 
 import asyncio
+import shutil
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -35,7 +36,7 @@ class WallClocks:
         self._directory = directory
         library = Path(libfaketime.__file__).parent / "vendor/libfaketime/src/libfaketime.so.1"
         assert library.exists(), f"{library} is not there"
-        self._library = str(library)
+        self._library = shutil.copy(library, directory)  # LD_PRELOAD would split the path of the checkout at a space
 
     def environment(self, node: str) -> dict[str, str]:
         self.set(node, 0)

@@ -66,7 +66,7 @@ def test_the_three_nodes_of_the_readme_form_a_cluster(tmp_path: Path) -> None:
     ports = dict(zip([f"{kind}08{n}" for kind in "89" for n in "123"], free_ports(6), strict=True))
     arrays = "".join(f"p{kind}=(0 {' '.join(str(ports[f'{kind}08{n}']) for n in '123')})\n" for kind in "89")
     script = re.sub(r":([89])08(\$n|\d)", r":${p\1[\2]}", script)
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
+    environ = dict(os.environ)
     environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environ['PATH']}"
     with (tmp_path / "output").open("wb") as output:
         shell = subprocess.Popen(

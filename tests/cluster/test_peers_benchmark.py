@@ -10,7 +10,7 @@ from benchmarks.peers import Comparison
 from jepsen_lite.cluster import Cluster
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_one_row_of_one_system() -> None:

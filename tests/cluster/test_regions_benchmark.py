@@ -5,7 +5,7 @@ import pytest
 from benchmarks.regions import Figures
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_it_measures_a_copy_and_lags_that_include_the_network():

@@ -8,7 +8,7 @@ from benchmarks.request_cost import Report, find_release
 from tests.support.benchmark import figures_of
 from tools.releases import ReleaseUnavailable
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
 def test_one_operation_against_a_release() -> None:

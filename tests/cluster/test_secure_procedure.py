@@ -37,7 +37,7 @@ class Reader:
         page = page.replace("9443", str(self.port + 1_000))
         self.blocks = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
         (self.python,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-        self.environ = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
+        self.environ = dict(os.environ)
         self.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{self.environ['PATH']}"
 
     def paste(self, machine, script, status=0):

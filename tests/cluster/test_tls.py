@@ -25,7 +25,7 @@ from tests.cluster.calls import UP_NODES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 
-START = f'cd "$1" && exec {Path(sys.executable).with_name("artemis-node")} --config member.toml'
+START = f'cd "$1" && exec "{Path(sys.executable).with_name("artemis-node")}" --config member.toml'
 ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -187,7 +186,7 @@ class Reader:
 
     def paste(self, script: str) -> str:
         """Run ``script`` in a new shell until a command fails, and return its standard output."""
-        environ = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
+        environ = dict(os.environ)
         output, errors = self._directory / "stdout", self._directory / "stderr"
         with output.open("wb") as stdout, errors.open("wb") as stderr:
             shell = subprocess.Popen(
@@ -245,7 +244,7 @@ class Reader:
             return [each.instance_id for each in client.lookup(service_id).instances]
 
 
-needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="the README uses curl, which is not installed")
+needs_curl = pytest.mark.needs("curl")
 
 
 @needs_curl

@@ -1,16 +1,14 @@
 """The xDS benchmark measures what it says. How fast is not tested."""
 
-import shutil
-
 import pytest
 
 from benchmarks.xds import Figures
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.repetition]
 
 
-@pytest.mark.skipif(shutil.which("go") is None, reason="needs go")
+@pytest.mark.needs("go")
 def test_each_change_reaches_all_streams():
     figures = figures_of("xds", "--streams=20", "--instances=3", "--changes=2", kind=Figures)
     assert figures.change.count == 2

@@ -425,6 +425,7 @@ async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstar
     await until_async(lambda: site.process.report.refused == {"UNAUTHENTICATED": 3, "PERMISSION_DENIED": 1})
 
 
+@pytest.mark.needs(address="::1")
 async def test_anonymous_read_follows_a_reload(unstarted):
     site = unstarted
     await site.start("[::1]", access=AccessSettings(mode="enforce", anonymous_read=("::1/128",)))
@@ -434,6 +435,7 @@ async def test_anonymous_read_follows_a_reload(unstarted):
     assert (await stream.status())[0] == "UNAUTHENTICATED"
 
 
+@pytest.mark.needs(address="::1")
 async def test_the_wildcard_of_ipv4_serves_no_client_of_ipv6(unstarted):
     await unstarted.start("0.0.0.0")
     assert await unstarted.stream().follow("orders") == []

@@ -14,6 +14,7 @@ import tempfile
 import traceback
 from pathlib import Path
 
+from jepsen_lite.environment import isolate
 from tests.differential.harness import run
 from tools import differences
 
@@ -35,4 +36,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     main()

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from unittest import mock
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, settings
-from hypothesis.internal.conjecture import providers
-from hypothesis.internal.constants_ast import Constants
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
+from tests.support.examples import without_local_constants
 from tools import differences
 
 STEPS_PER_EXAMPLE = 30
@@ -99,7 +96,7 @@ def run(
             return new_machine()
 
         try:
-            with _without_local_constants():
+            with without_local_constants():
                 run_state_machine_as_test(hypothesis.seed(seed + number)(counted), settings=options)
         except Exception as exc:
             exc.add_note(
@@ -124,18 +121,3 @@ def _kind_of(exc: BaseException) -> str:
         return exc.kind
     place = traceback.extract_tb(exc.__traceback__)[-1]
     return f"{type(exc).__name__} in {place.name}, line {place.lineno}"
-
-
-@contextlib.contextmanager
-def _without_local_constants() -> Iterator[None]:
-    """Make the draws depend only on the seed, the strategies and the version of Hypothesis.
-
-    Hypothesis also draws literals that it finds in the imported modules of the project, and has no setting against it.
-    A new number in any source file would change what a seeded run tests.
-    """
-    providers.CONSTANTS_CACHE.cache.clear()
-    try:
-        with mock.patch.object(providers, "_get_local_constants", Constants):
-            yield
-    finally:
-        providers.CONSTANTS_CACHE.cache.clear()

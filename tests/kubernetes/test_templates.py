@@ -14,7 +14,7 @@ from tests.kubernetes.kubelet import environment_of
 from tools import manifests
 from tools.releases import ROOT
 
-pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="needs helm")
+pytestmark = pytest.mark.needs("helm")
 
 MEMBERS, THE_SYNC = ("StatefulSet", "artemis"), ("Deployment", "artemis-kubernetes")
 DEFAULTS = yaml.safe_load((manifests.CHART / "values.yaml").read_text("utf-8"))

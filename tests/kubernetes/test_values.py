@@ -18,7 +18,7 @@ from artemis.errors import InvalidInput
 from tests.kubernetes.helm import SYNC, rendered, template
 from tools.manifests import CHART
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("helm") is None, reason="needs helm")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("helm")]
 
 
 def mutated(random, text, pieces):

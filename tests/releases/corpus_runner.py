@@ -42,6 +42,10 @@ class Program:
     def runs_on(self, release):
         return release == WORKING_TREE or Version(release.version) >= Version(self.since)
 
+    def uses_working_tree(self, release):
+        """Whether a change to the product can affect the result on this release."""
+        return release == WORKING_TREE or "WORKING_TREE_BIN" in self.path.read_text("utf-8")
+
     def expected_result(self, release):
         if release.version in self.differences:
             return self.differences[release.version]["result"]

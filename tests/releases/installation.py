@@ -44,9 +44,8 @@ class Installation:
 
     def variables(self, **extra):
         """The environment of a process that uses this installation."""
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
         path = {"PATH": f"{self.bin}{os.pathsep}{os.environ['PATH']}"}
-        return inherited | path | self.environment | extra
+        return os.environ | path | self.environment | extra
 
     def run(self, program, *arguments, cwd=None, **environment):
         return subprocess.run(

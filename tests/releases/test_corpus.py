@@ -13,7 +13,12 @@ from tools.releases import ReleaseUnavailable, releases
 
 PROGRAMS = corpus_runner.programs()
 RUNS = [
-    pytest.param(release, program, id=f"{release.version}-{program.name}")
+    pytest.param(
+        release,
+        program,
+        id=f"{release.version}-{program.name}",
+        marks=() if program.uses_working_tree(release) else pytest.mark.repetition,
+    )
     for release in (*releases(), WORKING_TREE)
     for program in PROGRAMS
     if program.runs_on(release)

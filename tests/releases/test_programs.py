@@ -98,7 +98,7 @@ def shell_facts(release, installation, directory):
 
 
 @pytest.mark.ci_sample(2)
-@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+@pytest.mark.needs("curl")
 def test_the_shell_sessions_of_the_manual_end_the_same(comparison, tmp_path):
     before = shell_facts(comparison.release, comparison.old, tmp_path / "old")
     assert surface.breaks(before, shell_facts(comparison.release, comparison.new, tmp_path / "new")) == []

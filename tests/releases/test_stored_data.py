@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+from packaging.version import Version
 
 from artemis.commands import LOG_FORMAT
 from jepsen_lite.cluster import free_ports
@@ -84,7 +85,7 @@ def test_the_read_commands_work(comparison, tmp_path):
 
 def test_versions_of_keys_begin_with_the_upgrade_and_the_history_says_so(comparison):
     history = comparison.after.responses["GET /api/keys/history"].json()
-    is_upgraded = comparison.release != WORKING_TREE
+    is_upgraded = comparison.release != WORKING_TREE and Version(comparison.release.version) < Version("0.6.0")
     assert (history["versions_since"]["revision"] > 0) == is_upgraded
     assert all(each["replaced"] == "dropped" for each in history["events"]) == is_upgraded
 

@@ -1,6 +1,6 @@
 """Whole runs: a swarm of faults over the real engine, every invariant, and the same again from the same seed.
 
-``ARTEMIS_SIMULATION_SEED`` (any text, such as a date or a commit id) chooses the fresh seeds. A seed is in the name of
+``SIMULATION_SEED`` (any text, such as a date or a commit id) chooses the fresh seeds. A seed is in the name of
 its test and in every violation, and ``python -m tests.simulation.harness.run --seed N --seconds 30 --trace``
 replays it.
 """
@@ -30,7 +30,7 @@ print(simulate(34, 8.0).digest, simulate(7, 8.0).digest)
 
 
 def fresh_seeds(count: int) -> list[int]:
-    rng = Random(os.environ.get("ARTEMIS_SIMULATION_SEED", ""))
+    rng = Random(os.environ.get("SIMULATION_SEED", ""))
     return [rng.getrandbits(31) for _ in range(count)]
 
 

@@ -1,6 +1,6 @@
 """A crash at every moment of a scripted run (``sweep``). A part of them here, all of them in ``make sim``.
 
-``ARTEMIS_SWEEP_STRIDE`` (1: all) and ``ARTEMIS_SWEEP_OFFSET`` choose which.
+``SWEEP_STRIDE`` (1: all) and ``SWEEP_OFFSET`` choose which.
 """
 
 from __future__ import annotations

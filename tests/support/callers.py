@@ -22,6 +22,7 @@ from artemis.client import AsyncServiceTransport, ServiceTransport
 from artemis.client.aiohttp import service_session
 from artemis.client.requests import ServiceAdapter
 from jepsen_lite.cluster import free_ports
+from tests.support.environment import require
 
 
 @dataclass
@@ -44,6 +45,7 @@ class Server:
     """An HTTP/1.1 server on loopback. It responds with its name, unless ``respond`` is replaced."""
 
     def __init__(self, name: str, *, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
+        require(address=host)
         self.name = name
         self.received: list[Received] = []
         self.respond: Callable[[Received], Reply | None] = lambda request: (200, {}, name.encode())

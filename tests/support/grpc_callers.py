@@ -1,12 +1,11 @@
 """Builds the gRPC caller in each language. ``grpc_caller.py`` describes their common command line."""
 
-import os
 import shutil
 import subprocess
 import sys
 
-import pytest
-
+from jepsen_lite.environment import download_environment
+from tests.support.environment import require
 from tests.support.java_sdk import QUICK
 from tests.support.paths import ROOT
 
@@ -16,11 +15,10 @@ BUILD_S = 900
 
 def build_callers(directory):
     """Return the command of each language's caller. ``.ci/install`` has filled the caches of the build tools."""
-    if missing := [name for name in ("go", "javac", "mvn", "node", "npm") if shutil.which(name) is None]:
-        pytest.skip(f"needs {', '.join(missing)}")
+    require("go", "javac", "mvn", "node", "npm")
 
     def run(project, *command):
-        environment = {"MAVEN_OPTS": " ".join(QUICK), **os.environ}
+        environment = {"MAVEN_OPTS": " ".join(QUICK), **download_environment()}
         subprocess.run(command, cwd=project, env=environment, check=True, timeout=BUILD_S)
 
     run(ROOT / "tests" / "grpc_go", "go", "build", "-buildvcs=false", "-o", directory / "go", ".")

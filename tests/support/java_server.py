@@ -2,15 +2,14 @@
 
 import contextlib
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
 import httpx
-import pytest
 
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
+from tests.support.environment import require
 from tests.support.spring import BUILD_S, QUICK, START_S
 
 PROJECT = Path(__file__).parents[1] / "java_server"
@@ -33,9 +32,7 @@ SETTINGS = {
 
 
 def _build(directory):
-    for program in ("java", "javac", "mvn"):
-        if shutil.which(program) is None:
-            pytest.skip(f"needs {program}")
+    require("java", "javac", "mvn")
     libraries, classes = directory / "libraries", directory / "classes"
     maven = [
         "mvn",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import shlex
 import subprocess
@@ -47,9 +46,8 @@ class Procedure:
 
     def run(self, heading: str, *flags: str) -> subprocess.CompletedProcess[str]:
         """Run a command that ends by itself."""
-        clean = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
         command = [str(PROGRAM), "bridge", *self.arguments(heading), *flags]
-        return subprocess.run(command, env=clean, capture_output=True, text=True, timeout=300, check=False)
+        return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
     @contextlib.contextmanager
     def bridge(self, heading: str = "3. Start the bridge", *flags: str) -> Iterator[BridgeProcess]:

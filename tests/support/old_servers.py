@@ -16,6 +16,7 @@ from jepsen_lite.reaper import Reaper
 from jepsen_lite.waiting import until
 from tests.differential.consul import servers
 from tests.support import spring
+from tests.support.environment import require
 
 START_S = 300.0
 ADMIN_TOKEN = "admin-of-this-test"
@@ -90,7 +91,7 @@ def consul(
     directory: Path, *, persistent: bool = True, admin_token: str | None = None, is_default_token: bool = False
 ) -> OldRegistry:
     """A single server. Unless it is ``persistent``, it is empty after a restart. A token turns ACLs on."""
-    servers.require_consul()
+    require("consul")
     port, *other_ports = free_ports(3)
     settings = servers.agent_settings(port, *other_ports)
     if persistent:

@@ -13,11 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-import pytest
-
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
+from tests.support.environment import require
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "integrations.md"
 SETTLE_S = 30.0
@@ -35,9 +34,8 @@ def snippets(section: str, page: Path = PAGE) -> list[str]:
 @contextlib.contextmanager
 def running(directory: Path, name: str, *arguments: str) -> Iterator[NodeProcess]:
     """The program ``name`` from the path."""
-    program = shutil.which(name)
-    assert program is not None
-    process = NodeProcess(name, [program, *arguments], directory / f"{name}.log", {})
+    require(name)
+    process = NodeProcess(name, [shutil.which(name), *arguments], directory / f"{name}.log", {})
     reaper = Reaper()
     process.start(reaper)
     try:
@@ -152,6 +150,4 @@ COMMANDS: dict[str, Callable[[Place], list[str]]] = {
 
 def require_programs() -> None:
     """Skip the test if a program is missing. ``.ci/install`` installs them."""
-    missing = [name for name in ("prometheus", "traefik", "envoy", "haproxy", "nginx") if shutil.which(name) is None]
-    if missing:
-        pytest.skip(f"needs {', '.join(missing)}")
+    require("prometheus", "traefik", "envoy", "haproxy", "nginx")

@@ -9,17 +9,16 @@ import contextlib
 import fcntl
 import hashlib
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import httpx
-import pytest
 
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
+from tests.support.environment import require
 
 PROJECT = Path(__file__).parents[1] / "spring"
 MAIN_CLASSES = {
@@ -69,9 +68,7 @@ EUREKA_SERVER = {
 
 def class_path(profile: str) -> str:
     """Build the program of a Maven profile, unless it is cached. Skips the test without Java or Maven."""
-    for program in ("java", "javac", "mvn"):
-        if shutil.which(program) is None:
-            pytest.skip(f"needs {program}")
+    require("java", "javac", "mvn")
     pom, source = PROJECT / "pom.xml", PROJECT / f"{MAIN_CLASSES[profile]}.java"
     digest = hashlib.sha256(pom.read_bytes() + source.read_bytes()).hexdigest()[:12]
     directory = Path(sys.prefix) / "spring" / f"{profile}-{digest}"

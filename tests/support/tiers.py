@@ -1,99 +1,95 @@
-"""A pytest plugin that divides tests between ``make test``, ``test-slow`` and ``test-repeats``, and schedules them."""
+"""A pytest plugin that divides the tests into tiers, one for each make target. Bare ``pytest`` runs the quick tier."""
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 import pytest
-from xdist.scheduler import LoadScopeScheduling
 
+TIERS = {
+    "quick": "not (slow or tools or repetition)",
+    "slow": "(slow or hypothesis) and not tools and not repetition",
+    "tools": "tools and not repetition",
+    "rest": "(slow or hypothesis or tools) and not repetition",
+    "repeats": "repetition",
+}
+"""The marker expression of each tier."""
 SLOW_TIMEOUT_S = 900
-"""The timeout of ``slow`` and ``tools`` tests. That of the others is in ``pyproject.toml``."""
-
-LONGEST_FIRST = (
-    "tests/kubernetes/",
-    "tests/cluster/test_migration.py",
-    "tests/simulation/test_mutants.py",
-    "tests/differential/",
-    "tests/releases/",
-    "tests/cluster/",
+"""The timeout outside the quick tier, whose own is in ``pyproject.toml``."""
+NO_QUICK_TESTS = re.compile(
+    rb"\npytestmark = \[?\s*(pytest\.mark\.\w+,\s+)*pytest\.mark\.(slow|tools|repetition)[,\]\n]"
 )
-"""Long units of work start first, and short ones fill the gaps at the end."""
 
-SHARE_A_RELEASE = [
-    f"tests/releases/test_{name}.py" for name in ("corpus", "follow", "links", "programs", "stored_data", "surface")
-]
-"""In these files, the tests with a version in their id share that release's installation, nodes and data."""
+
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=TIERS, help="run this tier in parallel; without paths or -m, the quick one")
+
+
+@pytest.hookimpl(wrapper=True)  # before xdist and Hypothesis read their options
+def pytest_cmdline_main(config):
+    options = config.option
+    if options.tier is None and not options.markexpr and names_whole_suite(config):
+        options.tier = "quick"
+    if options.tier is not None:
+        tier = TIERS[options.tier]
+        options.markexpr = f"({tier}) and ({options.markexpr})" if options.markexpr else tier
+        # Workers parse the same arguments, and cannot show the output that -s asks for.
+        if options.numprocesses is None and options.capture != "no" and not hasattr(config, "workerinput"):
+            options.numprocesses = "auto"
+    if options.tier == "quick":
+        options.hypothesis_profile = options.hypothesis_profile or "quick"
+    return (yield)
+
+
+def names_whole_suite(config):
+    paths = {(config.invocation_params.dir / argument).resolve() for argument in getattr(config, "args", ())}
+    return paths <= {config.rootpath, config.rootpath / "tests"}
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not even import a file whose ``pytestmark`` excludes it from the quick tier."""
+    is_candidate = config.option.tier == "quick" and collection_path.match("test_*.py")
+    if is_candidate and NO_QUICK_TESTS.search(collection_path.read_bytes()):
+        return True
+    return None  # False would overrule --ignore
 
 
 @pytest.hookimpl(tryfirst=True)  # before the option -m reads the marks
 def pytest_collection_modifyitems(items):
-    # Of several tests with one id, the scheduler would silently run only the first.
-    repeated = [nodeid for nodeid, count in Counter(item.nodeid for item in items).items() if count > 1]
-    if repeated:
-        raise pytest.UsageError(f"tests share an id: {', '.join(repeated)}")
-
-    mark_repetitions(items)
-    mark_unsampled_cases(items)
+    by_test = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("slow") or item.get_closest_marker("tools"):
+        by_test[item.parent, item.originalname].append(item)
+    for cases in by_test.values():
+        mark_repetitions(cases)
+        mark_unsampled_cases(cases)
+    for item in items:
+        if not is_quick(item):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
-    items.sort(key=start_order)
 
 
-def cases_by_test(items, marker):
-    """Yield the cases of each test that has the marker, and the marker's argument."""
-    found = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker(marker):
-            found[item.parent, item.originalname].append(item)
-    for cases in found.values():
-        yield cases, *cases[0].get_closest_marker(marker).args
+def is_quick(item):
+    return not any(mark.name in ("slow", "tools", "repetition") for mark in item.iter_markers())
 
 
-def mark_repetitions(items):
+def mark_unsampled_cases(cases):
+    """Of a test with ``@pytest.mark.sample(n)``, mark all but ``n`` evenly spaced cases as slow."""
+    if mark := cases[0].get_closest_marker("sample"):
+        (size,) = mark.args
+        quick = [case for case in cases if is_quick(case)]
+        sampled = {number * len(quick) // size for number in range(size)}
+        for position, case in enumerate(quick):
+            if position not in sampled:
+                case.add_marker(pytest.mark.slow)
+
+
+def mark_repetitions(cases):
     """Of a test with ``@pytest.mark.ci_sample(n)``, mark all but ``n`` evenly spaced cases as repetitions.
 
     The last case stays, and from two on also the first: of releases, the newest and the oldest.
     """
-    for cases, size in cases_by_test(items, "ci_sample"):
+    if mark := cases[0].get_closest_marker("ci_sample"):
+        (size,) = mark.args
         last = len(cases) - 1
         sampled = {last, *(number * last // (size - 1) for number in range(size - 1))}
         for position, case in enumerate(cases):
             if position not in sampled:
                 case.add_marker(pytest.mark.repetition)
-    for item in items:
-        if item.get_closest_marker("repetition"):
-            item.add_marker(pytest.mark.slow)
-
-
-def mark_unsampled_cases(items):
-    """Of a test with ``@pytest.mark.sample(n)``, mark all but ``n`` evenly spaced cases as slow."""
-    for cases, size in cases_by_test((item for item in items if not item.get_closest_marker("slow")), "sample"):
-        sampled = {number * len(cases) // size for number in range(size)}
-        for position, case in enumerate(cases):
-            if position not in sampled:
-                case.add_marker(pytest.mark.slow)
-
-
-def start_order(item):
-    for position, prefix in enumerate(LONGEST_FIRST):
-        if item.nodeid.startswith(prefix):
-            return position
-    return len(LONGEST_FIRST)
-
-
-class Scheduling(LoadScopeScheduling):
-    """Keeps the tests that share an expensive fixture on one worker. By default, those are the tests of a file."""
-
-    def _split_scope(self, nodeid):
-        path, _, name = nodeid.partition("::")
-        if path.startswith("tests/kubernetes/"):
-            return "control plane"
-        if path in SHARE_A_RELEASE and (version := re.search(r"\d+\.\d+\.\d+|unreleased", name)):
-            return version[0]
-        return path
-
-
-def pytest_xdist_make_scheduler(config, log):
-    config.option.loadscopereorder = False  # keep ``start_order``
-    return Scheduling(config, log)

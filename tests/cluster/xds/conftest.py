@@ -1,18 +1,17 @@
 import contextlib
 import fcntl
 import json
-import shutil
 
 import pytest
 
 from tests.cluster.xds.scenario import Scenario
+from tests.support.environment import require
 from tests.support.grpc_callers import build_callers
 
 
 @pytest.fixture(scope="session")
 def caller_commands(tmp_path_factory, worker_id):
-    if shutil.which("envoy") is None:
-        pytest.skip("needs envoy")
+    require("envoy")
     base = tmp_path_factory.getbasetemp()
     built = (
         base if worker_id == "master" else base.parent

@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import json
 import re
-import shutil
 import socket
 import subprocess
 import threading
@@ -16,10 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
-import pytest
-
 from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.waiting import eventually
+from tests.support.environment import require
 from tests.support.programs import running
 from tools.local_cluster import LocalCluster
 
@@ -89,12 +87,8 @@ def _when_ready(port: int, name: str) -> Server:
     return server
 
 
-def require_consul() -> None:
-    if shutil.which("consul") is None:
-        pytest.skip("needs consul")
-
-
 def _version() -> tuple[int, ...]:
+    require("consul")
     printed = subprocess.run(["consul", "version"], capture_output=True, text=True, check=True).stdout
     return tuple(map(int, re.search(r"v(\d+)\.(\d+)", printed).groups()))
 
@@ -131,7 +125,6 @@ def agent_settings(http_port: int, server_port: int, gossip_port: int) -> dict:
 @contextlib.contextmanager
 def consul(directory: Path) -> Iterator[Server]:
     """A single agent in server mode that keeps its state in memory."""
-    require_consul()
     http_port, *other_ports = free_ports(3)
     file = directory / "consul.json"
     file.write_text(json.dumps(agent_settings(http_port, *other_ports)))

@@ -6,7 +6,6 @@ For a longer run, set ``PROBE_SEEDS`` to the number of batches of generated serv
 import contextlib
 import json
 import os
-import shutil
 import socket
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -150,7 +149,7 @@ server { listen HOST:%(grpc)d; http2 on; keepalive_requests 1; location / { grpc
 """
 
 
-@pytest.mark.skipif(shutil.which("nginx") is None, reason="needs nginx")
+@pytest.mark.needs("nginx")
 def test_nginx(pair, tmp_path):
     """With ``keepalive_requests 1``, a GOAWAY precedes every gRPC response."""
     http, https, mutual, grpc = free_ports(4)
@@ -204,7 +203,7 @@ def envoy_settings(port, upstream):
     return {"static_resources": {"listeners": [listener], "clusters": [cluster]}}
 
 
-@pytest.mark.skipif(shutil.which("envoy") is None, reason="needs envoy")
+@pytest.mark.needs("envoy")
 def test_envoy(pair, tmp_path):
     (port,), file = free_ports(1), tmp_path / "envoy.json"
     with grpc_health_server() as (upstream, set_status):

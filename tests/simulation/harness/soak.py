@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 import gc
 import logging
-import os
+import math
 import random
 import sys
 import time
@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from itertools import repeat
 from pathlib import Path
 
+from artemis.api.config.machine import cpu_cores
 from tests.simulation.harness import http_scenario, plans, regions, situations, sweep
 from tests.simulation.harness.gate import GateRun
 from tests.simulation.harness.run import drawn
@@ -221,7 +222,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=LONG_SECONDS, help="real seconds [default: 600]")
     parser.add_argument("--virtual", type=float, default=20.0, help="virtual seconds with faults [default: 20]")
     parser.add_argument("--first", type=int, help="first seed [default: random]")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes [default: all cores]")
+    parser.add_argument("--jobs", type=int, default=math.ceil(cpu_cores()), help="processes [default: all cores]")
     parser.add_argument("--least", type=int, help="minimum count of each situation [default: 10 from 600 s, else 0]")
     parser.add_argument("--verbose", action="store_true", help="print every seed")
     parser.add_argument("--no-sweep", action="store_true", help="skip the full crash sweep")

@@ -237,6 +237,6 @@ def _count(done: Counter[str], found: list[str], crash: Crash, outcome: Outcome)
 
 
 def stride_of_this_run(usual: int) -> Range:
-    """``ARTEMIS_SWEEP_STRIDE`` and ``ARTEMIS_SWEEP_OFFSET`` choose which crashes a test tries."""
-    stride = int(os.environ.get("ARTEMIS_SWEEP_STRIDE", usual))
-    return Range(stride, int(os.environ.get("ARTEMIS_SWEEP_OFFSET", "0")) % stride)
+    """``SWEEP_STRIDE`` and ``SWEEP_OFFSET`` choose which crashes a test tries."""
+    stride = int(os.environ.get("SWEEP_STRIDE", usual))
+    return Range(stride, int(os.environ.get("SWEEP_OFFSET", "0")) % stride)

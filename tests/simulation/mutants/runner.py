@@ -43,6 +43,7 @@ from tests.simulation.mutants import (
     of_stalls,
 )
 from tests.simulation.mutants.mutant import MUTANTS, Named, Seeds, Verdict, judge
+from tests.support.scheduling import workers_here
 
 __all__ = [
     "FAST",
@@ -157,7 +158,7 @@ def main() -> int:
         "--only", action="append", choices=list(MUTANTS), metavar="NAME", help="run only this mutant; repeatable"
     )
     parser.add_argument("--fast", action="store_true", help="skip slow mutants, and try each known seed first")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes [default: one per core]")
+    parser.add_argument("--jobs", type=int, default=workers_here(), help="processes [default: one per core, up to 8]")
     parser.add_argument("--json", action="store_true", help="one JSON object per line instead of a table")
     options = parser.parse_args()
     names = options.only or (FAST if options.fast else MUTANTS)

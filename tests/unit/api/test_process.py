@@ -55,7 +55,7 @@ class NodeProcess:
         self.http = httpx.Client(base_url=self.url, verify=False, limits=httpx.Limits(max_keepalive_connections=0))
         """Its connections are not kept, and no certificates are read: that costs more than a request."""
         self.log = directory / "log"
-        environ = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
+        environ = dict(os.environ)
         environ["ARTEMIS_LOG_FORMAT"] = "json"
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(

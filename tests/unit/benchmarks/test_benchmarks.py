@@ -13,7 +13,7 @@ from benchmarks.peers import FAILOVER, Comparison, Row, main
 from benchmarks.registry_load import register
 from benchmarks.report import machine
 
-pytestmark = pytest.mark.tools
+pytestmark = pytest.mark.repetition
 
 SAMPLE = 'RESULT {"requests":300,"duration_us":1500000,"bytes":60000,"p99_us":4000,'
 

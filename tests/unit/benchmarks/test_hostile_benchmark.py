@@ -26,7 +26,7 @@ from benchmarks.hostile_grammar import (
 from benchmarks.metered_node import VARIABLE, Meter
 from jepsen_lite.cluster import Cluster
 
-pytestmark = pytest.mark.tools
+pytestmark = pytest.mark.repetition
 
 
 def test_counts_are_those_asked_for() -> None:

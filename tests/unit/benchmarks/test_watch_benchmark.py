@@ -15,7 +15,7 @@ from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
 from tests.support.sockets import played, serving
 
-pytestmark = pytest.mark.tools
+pytestmark = pytest.mark.repetition
 
 
 @pytest.mark.parametrize("pad_bytes", [0, 100, 70_000], ids=["small", "16-bit length", "64-bit length"])

@@ -20,8 +20,6 @@ HOST = socket.gethostname()
 def environment(monkeypatch, tmp_path):
     """Sets variables, named without their prefix, in an otherwise clean environment."""
     monkeypatch.chdir(tmp_path)
-    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
-        monkeypatch.delenv(name)
 
     def set_variables(**values):
         for name, value in values.items():

@@ -126,13 +126,12 @@ def test_the_health_check_ignores_proxy_variables(status: int, exit_code: int) -
     assert (done.returncode, done.stderr) == (exit_code, b"")
 
 
-@pytest.mark.skipif(
-    shutil.which("systemd-analyze") is None, reason="needs systemd-analyze, of Debian's package systemd"
-)
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_knows_every_setting_of_the_unit(tmp_path: Path) -> None:
     text = (CONFIGS / "artemis.service").read_text("utf-8")
     unit = tmp_path / "artemis.service"
-    unit.write_text(text.replace("/opt/artemis/bin/", f"{Path(sys.executable).parent}/"), encoding="utf-8")
+    (tmp_path / "bin").symlink_to(Path(sys.executable).parent)  # whose own path may have spaces
+    unit.write_text(text.replace("/opt/artemis/bin/", f"{tmp_path}/bin/"), encoding="utf-8")
     found = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=False)
     assert (found.returncode, found.stderr) == (0, "")
 

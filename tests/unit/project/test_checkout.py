@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -30,7 +31,7 @@ def checkout(tmp_path):
 
 
 def make(checkout):
-    command = ["make", ".venv/.runtime", f"PYTHON={sys.executable}"]
+    command = ["make", ".venv/.runtime", f"PYTHON={shlex.quote(sys.executable)}"]
     environment = {"PATH": os.environ["PATH"]}  # without the variables of the make that runs this test
     return subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True, check=False)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,12 +19,6 @@ from artemis.client import Instance
 from artemis.client.testing import registry
 from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
-
-
-@pytest.fixture(autouse=True)
-def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
-        monkeypatch.delenv(name)
 
 
 def leaves(group: click.Group, path: str) -> Iterator[tuple[str, click.Command]]:

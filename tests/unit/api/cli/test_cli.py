@@ -35,8 +35,6 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
         return 0
 
     monkeypatch.setattr(node, "run_node", run_node)
-    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
-        monkeypatch.delenv(name)
     return configs
 
 
@@ -257,10 +255,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 def run_installed(*args: str, cwd: Path, before: Callable[[], None] | None = None) -> subprocess.CompletedProcess[str]:
     """Run the installed command to its end; ``before`` runs in its process first."""
     command = [str(Path(sys.executable).parent / "artemis-node"), *args]
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
-    return subprocess.run(
-        command, cwd=cwd, env=environ, capture_output=True, text=True, timeout=60, check=False, preexec_fn=before
-    )
+    return subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=60, check=False, preexec_fn=before)
 
 
 @pytest.mark.slow

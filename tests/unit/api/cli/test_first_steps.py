@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import os
 import re
 import shlex
 import socket
@@ -36,12 +35,6 @@ from tests.support.sample_programs import RUST
 from tests.support.socket_cluster import serving
 
 CONFIGS = ROOT / "configs"
-
-
-@pytest.fixture(autouse=True)
-def _clean_environment(monkeypatch):
-    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
-        monkeypatch.delenv(name)
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import re
 import shlex
 import time
@@ -29,12 +28,6 @@ class Done(NamedTuple):
     def column(self, name):
         header, *rows = (line.split() for line in self.out.splitlines())
         return [row[header.index(name)] for row in rows]
-
-
-@pytest.fixture(autouse=True)
-def _clean_environment(monkeypatch) -> None:
-    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
-        monkeypatch.delenv(name)
 
 
 @pytest.fixture

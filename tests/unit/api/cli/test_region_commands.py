@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 
 import httpx
@@ -44,8 +43,6 @@ def artemis(linked, monkeypatch, capsys):
         assert actual == code, printed
         return printed
 
-    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
-        monkeypatch.delenv(name)
     for module in (api_client, changes):
         monkeypatch.setattr(module, "connect", connect)
     return run

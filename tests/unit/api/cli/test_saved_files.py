@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import json
-import os
 import tomllib
 
 import click
@@ -34,8 +33,6 @@ SECRET = "c2VjcmV0IHNlY3JldCBzZWNyZXQ="
 def run(tmp_path, capsys, monkeypatch):
     """Write files, run a command in their directory, and return its exit code and JSON output."""
     monkeypatch.chdir(tmp_path)
-    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
-        monkeypatch.delenv(name)
 
     def run(line, files):
         for name, content in files.items():

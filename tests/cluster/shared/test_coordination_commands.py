@@ -3,6 +3,7 @@
 import json
 import os
 import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -70,7 +71,7 @@ def test_lock_passes_the_token_and_the_exit_code(start, client, tmp_path):
 )
 def test_lock_shares_the_terminal_in_a_pipeline(client, service, line, typed):
     ours, theirs = os.openpty()
-    script = "set -m; " + line.format(lock=f"{ARTEMIS} lock {service} --") + "; :"
+    script = "set -m; " + line.format(lock=f"{shlex.quote(str(ARTEMIS))} lock {service} --") + "; :"
     login = "import os, sys; os.login_tty(0); os.execvp('bash', ['bash', '-c', sys.argv[1]])"
     shell = subprocess.Popen([sys.executable, "-S", "-c", login, script], stdin=theirs)
     screen = bytearray()

@@ -9,18 +9,11 @@ import sys
 
 import pytest
 
-from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
-from tests.cluster.calls import checked
 from tests.support.command_line import ARTEMIS
 
 pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture(scope="module")
-def shared_cluster(tmp_path_factory):
-    with checked(Cluster(tmp_path_factory.mktemp("cluster"), arguments=["--check-networks=127.0.0.1"])) as cluster:
-        yield cluster
 
 
 def verdicts(artemis, service):

@@ -6,7 +6,6 @@ Each case runs under all of them, with the same expectation. The intended differ
 
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,7 +19,7 @@ from tests.support.wrapped_programs import ARTEMIS, Terminal, is_running, pid_in
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.slow,
-    pytest.mark.skipif(shutil.which("flock") is None, reason="needs flock"),
+    pytest.mark.needs("flock"),
 ]
 
 # Lists the signals that it gets, until SIGUSR2. They are blocked, so that each is taken as soon as it arrives.
@@ -48,8 +47,8 @@ def wrapper(kind, cluster, service, tmp_path, monkeypatch):
     if kind == "flock":
         return "flock lock-file"
     if kind.startswith("lock"):
-        return f"{ARTEMIS} {kind} {service} --ttl 2m --"
-    return f"{ARTEMIS} {kind} {service} --quiet --url http://127.0.0.1/ --ttl 2m --"
+        return f"{shlex.quote(str(ARTEMIS))} {kind} {service} --ttl 2m --"
+    return f"{shlex.quote(str(ARTEMIS))} {kind} {service} --quiet --url http://127.0.0.1/ --ttl 2m --"
 
 
 def bash(script):
@@ -152,7 +151,8 @@ def test_sigwinch_is_forwarded(wrapper):
 @pytest.mark.parametrize("kind", ["lock", "run", "run --primary"])
 def test_sigint_for_a_background_command_runs_the_cleanup_of_its_program(wrapper):
     code = "import time\ntry: open('ready', 'w'); time.sleep(100)\nfinally: print('clean')"
-    script = f"nohup {wrapper} {sys.executable} -c {shlex.quote(code)} & {UNTIL_READY}; kill -INT $!; wait $!; echo $?"
+    program = shlex.join([sys.executable, "-c", code])
+    script = f"nohup {wrapper} {program} & {UNTIL_READY}; kill -INT $!; wait $!; echo $?"
     assert bash(script) == "clean\n130\n"
 
 
@@ -215,7 +215,7 @@ def test_the_terminal_goes_to_whoever_reads_it(wrapper, service, tmp_path, line)
         ("bash -c 'W; true'", "foreground"),
         ("bash -c 'W > /dev/null; true' | cat", "background"),
         ("bash -c 'W <&0 & wait'", "background"),
-        (f"{sys.executable} threaded.py W", "background"),
+        (f"{shlex.quote(sys.executable)} threaded.py W", "background"),
     ],
     ids=["job", "script", "script in a pipeline", "ampersand", "caller with threads"],
 )

@@ -19,10 +19,10 @@ import pytest
 from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.waiting import until
 from tests.support.command_line import ARTEMIS, Artemis
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.cluster
 
-ROOT = Path(__file__).resolve().parents[2]
 DEADLINE_S = 30.0
 
 
