@@ -61,7 +61,7 @@ $(INSTALLED): $(RUNTIME) requirements/dev.txt | pyright-stubs
 	@$(INSTALL) --requirement requirements/dev.txt
 	@touch $@
 
-run: $(RUNTIME)  ## a three-node cluster on loopback in the foreground, data under .artemis/; other ports with PORT=7081
+run: $(RUNTIME)  ## a three-node cluster on loopback in the foreground, data under .artemis/; other ports with PORT=6081
 	@exec $(BIN)/python -m tools.run $(PORT)
 
 run-regions: $(RUNTIME)  ## two linked regions, eu and us, of three nodes each; data under .artemis/
@@ -97,7 +97,7 @@ test: $(INSTALLED)  ## quick tests of every feature, in parallel; choose with AR
 test-slow: $(INSTALLED)  ## the product's other tests: more seeds, all examples, real faults, third-party programs, installations, earlier releases
 	$(PYTEST) --tier=slow $(ARGS)
 
-test-tools: $(INSTALLED)  ## tests of the testing tools: planted bugs, checkers, harness, benchmarks
+test-tools: $(INSTALLED)  ## tests of the testing tools: planted bugs, checkers, harness
 	$(PYTEST) --tier=tools $(ARGS)
 
 test-rest: $(INSTALLED)  ## test-slow and test-tools in one run, which is faster than one after the other
@@ -111,7 +111,7 @@ INTERPRETER_TESTS := tests/cluster tests/unit/client tests/unit/consensus $(addp
 test-interpreter:  ## the part of make test that depends most on the version of Python
 	$(MAKE) test TESTS="$(INTERPRETER_TESTS)"
 
-test-repeats: $(INSTALLED)  ## before a release: further seeds, the middle releases, and all of make test on the newest Python
+test-repeats: $(INSTALLED)  ## before a release: further seeds and variants, benchmarks, the middle releases, and all of make test on the newest Python
 	$(PYTEST) --tier=repeats $(ARGS)
 	@$(BIN)/python -m tools.upgrade --middle
 	$(MAKE) test PYTHON=python3.15 VENV=.venv-3.15

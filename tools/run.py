@@ -62,7 +62,7 @@ def main(directory: Path, http_ports: Sequence[int], raft_ports: Sequence[int]) 
         addresses = checked_addresses(http_ports, raft_ports)
     except PortUnavailable as exc:
         print(f"make run: {exc}", file=sys.stderr)
-        print("Stop the program that uses it, or choose other ports: make run PORT=7081", file=sys.stderr)
+        print("Stop the program that uses it, or choose other ports: make run PORT=6081", file=sys.stderr)
         return 1
     has_data = directory.exists()
     # Health checks may probe this machine only.

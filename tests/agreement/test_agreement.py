@@ -68,6 +68,7 @@ def views_left_out(routes, requested):
     )
 
 
+@pytest.mark.slow
 def test_all_views_agree_during_a_tour_of_the_features():
     with Scenario(observed=["us"]) as scenario:
         tour(scenario)
@@ -81,6 +82,7 @@ def test_all_views_agree_after_generated_steps(monkeypatch):
     run_state_machine_as_test(AgreementMachine, settings=settings(**limits, phases=[Phase.generate], database=None))
 
 
+@pytest.mark.slow
 def test_bring_back_does_not_elect_an_instance_in_maintenance():
     with Scenario(observed=["us"], only=["primary_token", "java_lookup"]) as scenario:
         scenario.register(Instance("consul-agent", "us", "orders", 1))
@@ -92,6 +94,7 @@ def test_bring_back_does_not_elect_an_instance_in_maintenance():
         assert scenario.rules["us"].primaries == {"orders": "orders-1"}
 
 
+@pytest.mark.slow
 def test_a_query_does_not_wake_because_many_others_are_compared():
     """One change moves the index of more queries than there are digests computed at once."""
     with Scenario(observed=["eu"], only=[]) as scenario:
@@ -106,6 +109,7 @@ def test_a_query_does_not_wake_because_many_others_are_compared():
         assert [tag for tag, query in queries.items() if not query.cancel()] == ["green"]
 
 
+@pytest.mark.slow
 def test_a_primary_whose_copy_is_pulled_out_is_hidden_or_critical_in_the_importer():
     with Scenario(only=["primary_token", "consul_primary", "dns_tags"]) as scenario:
         scenario.register(Instance("snake", "us", "stock", 1))
@@ -114,6 +118,7 @@ def test_a_primary_whose_copy_is_pulled_out_is_hidden_or_critical_in_the_importe
         assert scenario.rules["us"].primaries == {"stock": "stock-1"}
 
 
+@pytest.mark.slow
 def test_protection_holds_a_new_lease_after_its_first_heartbeat():
     with Scenario(observed=["us"], only=["prometheus_all", "held_marks"]) as scenario:
         scenario.register(Instance("snake", "us", "orders", 1))
@@ -124,7 +129,7 @@ def test_protection_holds_a_new_lease_after_its_first_heartbeat():
         assert [row.state for row in scenario.rules["us"].own("orders")] == ["held", "held"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["permanent", "consul-agent"])
 def test_protection_holds_no_check_that_expires_on_a_failing_node(kind):
     with Scenario(observed=["us"], only=["java_lookup", "held_marks"]) as scenario:

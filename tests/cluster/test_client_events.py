@@ -194,8 +194,8 @@ def close(feature, stage):
 
 
 ARGUMENTS = {refused_token: ["--access=enforce"], short_wait_limit: ["--watch-wait-ms-max=500"]}
-QUICK = (fork, close)
-EVENTS = (*QUICK, lost_member, short_wait_limit, outage, refused_token, restore, rebuild)
+QUICK = (fork,)
+EVENTS = (*QUICK, close, lost_member, short_wait_limit, outage, refused_token, restore, rebuild)
 
 
 def play(event, feature, stage):
@@ -265,6 +265,7 @@ def test_every_public_method_is_a_feature_or_leaves_nothing_running():
     assert methods - FOREGROUND == {name for feature in FEATURES for name in feature.methods}
 
 
+@pytest.mark.slow
 def test_a_campaign_that_begins_before_its_instance_is_registered_is_elected(tmp_path):
     """On a node with a region, which the instance does not name."""
     is_queued = threading.Event()

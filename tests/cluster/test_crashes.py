@@ -22,7 +22,7 @@ REFUSAL_S = 2.0 + 0.5
 NODES = ("n1", "n2", "n3")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("role", "count"), [("leader", 2000), ("follower", 500)])
 async def test_c6_acknowledged_writes_survive_the_node_that_acknowledged_them(
     calls: Calls, cluster: Cluster, service: str, role: str, count: int

@@ -9,7 +9,6 @@ import pytest
 from artemis.client import ArtemisClient, Delete, KeyChanges, Put, Refused
 from benchmarks import undo
 from benchmarks.etcd import Etcd
-from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.support.coordination import encoded, succeeded
 
@@ -37,9 +36,9 @@ def for_etcd(step):
 
 
 @pytest.mark.needs("etcd")
-def test_past_reads_agree_with_etcd_after_a_crash(tmp_path):
+def test_past_reads_agree_with_etcd_after_a_crash(cluster, tmp_path):
     rng = random.Random(1)
-    with Cluster(tmp_path / "a") as cluster, Etcd(tmp_path / "e", 0) as peer, client_of(cluster) as client:
+    with Etcd(tmp_path / "e", 0) as peer, client_of(cluster) as client:
         with httpx.Client(base_url=peer.addresses[peer.leader()].url, trust_env=False, timeout=30) as etcd:
             ours = {}
             for _ in range(70):
@@ -73,8 +72,8 @@ def test_past_reads_agree_with_etcd_after_a_crash(tmp_path):
             assert compared > 500
 
 
-def test_the_largest_deletion_is_undone_in_one_change_that_followers_see(tmp_path):
-    with Cluster(tmp_path) as cluster, client_of(cluster) as client:
+def test_the_largest_deletion_is_undone_in_one_change_that_followers_see(cluster):
+    with client_of(cluster) as client:
         undo.fill(client, "large/", undo.UNDO_KEYS_MAX, 20)
         view = client.keys.follow("large/")
         deletion = client.keys.transaction([Delete("large/", prefix=True)])

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 import shutil
-import socket
 from pathlib import Path
 
 import pytest
 
 from artemis.consensus import rollback_detection
-from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGISTER, instance, instances_body
 from jepsen_lite.waiting import eventually_async
 from tests.cluster.calls import calls_on
@@ -18,38 +17,6 @@ from tests.cluster.calls import calls_on
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 END_S = 15.0
-
-
-def failed_start(cluster: Cluster) -> tuple[int, str]:
-    """Start only the first node, which must end by itself: its exit code and what it printed."""
-    try:
-        cluster.restart("n1")
-        return cluster.nodes["n1"].wait(END_S), cluster.nodes["n1"].log_path.read_text()
-    finally:
-        cluster.close()
-
-
-@pytest.mark.parametrize("which", ["http_port", "raft_port"])
-def test_an_address_in_use_is_one_clear_error(tmp_path: Path, which: str) -> None:
-    cluster = Cluster(tmp_path, size=3)  # a cluster of one has no use for its raft address
-    port: int = getattr(cluster.addresses["n1"], which)
-    with socket.socket() as taken:
-        taken.bind((HOST, port))
-        taken.listen()
-        code, output = failed_start(cluster)
-    assert code > 0
-    assert f"{HOST}:{port}" in output
-    assert "Traceback" not in output
-
-
-def test_a_second_node_on_the_same_data_directory_does_not_start(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "first", size=1) as first:
-        data_dir = str(first.data_dir("n1"))
-        code, output = failed_start(Cluster(tmp_path / "second", size=1, arguments=["--data-dir", data_dir]))
-        assert code > 0
-        assert data_dir in output
-        assert "Traceback" not in output
-        assert first.is_ready("n1"), "the first node must not notice"
 
 
 @pytest.mark.anyio

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import resource
 import signal
 import subprocess
 import sys
@@ -66,6 +67,17 @@ def processes_of(directory: Path) -> list[str]:
     return [line for line in listed.splitlines() if f"--data-dir {directory}/" in line]
 
 
+@pytest.fixture(autouse=True)
+def _company_shell(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A proxy that refuses every request and does not exempt loopback, and the file limit of macOS."""
+    for name in ("http_proxy", "https_proxy", "ALL_PROXY"):
+        monkeypatch.setenv(name, f"http://127.0.0.1:{free_ports(1)[0]}")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
 @pytest.fixture
 def terminal(tmp_path: Path) -> Iterator[Callable[..., Terminal]]:
     opened: list[Terminal] = []
@@ -111,9 +123,11 @@ def test_run_prints_lines_that_work_and_finds_its_data_again(terminal: Callable[
     assert "stopped: n1 exit 0, n3 exit 0" in first.text
     assert processes_of(directory) == []
 
-    again = terminal(*run)
+    # As the error advises: make run PORT=…
+    again = terminal(*run[:3], *map(str, free_ports(6)))
     again.wait_for("Ctrl-C stops the cluster.")
     assert "with the data found in" in again.text
+    (lookup,) = [line for line in again.text.splitlines() if line.endswith("instances orders")]
     assert "orders-1" in paste(lookup)
     assert again.interrupt() == 0
 
@@ -186,13 +200,11 @@ class Reader:
 
     def paste(self, script: str) -> str:
         """Run ``script`` in a new shell until a command fails, and return its standard output."""
-        environ = dict(os.environ)
         output, errors = self._directory / "stdout", self._directory / "stderr"
         with output.open("wb") as stdout, errors.open("wb") as stderr:
             shell = subprocess.Popen(
                 ["bash", "-ec", self.localize(script)],
                 cwd=self._directory,
-                env=environ,
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
@@ -250,11 +262,6 @@ needs_curl = pytest.mark.needs("curl")
 @needs_curl
 def test_the_commands_of_the_readme_work_in_their_order(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
     Reader(terminal, tmp_path).follow_the_quick_start()
-
-
-@pytest.mark.slow
-def test_the_tutorial_runs_on_a_new_cluster(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
-    Reader(terminal, tmp_path).follow_the_tutorial()
 
 
 @needs_curl

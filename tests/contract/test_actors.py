@@ -79,6 +79,7 @@ def test_every_write_names_its_actor_and_no_renewal_does(monkeypatch):
         assert {each.revision for each in registry.tombstones.by_key.values() if each.revision > revision} <= removals
 
 
+@pytest.mark.slow
 def test_a_dry_run_is_not_audited_as_applied(monkeypatch):
     node = Node(monkeypatch)
     supported = set()

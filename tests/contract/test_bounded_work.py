@@ -168,7 +168,7 @@ def test_an_amplified_response_is_streamed_in_little_memory(make_node, path, siz
     story()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "path",
     [

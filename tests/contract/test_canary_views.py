@@ -94,6 +94,7 @@ def shares(weights):
     return pytest.approx({ip: weight / sum(weights.values()) for ip, weight in weights.items()}, abs=0.002)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("view", [traefik, envoy, consul, traefik_tags, haproxy])
 def test_a_view_with_weights_follows_the_share(view):
     linked = orders()
@@ -151,6 +152,7 @@ def test_a_share_of_0_holds_although_a_view_omits_all_other_instances():
     assert envoy(linked) == {}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("view", [a_records, java, java_list, eureka])
 def test_a_view_without_weights_hides_a_share_of_0_while_another_group_serves(view):
     linked = orders()

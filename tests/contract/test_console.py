@@ -88,6 +88,7 @@ def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyP
     assert "Showing" not in console.get("history", service="orders").text
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", PAGES)
 def test_each_page_shows_hostile_names_as_text_and_takes_nothing_from_elsewhere(name: str) -> None:
     console = Console()
@@ -110,6 +111,7 @@ def test_each_page_shows_hostile_names_as_text_and_takes_nothing_from_elsewhere(
     assert not [link for link in others if not link.startswith(("http://192.168.1.100", "http://n"))]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", PAGES)
 def test_each_page_names_the_command_and_the_json_that_say_the_same(name: str) -> None:
     console = Console()
@@ -278,6 +280,7 @@ def test_after_log_in_the_form_is_there_again() -> None:
     assert console.api.get("/ui/log-in").headers["location"] == "./"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -428,6 +431,7 @@ def test_the_library_in_the_package_is_the_published_one() -> None:
     assert answer.headers["content-type"].startswith("text/javascript")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", ["replication/registry/services.json", "discovery/services", "snapshot"])
 def test_the_console_is_no_second_way_to_the_whole_api(path: str) -> None:
     assert Console().api.get(f"/ui/api/{path}").status_code == 404
@@ -450,6 +454,7 @@ def test_a_client_that_leaves_within_a_form_is_no_error() -> None:
     send.assert_not_called()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("page", [*PAGES, "pull-out?ip=10.0.0.1", "no/such/page", "api/why"])
 def test_no_link_leaves_the_path_prefix_of_a_proxy(page: str) -> None:
     console = Console()

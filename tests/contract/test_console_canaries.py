@@ -29,6 +29,7 @@ def looked_up(console):
     return [each["instance_id"] for each in found]
 
 
+@pytest.mark.slow
 def test_a_group_that_is_registered_with_white_space_gets_only_its_share():
     console = Console()
     console.register(name="a", group_id="stable")
@@ -107,6 +108,7 @@ def test_rolling_back_the_last_available_group_needs_a_typed_confirmation(consol
     assert "now has no available instance" in console.confirm("roll-back", page, sure="orders").text
 
 
+@pytest.mark.slow
 def test_an_outdated_preview_of_a_canary_is_shown_again(console):
     console.confirm("canary", preview(console, "10"))
     mine = preview(console, "25")
@@ -136,6 +138,7 @@ def test_an_instance_that_has_moved_since_the_preview_is_not_unregistered(consol
     assert "a" in looked_up(console)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("token", "status", "text"),
     [

@@ -172,6 +172,7 @@ def test_a_key_is_created_only_if_it_does_not_exist():
     assert entry(console, "config/a=b ").value == b"one\ntwo"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("value", "encoding"),
     [
@@ -197,6 +198,7 @@ def test_saving_keeps_every_byte_that_was_not_edited(value, encoding):
     assert entry(console, "k").value == value
 
 
+@pytest.mark.slow
 @given(st.binary() | st.text().map(str.encode) | st.text("a\r\n\0\x85").map(str.encode))
 def test_every_value_survives_a_text_area(value):
     text, encoding = values.editable(b64encode(value).decode())

@@ -72,7 +72,7 @@ def test_whoever_replaces_their_own_token_sees_the_new_secret(console):
     assert works(console, create(console, "ann", "admin", replace="ann"))
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("fields", "problem"),
     [

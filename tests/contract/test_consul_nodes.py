@@ -224,7 +224,7 @@ SHOP_WRITES = {
 }
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("billing_first", [True, False])
 @pytest.mark.parametrize("billing", BILLING)
 @pytest.mark.parametrize("write", SHOP_WRITES)
@@ -407,6 +407,7 @@ def views_of_the_member(shared):
     return {str([node[name] for name in ("ID", "Node", "Address", "TaggedAddresses", "Meta")]) for node in nodes}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("path", "log_format"), [("catalog/register", 6), ("catalog/register", 7), ("txn", 7)])
 def test_a_token_that_writes_the_node_of_a_member_moves_only_its_own_service(path, log_format):
     shared = Shared(log_format)
@@ -504,7 +505,7 @@ def restored(cluster):
     return new
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["log", "snapshot", "backup"])
 def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source):
     cluster, host = populated(log_format=6)

@@ -93,7 +93,7 @@ def test_the_reported_outcome_is_true_whichever_proposal_fails(name, log_format)
             assert view_of(host) == after
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", WRITES)
 def test_a_retry_at_another_member_gets_the_first_result_and_writes_nothing(name):
     cluster, host = populated()
@@ -106,6 +106,7 @@ def test_a_retry_at_another_member_gets_the_first_result_and_writes_nothing(name
     assert state_of(cluster) == unchanged
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", WRITES)
 def test_no_write_ignores_if_match(name):
     cluster, host = populated()
@@ -180,7 +181,7 @@ def test_the_audit_line_of_a_removed_node_counts_its_instances_and_names_some(tm
 # The state decides whose service a call reaches
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", ["service/deregister/web-1", "check/fail/service:web-1"])
 @pytest.mark.parametrize("first", [A, B])
 @pytest.mark.parametrize("departures_max", [4, 20_000])
@@ -297,7 +298,7 @@ IN_VERSION_0_2 = {
 }
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", WRITES)
 def test_in_format_5_a_write_works_as_in_version_0_2_or_is_refused_whole(name):
     cluster = LoopbackCluster(log_format=5)

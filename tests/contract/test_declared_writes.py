@@ -112,7 +112,7 @@ def test_a_write_without_a_leader_is_audited_with_what_is_known_of_its_subject(n
             assert re.search(r'"\w|[1-9]', subject) or "/management/group/" in write.path, (write, line)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["token", "option", "body"])
 def test_every_invalid_write_is_reported_as_not_applied(node, cause):
     writes, headers = ALL_WRITES, {}
@@ -132,6 +132,7 @@ def test_every_invalid_write_is_reported_as_not_applied(node, cause):
             assert line["applied"] == "not-applied", write
 
 
+@pytest.mark.slow
 def test_every_write_whose_handler_crashes_is_reported_as_unknown(node):
     crash = AsyncMock(side_effect=RuntimeError("a bug"))
     for _, route in node.routes:
@@ -140,6 +141,7 @@ def test_every_write_whose_handler_crashes_is_reported_as_unknown(node):
     assert {(each.status_code, each.headers.get(OUTCOME)) for each in responses} == {(500, "unknown")}
 
 
+@pytest.mark.slow
 def test_an_unsupported_write_of_consul_is_reported_as_not_applied(node):
     response, _ = node.send(Write("PUT", "/v1/event/fire/deploy"))
     assert (response.status_code, response.headers[OUTCOME]) == (501, "not-applied")

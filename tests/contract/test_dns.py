@@ -139,6 +139,7 @@ def test_only_what_does_not_exist_is_said_not_to_exist() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_every_name_above_an_existing_one_exists() -> None:
     """RFC 8020: a resolver that gets NXDOMAIN for a name denies all names below it."""
     forms = ("{}.service", "{}.service.lab", "blue.{}.service.lab", "_{}._tcp.service.lab", "_{}._blue.service")

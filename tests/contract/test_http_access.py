@@ -34,12 +34,14 @@ def needed(site: Site) -> dict[tuple[str, str], Permission | None]:
     return doors
 
 
-def test_each_door_opens_for_its_right_and_those_above_it_only() -> None:
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("part", range(7))
+def test_each_door_opens_for_its_right_and_those_above_it_only(part: int) -> None:
     site = Site()
     doors = needed(site)
     assert len(doors) > 100
     headers = {right: bearer(site.token(right)) for right in (*PERMISSIONS, "export")}
-    for (method, path), right in doors.items():
+    for (method, path), right in sorted(doors.items())[part::7]:
         body: object = {} if method == "POST" else None
         refused = site.ask(path, body, method=method).status_code
         assert (refused == 401) == (right is not None), path

@@ -177,6 +177,7 @@ def test_the_four_documented_metrics_move() -> None:
     assert [samples(api)[name, ()] for name in names] == [1, 2, 3, 2]
 
 
+@pytest.mark.slow
 def test_many_metrics_are_written_in_turns() -> None:
     """Requests decide how many there are: each operation and outcome has one."""
     registry = CollectorRegistry()

@@ -26,6 +26,7 @@ def raw(answer: httpx.Response) -> int:
     return int(answer.headers["content-length"])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("accept", ["gzip", "gzip,deflate", "deflate, GZIP;q=0.5", "*", "x-gzip"])
 def test_long_answers_are_compressed_for_those_who_ask(accept: str) -> None:
     api = api_with(5)

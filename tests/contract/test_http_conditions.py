@@ -232,6 +232,7 @@ def test_another_condition_is_another_request(first: dict[str, str], second: dic
     assert again.json()["responseStatus"]["errorCode"] == "request-id-reused"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("path", "body", "form"),
     [

@@ -53,6 +53,7 @@ def heads_and_rest(sent: Sequence[bytes], *, half_close: bool = False) -> list[b
     return [b"HTTP/1.1 " + part for part in received.split(b"HTTP/1.1 ")[1:]]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("beyond", [1, 64 * BODY_BYTES_MAX])
 @pytest.mark.parametrize("in_chunks", [False, True])
 def test_a_client_that_sends_too_much_is_told_and_its_connection_goes_on(beyond: int, in_chunks: bool) -> None:
@@ -99,7 +100,7 @@ OFFERS = {
 }
 
 
-@pytest.mark.sample(8)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("in_chunks", [False, True])
 @pytest.mark.parametrize("piece", [1, 40, 100_000])
 @pytest.mark.parametrize("offer", OFFERS.values(), ids=OFFERS)
@@ -113,6 +114,7 @@ def test_an_offer_of_another_protocol_is_ignored(offer: tuple[str, ...], piece: 
     assert b'"serviceId":"svc1"' in answers[2]
 
 
+@pytest.mark.slow
 def test_an_offer_is_ignored_also_in_http_1_0_and_with_expect() -> None:
     old = post(BODY, *H2C).replace(b"HTTP/1.1", b"HTTP/1.0")
     (answer,) = heads_and_rest([old])
@@ -122,6 +124,7 @@ def test_an_offer_is_ignored_also_in_http_1_0_and_with_expect() -> None:
     assert answer.startswith(b"HTTP/1.1 200 ")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("request_line", [b"CONNECT a:1 HTTP/1.1", b"CONNECT /x HTTP/1.1", b"PRI * HTTP/2.0"])
 def test_a_request_for_a_tunnel_or_for_http_2_alone_is_refused(request_line: bytes) -> None:
     (answer,) = heads_and_rest([request_line + b"\r\nhost: x\r\nconnection: upgrade\r\nupgrade: h2c\r\n\r\nrest"])
@@ -142,6 +145,7 @@ def test_a_websocket_is_opened_when_it_is_one_offer_of_several() -> None:
     play(story)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("sent", "statuses"),
     [

@@ -232,6 +232,7 @@ def test_who_waits_for_a_large_list_is_not_told_of_each_change(api: Api, monkeyp
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_a_wait_is_bounded() -> None:
     api = Api(LoopbackCluster()["n1"], HttpSettings(consul=True, watch_wait_ms_max=1))
     assert api.get("/v1/catalog/services?index=1&wait=10m").json() == {"consul": []}

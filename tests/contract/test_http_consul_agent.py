@@ -302,6 +302,7 @@ def test_node_maintenance_covers_the_services_of_one_host_in_every_view(api, a, 
     assert [each["service_id"] for each in api.get("/api/discovery/services").json()["services"]] == ["web"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "path",
     [
@@ -462,6 +463,7 @@ def test_what_is_not_served_is_refused_with_the_reason(api, method, path, header
     assert message in response.json()["message"]
 
 
+@pytest.mark.slow
 def test_empty_fields_of_later_versions_are_accepted(a):
     assert a.register(Namespace="", Ports=None, Later={"Field": 0}, Locality={"Zone": "z"}).status_code == 200
     assert a.get("agent/service/web-1")["Locality"] == {"Region": "", "Zone": "z"}

@@ -250,6 +250,7 @@ def test_answers_follow_every_change_of_a_service() -> None:
     assert len(api.post(CAMEL + "lookup.json", body).json()["services"][0]["instances"]) == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("query", "shown"),
     [

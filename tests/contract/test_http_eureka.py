@@ -246,6 +246,7 @@ def test_a_wrong_instance_is_refused_by_the_name_of_its_field(fields: dict[str, 
     assert answer.json()["message"].startswith(message)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("content", "media_type", "status"),
     [
@@ -378,6 +379,7 @@ def test_a_large_application_takes_several_turns(monkeypatch: pytest.MonkeyPatch
     assert "<apps__hashcode>DOWN_2_UNKNOWN_2_UP_3_<" in api.get("/eureka/apps").text
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
 def test_no_instance_spoils_the_answers(hostile: list[dict[str, Any]]) -> None:

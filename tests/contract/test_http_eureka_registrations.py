@@ -54,6 +54,7 @@ def put(api, path):
     assert api.send("PUT", path).status_code == 200
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("fields", "url", "health_check_url"),
     [

@@ -39,6 +39,7 @@ def test_a_filter_hides_instances_from_every_look_up(path: str) -> None:
     assert [each["instance_id"] for each in service["instances"]] == ["a"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "part"),
     [

@@ -133,6 +133,7 @@ def test_a_semaphore_has_one_limit(nodes):
     assert (code_of(other), other.json()["message"][:16]) == ((409, "conflict"), "limit: must be 2")
 
 
+@pytest.mark.slow
 def test_protection_holds_no_session(nodes):
     sessions = [nodes.one.session(5_000) for _ in range(40)]
     for session in sessions:
@@ -161,7 +162,7 @@ def test_a_node_without_a_quorum_never_says_that_a_session_has_ended(nodes):
     assert nodes.two.send("GET", "locks").status_code == 503
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("field", "body"),
     [

@@ -240,6 +240,7 @@ PATHS = (
 )
 
 
+@pytest.mark.slow
 @given(odd_bodies, st.sampled_from(PATHS))
 def test_whatever_is_sent_is_answered_and_only_a_good_register_changes_anything(body: object, path: str) -> None:
     cluster = LoopbackCluster()
@@ -255,6 +256,7 @@ def test_whatever_is_sent_is_answered_and_only_a_good_register_changes_anything(
         assert cluster["n1"].registry.revision == 0
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40), st.sampled_from(PATHS))
 def test_whatever_bytes_are_sent_are_answered(content: bytes, path: str) -> None:
     cluster = LoopbackCluster()
@@ -263,6 +265,7 @@ def test_whatever_bytes_are_sent_are_answered(content: bytes, path: str) -> None
     assert cluster["n1"].registry.revision == 0
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(max_codepoint=255), max_size=30))
 def test_whatever_query_is_sent_is_answered(query: str) -> None:
     raw = query.encode("latin-1")

@@ -165,6 +165,7 @@ def test_another_region_is_refused_per_instance_where_the_node_says_so(operation
     }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("changed", "ttl_ms"),
     [

@@ -65,6 +65,7 @@ async def endpoint(request):
     return JSONResponse({})
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "route",
     [
@@ -104,7 +105,7 @@ def test_only_plain_requests_of_the_hot_routes_bypass_the_router(monkeypatch, fa
     assert is_routed(LOOKUP, ORDERS, host="localhost", accept_language="en")
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "is_plain"),
     [
@@ -146,7 +147,7 @@ def test_a_heartbeat_with_path_parameters_has_the_same_result_without_the_router
     assert bool(routed) != (is_plain and fast_path)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("context", ["/api", "/ui", "/eureka", "/a/b"])
 def test_a_context_may_share_its_prefix_with_other_routes(context):
     api = Api(LoopbackCluster()["n1"], HttpSettings(contexts=(context,)))

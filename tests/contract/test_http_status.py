@@ -336,6 +336,7 @@ def test_listeners_are_listed_with_their_address_and_how_far_behind_they_are() -
         assert (answer["count"], answer["listeners"]) == (len(found), found)
 
 
+@pytest.mark.slow
 def test_the_eleventh_listing_in_ten_seconds_is_refused() -> None:
     """And ``status/node.json`` never is: it is a probe."""
     api = Api(LoopbackCluster()["n1"])

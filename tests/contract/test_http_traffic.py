@@ -33,6 +33,7 @@ def cluster_of(*instances: dict[str, Any]) -> tuple[LoopbackCluster, Api]:
     return cluster, api
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("target", "summary", "left"),
     [
@@ -278,7 +279,7 @@ def reasons(api: Api, query: str) -> list[str]:
     return [each["code"] for each in done(api.get(f"/api/why?{query}").json())["reasons"]]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("query", "code", "text"),
     [

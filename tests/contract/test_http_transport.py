@@ -30,6 +30,7 @@ def raw_deflate(data: bytes) -> bytes:
     return compressor.compress(data) + compressor.flush()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("encoding", "content"),
     [
@@ -142,7 +143,7 @@ def test_the_largest_body_allowed_is_accepted() -> None:
         assert smaller.status == 413
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["gzip", "deflate"])
 def test_a_small_body_that_inflates_beyond_the_bound_is_refused(encoding: str) -> None:
     bomb = b" " * 50_000_000
@@ -333,6 +334,7 @@ def test_several_slashes_are_one(path: str) -> None:
     assert Api(LoopbackCluster()["n1"]).send("POST", f"http://node.test{path}", content=BODY).status_code == 200
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "path",
     [
@@ -353,6 +355,7 @@ def test_a_path_that_a_proxy_may_read_in_another_way_is_404(path: str) -> None:
     assert cluster["n1"].proposed == []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "path",
     [
@@ -407,6 +410,7 @@ def test_an_unforeseen_exception_is_a_500_of_unknown_outcome_and_reaches_the_ser
     assert exchange.headers[b"x-artemis-outcome"] == b"unknown"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "field", "one"),
     [

@@ -99,7 +99,7 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
     assert not grown
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
 @pytest.mark.parametrize("path", ["/eureka/apps", "/eureka/apps/delta", "/api/discovery/prometheus"])
 def test_large_instances_do_not_share_a_turn(
@@ -175,6 +175,7 @@ def test_a_group_counts_once_for_each_rule_that_uses_it() -> None:
         check_cost(Manage((tags,), Author()), replica.registry.management)
 
 
+@pytest.mark.slow
 def test_what_a_pull_out_of_a_machine_makes_again_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     def logical(service: str, number: int) -> PutLogical:
         return PutLogical(instance(service, str(number), ip=f"host-{number}"), None)

@@ -76,6 +76,7 @@ def test_prometheus_gets_the_members_of_the_cluster() -> None:
     assert second["targets"] == ["n2.test:8080"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("query", "ports"),
     [
@@ -147,6 +148,7 @@ def test_traefik_gets_services_with_their_servers() -> None:
     assert registered()[1].get("/api/discovery/traefik").json() == {}
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
 def test_traefik_can_read_the_answer_as_yaml(hostile: list[dict[str, Any]]) -> None:
@@ -235,6 +237,7 @@ def test_the_addresses_on_the_page_are_served() -> None:
         assert api.get("/eureka/apps" if path in ("/eureka", "/eureka/") else path).status_code in (200, 503), path
 
 
+@pytest.mark.slow
 def test_a_large_service_is_encoded_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     paths = [PROMETHEUS, f"{PROMETHEUS}?zone=zone1", f"{PROMETHEUS}?services=a,c", "/api/discovery/traefik"]
     paths += ("/eureka/apps", "/eureka/apps/a", "/v1/catalog/services", "/v1/catalog/nodes", "/v1/health/service/a")

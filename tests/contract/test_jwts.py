@@ -124,6 +124,7 @@ def test_a_jwt_is_presented_like_a_secret(shared):
     assert shared.ask(f"/v1/catalog/services?token={text}", method="GET").status_code == 200
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("login", [PROXY_LOGIN, "Basic !", "Bearer of-the-proxy", "Negotiate abc"])
 @pytest.mark.parametrize("order", [1, -1])
 def test_the_login_of_a_proxy_does_not_hide_a_token(shared, login, order):
@@ -297,6 +298,7 @@ def test_the_console_shows_each_viewer_behind_a_proxy_its_own_page(site):
     assert "<bdi>ann<" in site.call(site.jwt(), "/ui/", cookie="artemis-token=deleted").text
 
 
+@pytest.mark.slow
 def test_a_login_that_only_the_proxy_knows_keeps_the_console_open_to_an_address():
     site = Company(anonymous_read=("192.0.2.0/24",))
     for login in (PROXY_LOGIN, f"Bearer {site.jwt(iss='urn:proxy')}", f"Bearer {site.jwt()}"):

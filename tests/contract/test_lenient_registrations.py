@@ -153,6 +153,7 @@ def test_ignored_eureka_parameters_get_a_warning(api):
     assert warnings_of(api.get("/eureka/apps")) == ""
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("path", ["health/service/web", "catalog/services", "agent/services"])
 @pytest.mark.parametrize("parameter", ["near=_agent", "cached", "pretty"])
 def test_a_consul_read_warns_of_a_parameter_that_has_no_effect(api, host, path, parameter):
@@ -161,6 +162,7 @@ def test_a_consul_read_warns_of_a_parameter_that_has_no_effect(api, host, path, 
     assert warnings_of(api.get(f"/v1/{path}")) == ""
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "sidecar",
     [

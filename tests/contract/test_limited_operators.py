@@ -99,6 +99,7 @@ def test_every_operation_of_operators_is_tried_here(node):
     assert declared <= set(map(node.operation_of, [*node.writes_to_services(), *OF_ALL_SERVICES]))
 
 
+@pytest.mark.slow
 def test_a_token_may_do_everything_to_its_own_services(node):
     for write in node.writes_to_services():
         response = node.send_as("owner", write)

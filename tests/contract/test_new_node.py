@@ -60,6 +60,7 @@ def test_a_node_that_joins_accepts_the_commands_of_newer_formats(joining):
     assert api.post("/api/management/operate-instance.json", fields).json()["responseStatus"]["status"] == "success"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("method", "path", "body"), WRITES.values(), ids=WRITES)
 def test_a_new_cluster_waits_for_its_last_member(monkeypatch, method, path, body):
     cluster = LoopbackCluster("n1", "n2", log_format=2)

@@ -104,7 +104,7 @@ CHECKS: list[Any] = [
 
 
 # Not SCHEMA.parametrize: it gives all operations the same test id.
-@pytest.mark.sample(6)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("method", "path"), [row[:2] for row in OPERATIONS.values()])
 @given(data=st.data())
 @settings(

@@ -58,6 +58,7 @@ def test_a_prefix_is_named_only_to_those_who_may_read_all_of_it():
     assert "'pay/' (30%)" in messages(team)[0]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(10))
 def test_folders_are_summed_across_slices(seed, monkeypatch):
     rng, replica = Random(seed), Replica()

@@ -284,6 +284,7 @@ def test_no_write_tells_of_another_service():
     assert not unreached([(path, route) for path, route in routes_of(shared) if route.operation.writes], requests)
 
 
+@pytest.mark.slow
 def test_an_operation_that_declares_nothing_is_refused():
     assert Operation(name="new", permission="read").read_limit == "refused"
     world = World(has_twins=False)
@@ -296,6 +297,7 @@ def test_an_operation_that_declares_nothing_is_refused():
     assert "/metrics" in refused
 
 
+@pytest.mark.slow
 def test_the_mode_warn_only_logs(caplog):
     world = World(has_twins=True)
     world.api.app.state.deps.layer.authorizer.use(AccessSettings(mode="warn"))

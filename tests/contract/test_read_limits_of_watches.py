@@ -86,6 +86,7 @@ def test_every_call_that_lasts_is_covered():
     assert {each.name for each in lasting if each.read_limit == "applied"} == tested_here | same_as_without_a_wait
 
 
+@pytest.mark.slow
 @played
 async def test_a_watch_ends_only_if_it_loses_one_of_its_services():
     async with limited_team() as team:
@@ -135,6 +136,7 @@ async def test_a_blocking_list_has_the_limit_of_its_end_and_is_not_woken_by_othe
         assert set((await limited).json()) == {"shop", "cart"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("prefixes", "status"), [(["other"], 503), (["stock", "other"], 200)])
 @played
 async def test_a_read_is_not_sent_if_the_limit_has_narrowed_meanwhile(prefixes, status):

@@ -107,6 +107,7 @@ def consul_statuses(region, query):
     return [sorted({check["Status"] for check in row["Checks"]} - {"passing"}) for row in rows]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["ttl", "catalog", "node"])
 def test_a_warning_is_a_warning_in_every_region(world, kind):
     eu, us = world.region("eu", consul=True), world.region("us", consul=True)
@@ -134,6 +135,7 @@ def test_a_warning_is_a_warning_in_every_region(world, kind):
         assert ("check-warning" in us.get("/api/why?service=orders").text) == (status == "warning")
 
 
+@pytest.mark.slow
 def test_a_critical_node_fails_its_instances_in_every_region_and_causes_a_failover(world):
     eu, us = world.region("eu", consul=True), world.region("us", consul=True)
     world.link(eu, us)

@@ -22,7 +22,7 @@ def instances(count, metadata_entries):
     ]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PLANES)
 @pytest.mark.parametrize(("count", "metadata_entries"), [(5_000, 20), (1_001, 100)])
 def test_a_large_write_is_applied_as_one_log_entry(path, count, metadata_entries):
@@ -37,6 +37,7 @@ def test_a_large_write_is_applied_as_one_log_entry(path, count, metadata_entries
         assert (len(service.records) if service else 0) == registered
 
 
+@pytest.mark.slow
 @played
 async def test_a_websocket_heartbeat_may_name_5000_instances():
     node = LoopbackCluster("n1")["n1"]
@@ -47,6 +48,7 @@ async def test_a_websocket_heartbeat_may_name_5000_instances():
         assert await talk.ask(body) == SUCCESS
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("settings", "count"), [(HttpSettings(), 5_000), (HttpSettings(items_max=6_000), 6_000)])
 def test_a_lookup_may_name_items_max_services_with_discovery_data(settings, count):
     data = {f"key{number}": "value" for number in range(5)}

@@ -201,6 +201,7 @@ def test_there_is_a_call_for_every_operation_that_lasts():
     assert polled == {each[0] for each in POLLS}
 
 
+@pytest.mark.slow
 @played
 async def test_every_call_gets_data_while_its_token_is_valid(monkeypatch):
     async with waiting_calls(monkeypatch) as calls:
@@ -209,6 +210,7 @@ async def test_every_call_gets_data_while_its_token_is_valid(monkeypatch):
         assert await calls.results() == dict.fromkeys(calls.ends, "data")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["deleted", "replaced", "expired"])
 @played
 async def test_every_idle_call_ends_with_its_token(monkeypatch, how):

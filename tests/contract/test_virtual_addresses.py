@@ -28,6 +28,7 @@ def send(api, headers, protocol, addresses):
     return api.post("/eureka/apps/shop", {"instance": INSTANCE | {"app": "shop"} | fields}, **headers)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("protocol", ["artemis", "eureka", "metadata"])
 def test_a_million_names_are_refused_before_they_are_authorized_or_proposed(protocol, monkeypatch):
     node = LoopbackCluster()["n1"]
@@ -40,6 +41,7 @@ def test_a_million_names_are_refused_before_they_are_authorized_or_proposed(prot
     assert (len(authorized) < 5, node.proposed) == (True, [])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("field", ["secureVipAddress", "instanceId", "hostName", "ipAddr", "homePageUrl", "metadata"])
 def test_no_other_oversized_eureka_field_reaches_the_log(field):
     node, text = LoopbackCluster()["n1"], "a." * 100_000
@@ -73,6 +75,7 @@ def test_instances_of_one_service_may_have_different_addresses():
         assert [each["instanceId"] for application in found for each in application["instance"]] == expected
 
 
+@pytest.mark.slow
 def test_a_url_is_matched_in_linear_time():
     # With quadratic backtracking, this takes hours.
     assert endpoint_of(Instance(service_id="s", instance_id="i", url=f"http://{'@' * 1_000_000}:x")) is None

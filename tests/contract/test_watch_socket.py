@@ -152,7 +152,7 @@ async def test_a_node_that_is_not_believed_any_more_tells_no_changes() -> None:
         assert site.metric("artemis_watch_changes_total", kind="socket") == 0
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("message", "named"),
     [
@@ -180,7 +180,7 @@ async def test_a_message_that_is_not_understood_is_refused_by_name(message: str,
         assert (await closed(talk))[0] == CloseCode.POLICY_VIOLATION
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "status", "named"),
     [
@@ -314,6 +314,7 @@ async def test_a_long_history_comes_in_messages_of_bounded_size() -> None:
             seen = found[-1]
 
 
+@pytest.mark.slow
 @played
 async def test_a_client_that_pings_and_does_not_read_is_not_read_either() -> None:
     """Else its pongs would fill the node's memory."""

@@ -129,6 +129,7 @@ async def test_the_changes_of_a_busy_service_share_lines_and_none_is_lost(monkey
         assert len(seen) <= 5 + 2 * (asyncio.get_running_loop().time() - began) / http_stream.LINE_INTERVAL_S
 
 
+@pytest.mark.slow
 @played
 async def test_a_client_that_does_not_read_gets_every_change_later():
     async with scene() as s:

@@ -15,6 +15,7 @@ from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import CHANGES, HEARTBEAT, brief, played, serving
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("prefix", ["/artemis/websocket", "/artemis/ws", "/websocket", "/ws", "/ctx/ws"])
 @played
 async def test_every_generation_of_clients_finds_its_paths(prefix: str) -> None:
@@ -37,6 +38,7 @@ async def test_an_unknown_path_is_refused() -> None:
                 pass
 
 
+@pytest.mark.slow
 @played
 async def test_a_session_ends_at_its_age_and_its_client_may_come_back() -> None:
     settings = HttpSettings(push=PushSettings(session_ms=1_000))

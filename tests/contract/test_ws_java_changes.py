@@ -177,6 +177,7 @@ async def test_a_session_that_cannot_be_told_every_change_is_told_to_look_up_aga
         assert site.metric("artemis_push_reloads_total", cause="behind") == 2
 
 
+@pytest.mark.slow
 @played
 async def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
     """It looks up at once in its receiving thread, and sees no pong until all that came before it are done."""
@@ -225,6 +226,7 @@ async def test_many_instances_too_long_for_the_client_are_one_reload_at_a_time()
         assert site.metric("artemis_push_reloads_total", cause="too-large") <= 2
 
 
+@pytest.mark.slow
 def test_a_client_that_takes_nothing_is_cut_and_others_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "SEND_SECONDS", 0.2)
 
@@ -249,6 +251,7 @@ def test_a_client_that_takes_nothing_is_cut_and_others_go_on(monkeypatch: pytest
         play(story)
 
 
+@pytest.mark.slow
 @played
 async def test_pongs_come_in_time_while_many_pushes_go_to_many_sessions() -> None:
     cluster = LoopbackCluster("n1")

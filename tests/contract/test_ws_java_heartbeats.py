@@ -38,6 +38,7 @@ async def test_the_registration_dance() -> None:
         assert await talk.ask(beat("i1")) == SUCCESS
 
 
+@pytest.mark.slow
 @played
 async def test_a_slow_cluster_extends_the_timeout_of_a_heartbeat() -> None:
     node = LoopbackCluster("n1")["n1"]
@@ -64,6 +65,7 @@ async def test_a_heartbeat_renews_the_lease() -> None:
         assert [record.instance.instance_id for record in found.records] == ["i1"]
 
 
+@pytest.mark.slow
 @played
 async def test_a_large_answer_comes_in_messages_a_java_client_can_take() -> None:
     async with serving(LoopbackCluster("n1")["n1"]) as site, site.open(HEARTBEAT) as talk:
@@ -77,6 +79,7 @@ async def test_a_large_answer_comes_in_messages_a_java_client_can_take() -> None
         assert heard == ids
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("said", "message"),
     [

@@ -41,6 +41,7 @@ def calls_of(seed):
     return calls
 
 
+@pytest.mark.slow
 def test_a_seed_decides_the_calls():
     assert calls_of(1) == calls_of(1) != calls_of(7)
 
@@ -51,6 +52,7 @@ def test_a_difference_names_its_seed():
     assert any("--seed 5" in note for note in failure.value.__notes__)
 
 
+@pytest.mark.slow
 def test_literals_in_the_source_do_not_change_the_calls(tmp_path, monkeypatch):
     before = [calls_of(seed) for seed in (1, 3)]
     (tmp_path / "unrelated_source.py").write_text(f"LIMITS = {list(range(7_000_000, 7_000_500))}")
@@ -66,6 +68,7 @@ class Disagreeing(DifferentialMachine):
             raise Difference(f"kind {number}", "details")
 
 
+@pytest.mark.slow
 def test_a_run_that_keeps_going_reports_each_kind_once():
     reported = []
     totals = run(Disagreeing, seed=1, seconds=60, rounds=12, on_difference=reported.append)

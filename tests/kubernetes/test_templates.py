@@ -37,6 +37,7 @@ def test_every_namespaced_object_names_its_namespace_and_no_pod_has_service_link
     assert [pod_of(objects, owner)["enableServiceLinks"] for owner in (MEMBERS, THE_SYNC)] == [False, False]
 
 
+@pytest.mark.slow
 def test_an_empty_section_or_value_means_its_defaults():
     def emptied(values, depth):
         return {

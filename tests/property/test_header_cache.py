@@ -133,6 +133,7 @@ class Server:
         }
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(60))
 @given(streams())
 def test_known_heads_change_no_answer(packets: list[Packet]) -> None:

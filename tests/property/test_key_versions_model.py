@@ -197,7 +197,7 @@ class Run:
         assert min(self.seen["undone"], self.seen["conflict"], self.seen["read"]) > 0
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(30))
 def test_all_that_is_promised_can_be_read_and_undone(seed):
     Run(seed, [AMPLE]).play(400)

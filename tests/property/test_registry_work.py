@@ -133,7 +133,7 @@ def memory_bytes(action: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fill", [many_services, one_service])
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_costs_the_same_in_a_small_and_in_a_large_registry(
@@ -155,7 +155,7 @@ def test_a_management_command_costs_the_same_beside_many_other_services(edit: Ed
     assert executed[1] == executed[0]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fill", [many_services, one_service])
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_copies_nothing_that_grows(write: Callable[[Replica], None], fill: Fill) -> None:
@@ -197,7 +197,7 @@ def changes_by_entry(replica: Replica, begin: Callable[[], object]) -> list[int]
     return [after - before for before, after in pairwise([*revisions, replica.registry.revision])]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["server", "zone", "group"])
 @pytest.mark.parametrize(("services", "each", "weight"), [(1, 4_000, 1), (40, 100, 1), (1, 40, 100)])
 def test_no_entry_takes_out_or_returns_more_than_its_share(kind: str, services: int, each: int, weight: int) -> None:

@@ -20,8 +20,8 @@ def passes_probe(cluster, node):
     return serves_stale_reads(status_of(cluster, node))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci_sample(4)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("size", [3, 5])
 def test_one_survivor_brings_all_members_together(size, seed):
@@ -59,6 +59,7 @@ def test_a_rolling_restart_keeps_its_quorum_while_names_are_stale():
         assert cluster.world.run_until_true(lambda name=name: passes_probe(cluster, name), within=3)
 
 
+@pytest.mark.slow
 def test_the_probe_waits_for_a_running_voter_but_not_for_one_that_is_down():
     cluster = quick_cluster("unreachable")
     restarted, other = followers_of(cluster)
@@ -73,6 +74,7 @@ def test_the_probe_waits_for_a_running_voter_but_not_for_one_that_is_down():
     assert cluster.world.run_until_true(lambda: passes_probe(cluster, restarted), within=10)
 
 
+@pytest.mark.slow
 def test_the_probe_passes_without_a_quorum_until_the_node_restarts():
     cluster = quick_cluster("survivor")
     settle(cluster)

@@ -101,6 +101,7 @@ def test_a_restart_does_not_make_a_lost_member_new() -> None:
         cluster.world.run_for(5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("members", [3, 5])
 def test_a_rejoining_member_takes_the_state_and_then_takes_part(members: int) -> None:
     cluster = settled_cluster(f"rejoin {members}", members)
@@ -159,6 +160,7 @@ def test_the_state_may_come_before_the_names_of_the_founders(monkeypatch: pytest
     assert set(engine_of(cluster, "n2").journal.founders) == set(cluster.members)
 
 
+@pytest.mark.slow
 def test_a_rejoining_member_helps_nobody_who_lacks_what_it_acknowledged() -> None:
     """n1 and n2 hold a write that n3 missed; n2's disk is replaced while n1 is down. n2 and n3 are a majority by
     number, and must not elect."""

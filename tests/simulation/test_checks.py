@@ -67,7 +67,7 @@ def start(request):
 # Promise 2: two members must see a failure
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("result", [REFUSED, SILENT], ids=["refused", "silent"])
 def test_one_member_with_a_broken_route_hides_nothing_and_loses_its_checks(start, result):
     scenario = start()
@@ -130,7 +130,7 @@ def test_an_overloaded_prober_reports_nothing(start):
 # Promises 3 and 4: time bounds
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("result", [REFUSED, SILENT], ids=["refused", "silent"])
 @pytest.mark.parametrize("name", TIMINGS)
 def test_failures_and_recoveries_are_noticed_in_time(start, name, result):
@@ -199,6 +199,7 @@ def test_one_member_with_a_broken_route_keeps_nothing_hidden(start):
     scenario.expect_no_revision(5)
 
 
+@pytest.mark.slow
 def test_members_that_disagree_about_a_warning_do_not_flap(start):
     scenario = start()
     scenario.routes["n1"] = BUSY
@@ -228,6 +229,7 @@ def test_steady_results_cost_one_empty_report_per_member_in_two_seconds(start):
     assert [len(scenario.probers_of(number, since)) for number in ALL] == [2] * 8 + [1] * 16
 
 
+@pytest.mark.slow
 def test_only_the_checks_of_a_dead_member_move(start):
     scenario = start()
     dead = followers_of(scenario.cluster)[0]

@@ -70,6 +70,7 @@ def change(number):
     return register(SERVICE, (f"i{number}",), FOREVER_MS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3, 5])
 def test_a_write_waits_only_for_the_network_and_the_disks_and_soon_reaches_every_member(members):
     cluster = new_cluster(members)

@@ -128,6 +128,7 @@ def test_a_leader_that_is_stuck_in_fsync_acknowledges_no_renewal_in_vain_and_end
     assert script.entry(stuck, "alive")["Session"] == alive
 
 
+@pytest.mark.slow
 def test_a_waiter_whose_session_has_expired_does_not_get_the_lock(script):
     """etcd-io/etcd#11456"""
     node, paused = script.followers
@@ -233,6 +234,7 @@ def test_a_rolling_restart_costs_no_holder_its_lock(script):
     assert script.entry(own, "lock")["Session"] == session
 
 
+@pytest.mark.slow
 def test_the_removal_of_a_failed_member_frees_no_lock_early(script):
     """hashicorp/consul#6793"""
     failed, other = script.followers
@@ -249,6 +251,7 @@ def test_the_removal_of_a_failed_member_frees_no_lock_early(script):
     assert script.entry(other, "renewed")["Session"] == renewed
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("deletion", ["app/a/old", "app/a/?recurse"])
 def test_deleting_one_key_wakes_the_watchers_of_its_prefixes(script, deletion):
     """hashicorp/consul#195. The deleted key is not the one with the highest index."""
@@ -274,6 +277,7 @@ def test_a_cas_with_an_unchanged_value_returns_the_stored_index(script):
         assert index == script.entry(node, "key")["ModifyIndex"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("verb", ["acquire", "release"])
 def test_cas_is_not_ignored_beside_a_lock_operation(script, verb):
     """hashicorp/consul#432"""

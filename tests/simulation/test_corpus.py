@@ -29,7 +29,7 @@ def seeded(path: Path) -> Iterator[plans.Plan]:
     return (replace(plan, seed=int(plan.seed) + more) for more in range(SEEDS))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", CORPUS, ids=lambda path: path.stem)
 def test_the_engine_keeps_its_promises(path: Path) -> None:
     for plan in seeded(path):

@@ -49,7 +49,7 @@ def quarantined(cluster: Cluster) -> list[str]:
     return [engine.node_id for engine in cluster.engines() if engine.digests.quarantined is not None]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", DAMAGES)
 @pytest.mark.parametrize("victim_leads", [False, True])
 def test_a_node_with_a_damaged_state_is_quarantined_and_the_others_go_on(kind: str, victim_leads: bool) -> None:

@@ -15,6 +15,7 @@ def cluster() -> Cluster:
     return settled_cluster("disk faults")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("operation", ["write", "sync"])
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 def test_a_leader_with_a_failing_disk_makes_way_and_comes_back(cluster: Cluster, operation: str, code: int) -> None:

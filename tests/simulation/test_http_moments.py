@@ -287,6 +287,7 @@ def test_a_node_with_too_many_connections_says_that_nothing_happened(script: Scr
 # -- what clients learn of the cluster -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_every_node_announces_its_address_and_names_the_others(script: Script) -> None:
     request = Request(method="GET", path="/api/cluster/up-registry-nodes")
 

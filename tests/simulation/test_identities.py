@@ -106,7 +106,7 @@ def test_a_member_that_was_removed_before_the_id_is_still_told():
     assert cluster.world.run_until_true(lambda: away not in cluster.members, within=5)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("has_id", [True, False], ids=["with an id", "of an older version"])
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_a_former_member_neither_stops_nor_blocks_the_new_cluster(when, has_id):
@@ -179,6 +179,7 @@ def test_a_running_member_is_not_stopped_by_a_quorum_of_foreign_nodes():
     converge(cluster, "a")
 
 
+@pytest.mark.slow
 def test_an_open_link_is_closed_when_its_ends_enter_different_clusters():
     """The former n3 dials n2 while n2 is still empty, and keeps telling it how much it had stored."""
     disk = disk_of_a_former_cluster("n3")
@@ -284,6 +285,7 @@ def test_a_cluster_without_an_id_says_when_a_name_can_be_used_again():
     converge(cluster)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["added again", "rejoined"])
 def test_an_earlier_incarnation_stays_locked_out(how):
     cluster = cluster_of("locked out")
@@ -390,6 +392,7 @@ def test_a_member_rejoins_while_another_is_down():
     converge(cluster, "a")
 
 
+@pytest.mark.slow
 def test_a_quorum_of_empty_members_does_not_replace_the_data_of_the_last():
     cluster = auto_rejoining("two lost")
     cluster.power_cut(*cluster.members)

@@ -262,6 +262,7 @@ def test_mass_silence_is_held_over_changes_of_leader_and_ends_by_itself(back: bo
     )
 
 
+@pytest.mark.slow
 def test_protection_ends_also_when_it_has_outlived_the_last_lease() -> None:
     """The lease clock must go on although nobody is left whose lease could end."""
     cluster, _ = started("the last lease", canary=False)

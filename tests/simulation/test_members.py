@@ -37,6 +37,7 @@ def decided(cluster: Cluster, leader: str, change: ConfigChange) -> str:
     return f"{replies[0].result}: {replies[0].reason}"
 
 
+@pytest.mark.slow
 def test_a_new_member_takes_the_state_and_gets_a_vote_when_it_has_kept_up() -> None:
     cluster = settled_cluster("join")
     assert write(cluster, "n1", "a")
@@ -82,6 +83,7 @@ def test_a_new_member_in_quarantine_gets_no_vote_and_does_not_stop() -> None:
     assert voters_on(cluster, leader_of(cluster)) == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 def test_a_member_without_a_vote_counts_for_nothing() -> None:
     """Neither for a commit nor for an election, although it answers."""
     cluster = settled_cluster("learner")
@@ -335,6 +337,7 @@ def test_an_added_member_whose_data_is_gone_does_not_start() -> None:
         cluster.world.run_for(5)
 
 
+@pytest.mark.slow
 def test_other_data_under_the_id_of_a_new_member_is_not_remembered() -> None:
     cluster = cluster_of("former")
     engine_of(cluster, "n2").rollback_detector.on_report("n4", StateDigest(1_000, 1, 4))
@@ -378,7 +381,7 @@ def test_a_new_leader_does_not_guess_how_far_a_dead_member_is_behind() -> None:
     assert [member.node_id for member in members if member.behind is None] == [dead]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [("n5", "n1"), ("n1", "n5"), ("n4", "n5")], ids="-".join)
 @pytest.mark.parametrize("together", [False, True], ids=["one after the other", "together"])
 def test_members_with_different_settings_rejoin(lost: tuple[str, ...], together: bool) -> None:

@@ -7,7 +7,6 @@ too, else the finds would show nothing but a broken simulator; the named tests r
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -31,7 +30,6 @@ def verdicts() -> dict[str, str]:
     done = subprocess.run(
         [sys.executable, "-m", "tests.simulation.mutants", "--fast", "--json"],
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))},
         capture_output=True,
         text=True,
         check=False,

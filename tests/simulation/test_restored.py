@@ -67,7 +67,7 @@ def test_members_that_were_restored_from_one_backup_found_a_cluster() -> None:
     assert names_on(cluster, "n3") == {"saved", "new"}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["empty", "another backup"])
 def test_members_without_this_backup_are_waited_for(other: str) -> None:
     """Two of them would be a majority without the state."""
@@ -148,6 +148,7 @@ def test_a_restored_member_does_not_join_the_former_cluster() -> None:
         cluster.world.run_for(5)
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_changes_its_members_and_is_saved_again() -> None:
     """Its backup is for any members."""
     cluster = restored("restored", former_cluster("former")[1], "n1", "n2", "n3")

@@ -129,6 +129,7 @@ def test_a_returning_node_does_not_depose_a_healthy_leader() -> None:
     assert engine_of(cluster, away).core.term == engine_of(cluster, leader).core.term == term
 
 
+@pytest.mark.slow
 def test_one_broken_link_does_not_make_leaders_alternate() -> None:
     """The two ends of it see the third node, so each could go on campaigning against the other's leadership."""
     cluster = started()

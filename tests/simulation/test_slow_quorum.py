@@ -26,7 +26,7 @@ def throttle(cluster: Cluster, names) -> None:
     assert await_leader(cluster, within=15)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [3, 1, 5])
 @pytest.mark.parametrize("seconds", [0.6, 0.3, 1.0, 2.0])
 def test_a_write_on_slow_disks_takes_two_syncs(members: int, seconds: float) -> None:

@@ -63,7 +63,7 @@ def test_a_follower_that_was_away_gets_a_snapshot_and_then_the_rest(cluster: Clu
     assert engine.readiness.status().snapshot_index > 0
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [False, True], ids=["killed", "power cut"])
 def test_a_crash_at_any_disk_operation_of_an_install_is_survived(cluster: Cluster, power: bool) -> None:
     """From the first received chunk to the journal that begins with the snapshot."""

@@ -27,7 +27,7 @@ def failures(cluster, seconds):
     return [problem for problem in send_requests(cluster, seconds) if "not ready" not in problem]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [2.0, 0.3])
 def test_distant_members_elect_a_leader_in_one_term(round_trip):
     cluster = quick_cluster("distant")
@@ -102,7 +102,7 @@ def test_a_recovered_disk_counts_for_the_next_change_of_leader():
         assert leader_of(cluster) != slow
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("round_trip", "distant"), [(2.0, 1), (0.4, 2), (1.0, 2), (2.0, 2)])
 def test_a_write_that_times_out_on_a_slow_link_is_applied_and_starts_no_hold(round_trip, distant):
     cluster = quick_cluster("impatient")
@@ -237,6 +237,7 @@ def test_one_outage_extends_no_timeout_after_its_end(seed):
     assert not cluster.world.run_until_true(lambda: any(each.pace.allowance for each in cluster.engines()), 6)
 
 
+@pytest.mark.slow
 def test_a_slow_cluster_does_not_extend_the_requests_that_waited_for_a_paused_member():
     cluster = quick_cluster("paused")
     move_away(cluster, cluster.members, 0.6)

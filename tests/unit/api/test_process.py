@@ -215,6 +215,7 @@ def test_a_second_process_on_the_same_data_is_refused_with_the_owner_named(start
     assert second.stderr.startswith("artemis-node: error: data_dir = .artemis/n1: in use")
     assert str(node.process.pid) in second.stderr
     assert second.stderr.count("\n") == 1
+    assert node.is_ready()
 
 
 @pytest.mark.slow
@@ -284,6 +285,7 @@ def test_a_number_that_is_slow_to_convert_is_refused(start: Start) -> None:
         assert answer.status_code == status
 
 
+@pytest.mark.slow
 def test_every_metric_that_documents_alerts_and_dashboard_name_is_exported(start: Start, tmp_path: Path) -> None:
     root = ROOT
     pages = [

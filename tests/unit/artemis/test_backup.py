@@ -264,6 +264,7 @@ def test_a_damaged_file_is_refused_by_inspect_and_restore(tmp_path: Path, capsys
     assert tools.main(["snapshot", "inspect", str(tmp_path / "nowhere")]) == 2
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_finishes_a_sweep() -> None:
     replica = busy(2_500)
     replica.propose(Manage((Begin(Target("server", "lab", name=instance().ip or ""), "pull-out"),), Author()))

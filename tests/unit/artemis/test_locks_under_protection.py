@@ -158,6 +158,7 @@ def test_a_held_waiter_comes_last(kind):
     assert fleet.registry.primaries.elections["orders"].primary == SUCCESSOR.key
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("first", [[HOLDER], [SUCCESSOR], [HOLDER, SUCCESSOR]], ids=["holder", "waiter", "both"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_service_whose_instances_are_all_held_has_a_primary(kind, first):

@@ -16,12 +16,14 @@ from artemis.model import canonical
 CODES = (range(0xD800), range(0xE000, 0x110000))
 
 
+@pytest.mark.slow
 def test_every_letter_has_the_lower_case_that_it_always_had() -> None:
     """Never change this digest: identifiers in existing registries would change with it."""
     table = "".join(map(lower_case, map(chr, chain(*CODES)))).encode()
     assert sha256(table).hexdigest() == "958a7ea6410864d6bdee95e35373a838cd50f39ae4208f30d5fe14da0a0faff2"
 
 
+@pytest.mark.slow
 def test_it_is_that_of_unicode_14() -> None:
     differing = [letter for letter in map(chr, chain(*CODES)) if lower_case(letter) != letter.lower()]
     # The interpreter may know letters that came later.

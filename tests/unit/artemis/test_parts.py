@@ -20,6 +20,7 @@ from tests.support.replica import Replica, frozen_bytes, instance
 from tests.support.snapshots import busy, resealed
 
 
+@pytest.mark.slow
 def test_a_new_part_needs_one_module_and_one_entry_in_the_list() -> None:
     command = [sys.executable, "-m", "tests.support.toy_part"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)

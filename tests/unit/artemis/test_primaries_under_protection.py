@@ -82,6 +82,7 @@ def test_format_7_keeps_a_held_primary_until_the_upgrade_is_complete():
     assert fleet.primary() == ("i4", False)
 
 
+@pytest.mark.slow
 @given(
     kind=st.sampled_from(KINDS),
     periods=st.lists(st.tuples(st.sets(st.integers(0, 11), max_size=5), st.integers(1, 12)), max_size=4),

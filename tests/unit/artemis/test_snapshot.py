@@ -142,6 +142,7 @@ def test_chunks_are_bounded() -> None:
     assert max(map(len, chunks)) < snapshot.CHUNK_BYTES + 1_000
 
 
+@pytest.mark.slow
 def test_every_single_bit_flip_is_refused() -> None:
     data = bytearray(frozen_bytes(busy().registry))
     for position in range(len(data)):

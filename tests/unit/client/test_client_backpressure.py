@@ -87,6 +87,7 @@ def refusing(times, **headers):
     return lambda _request: (0.0, responses.pop() if responses else answer())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize(("connect_s", "read_s"), [(1.5, 0.3), (0.1, 3.0), (1.2, 2.0)])
 def test_a_lease_survives_nodes_that_are_slower_than_the_timeouts(connect_s, read_s, seed):

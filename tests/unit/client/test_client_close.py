@@ -28,7 +28,7 @@ def test_close_unregisters_everything_in_one_request_and_ends_the_loop(driver: D
     assert not driver.heartbeats_run()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 def test_close_unregisters_in_requests_that_nodes_take(
     driver: Driver, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, instance: None) -> 
     return cluster
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("page", "number"), [(page, n) for page in OUTPUTS for n in range(len(OUTPUTS[page]))])
 def test_the_guide_runs_as_it_stands(page: str, number: int, cluster: FakeCluster, capsys) -> None:
     exec(compile(blocks(page)[number], page, "exec"), {})

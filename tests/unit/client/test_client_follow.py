@@ -67,6 +67,7 @@ def test_a_view_shows_each_change_without_a_look_up(app: App, cluster: PollingCl
     assert len(cluster.sent("lookup.json")) == 1
 
 
+@pytest.mark.sample(1)
 def test_all_views_of_a_client_share_one_watch(app: App, cluster: PollingCluster) -> None:
     views = [app.follow(name) for name in ("orders", "stock", "users", "orders")]
     app.until(lambda: cluster.polls == ["orders,stock,users"])
@@ -75,6 +76,7 @@ def test_all_views_of_a_client_share_one_watch(app: App, cluster: PollingCluster
     assert [ids(view) for view in views] == [set(), set(), {"u"}, set()]
 
 
+@pytest.mark.slow
 def test_a_long_poll_does_not_delay_the_changes_of_a_new_service(app: App, cluster: PollingCluster) -> None:
     app.follow("orders")
     with app.client._parts.runtime.lock:
@@ -99,6 +101,7 @@ def test_instances_outlive_the_registry(app: App, cluster: PollingCluster) -> No
     assert ids(orders) == {"a", "b"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("trouble", ["raises", "garbage", "http-503", "unavailable"])
 def test_a_view_survives_whatever_the_nodes_do(app: App, cluster: PollingCluster, trouble: Any) -> None:
     cluster.register("orders", "a")

@@ -95,7 +95,7 @@ def test_a_lost_heartbeat_answer_costs_one_failover(driver: Driver, cluster: Fak
     assert registration.last_renewed - before <= TTL_S / 2
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("error", [ZeroDivisionError, SystemExit, asyncio.CancelledError, GeneratorExit])
 def test_a_callback_that_raises_is_logged_and_heartbeats_go_on(
     driver: Driver, cluster: FakeCluster, caplog: pytest.LogCaptureFixture, error: type[BaseException]

@@ -90,6 +90,7 @@ def register_awaiting(address: str) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("register", [register_blocking, register_awaiting])
 @pytest.mark.parametrize(
     ("manner", "definite"), [("refuses", True), ("hangs up", False), ("hangs", False), ("trickles", False)]
@@ -226,6 +227,7 @@ def test_many_threads_share_a_client() -> None:
     assert cluster.instances == {}
 
 
+@pytest.mark.slow
 def test_close_does_not_wait_for_a_heartbeat_that_hangs_and_the_thread_still_ends() -> None:
     cluster = FakeCluster()
     hangs, release = threading.Event(), threading.Event()
@@ -252,6 +254,7 @@ def test_close_does_not_wait_for_a_heartbeat_that_hangs_and_the_thread_still_end
     assert not client._parts.connection._pool._idle, "its connections are closed"
 
 
+@pytest.mark.slow
 def test_a_client_closed_during_a_registration_says_that_it_may_have_happened() -> None:
     cluster = FakeCluster()
     inside, closed = threading.Event(), threading.Event()

@@ -69,7 +69,7 @@ def simulation(request, monkeypatch):
     return found
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("fault", [HANGS, FAILS])
 @pytest.mark.parametrize(
     ("strategy", "callers"), [("round-robin", 1), ("round-robin", 10), ("random", 4), ("least-requests", 50)]
@@ -104,6 +104,7 @@ def test_early_cancellations_eject_nothing(simulation):
     assert simulation.most_ejected == 0
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("count", "most"), [(1, 0), (2, 1), (3, 2), (10, 5)])
 def test_errors_eject_at_most_half_of_the_addresses_rounded_up_and_never_all(simulation, count, most):
     simulation.register(*[1] * count)
@@ -118,6 +119,7 @@ def test_an_ejected_instance_returns_when_the_other_one_fails(simulation):
     assert failed.total() < 25
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("callers", [1, 40])
 def test_least_requests_respects_weights(simulation, callers):
     simulation.register(1, 3, 0)

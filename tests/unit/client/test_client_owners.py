@@ -67,6 +67,7 @@ def test_an_old_process_is_told_of_the_new_one_and_does_not_keep_its_address_ali
     play(scenario)
 
 
+@pytest.mark.slow
 def test_an_instance_that_expired_is_registered_again_and_its_new_registration_is_renewed() -> None:
     async def scenario(client: AsyncArtemisClient, cluster: LoopbackCluster, hosts: ByHost) -> None:
         back: asyncio.Queue[AsyncRegistration] = asyncio.Queue()
@@ -97,6 +98,7 @@ def test_workers_that_share_an_instance_keep_it_as_long_as_one_of_them_lives() -
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_renewal_of_the_own_registration_costs_no_more_than_any_other() -> None:
     """The log checks conditions by key. An epoch is a lease id, by which it renews directly."""
 
@@ -109,6 +111,7 @@ def test_a_renewal_of_the_own_registration_costs_no_more_than_any_other() -> Non
     play(scenario)
 
 
+@pytest.mark.slow
 def test_many_instances_are_registered_in_one_request_and_each_has_its_version() -> None:
     async def scenario(client: AsyncArtemisClient, cluster: LoopbackCluster, hosts: ByHost) -> None:
         await client.register(ORDERS)

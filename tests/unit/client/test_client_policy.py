@@ -14,6 +14,7 @@ from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.errors import InvalidInput
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("bad", [0, -1.0, float("nan"), float("inf"), "5", None, True])
 @pytest.mark.parametrize("field", ["budget_s", "attempts_max", "read_timeout_s", "backoff_base_s"])
 def test_a_policy_that_cannot_work_is_refused(field: str, bad: float) -> None:

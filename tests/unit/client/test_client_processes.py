@@ -177,6 +177,7 @@ def test_an_interrupted_first_read_is_done_by_the_next_one() -> None:
         cluster.closed = True
 
 
+@pytest.mark.slow
 def test_threads_that_follow_one_service_after_another_share_few_polls() -> None:
     cluster = PollingCluster()
     app = Blocking(cluster)

@@ -226,6 +226,7 @@ def test_a_zone_is_preferred(new_caller, instance):
     assert {caller.get().text for _ in range(4)} == {"b"}
 
 
+@pytest.mark.sample(1)
 def test_a_service_without_instances_is_an_error_that_names_it(caller, cluster):
     with pytest.raises(caller.connect_error, match="service 'orders' has no instances"):
         caller.get()
@@ -271,7 +272,7 @@ def shop(stack, server):
     return memory, operator, servers, instances
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_the_canary_applies_unless_another_rule_is_named(shop, new_caller):
     memory, operator, _, _ = shop
     for rule, percent in (("canary", 20), ("other", 50)):
@@ -286,6 +287,7 @@ def test_the_canary_applies_unless_another_rule_is_named(shop, new_caller):
         assert Counter(caller.get().text for _ in range(sum(expected.values()))) == expected
 
 
+@pytest.mark.sample(1)
 @only("httpx")
 @pytest.mark.parametrize(("failing", "canary_calls"), [(["s1", "s2"], 2), (["n1"], 0)])
 def test_errors_move_calls_away_from_a_canary_but_not_to_it(shop, new_caller, frozen_backoff, failing, canary_calls):
@@ -298,7 +300,7 @@ def test_errors_move_calls_away_from_a_canary_but_not_to_it(shop, new_caller, fr
     assert [caller.get().text for _ in range(40)][30:].count("n1") == canary_calls
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_no_request_fails_when_an_instance_is_drained_and_stopped(shop, new_caller):
     memory, operator, servers, instances = shop
     caller = new_caller(memory)
@@ -375,7 +377,7 @@ def test_if_all_refuse_each_address_is_tried_once_for_all_its_workers(caller, cl
     assert "attempt 2: " in str(raised.value)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_only_a_safe_request_is_sent_again_when_its_connection_breaks(caller, instance):
     servers = [instance(name) for name in "abc"]
     for method in ("GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"):
@@ -669,7 +671,7 @@ def test_https_is_never_weakened(new_caller, instance, authority, tls):
     assert {caller.get("http://orders/").text for _ in range(4)} == {"plain", "secure"}
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_a_certificate_is_checked_for_the_address_unless_a_name_is_given(new_caller, instance, authority, tls, scheme):
     named = instance("named", tls=server_side(authority, "orders"), zone="z1")
@@ -717,7 +719,7 @@ def test_an_idle_connection_is_dropped_before_uvicorn_would_close_it(caller, ins
     assert a.received[0].client_port != a.received[1].client_port
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_concurrent_calls_get_their_own_responses(caller, instance):
     instance("dead").stop()
     instance("a").respond = instance("b").respond = echo
@@ -777,6 +779,7 @@ if sys.version_info < (3, 15):  # gevent is not installed for later versions
 # Arguments
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "options",
     [{"strategy": "fastest"}, {"rule": 7}, {"prefer_zone": ["a"]}, {"error_statuses": 503}, {"error_statuses": [200]}],

@@ -69,6 +69,7 @@ async def scene(client_type, read_timeout_s=15):
         yield s
 
 
+@pytest.mark.sample(1)
 @played
 async def test_one_request_delivers_all_changes_and_close_ends_it(client_type):
     async with scene(client_type) as s:
@@ -82,6 +83,7 @@ async def test_one_request_delivers_all_changes_and_close_ends_it(client_type):
         await s.is_streaming(0, 0)
 
 
+@pytest.mark.slow
 @played
 async def test_a_further_service_replaces_the_stream_at_the_same_node(client_type, monkeypatch):
     monkeypatch.setattr(streamed_watch, "WAIT_S", 300)
@@ -93,7 +95,7 @@ async def test_a_further_service_replaces_the_stream_at_the_same_node(client_typ
         assert b"services=a,b " in s.proxies[0].requests(WATCH)[-1].data
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dead", "frozen", "cut off", "stopping", "overloaded"])
 @played
 async def test_the_watch_continues_at_another_node_without_a_read(client_type, fault, monkeypatch):
@@ -124,6 +126,7 @@ async def test_the_watch_continues_at_another_node_without_a_read(client_type, f
         assert not s.proxies[1].requests(LOOKUP)
 
 
+@pytest.mark.slow
 @played
 async def test_a_node_that_ignores_the_header_is_polled(client_type):
     async with scene(client_type) as s:

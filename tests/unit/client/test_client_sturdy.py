@@ -74,6 +74,7 @@ def alarm_after(seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(method="thread")  # the test uses SIGALRM itself
 @pytest.mark.filterwarnings(
     "ignore:unclosed <socket",
@@ -125,6 +126,7 @@ def test_a_time_limit_by_alarm_is_for_the_caller(use: Callable[[ArtemisClient], 
 # --- cancelled look-ups
 
 
+@pytest.mark.slow
 def test_cancelled_look_ups_leave_no_socket() -> None:
     async def give_up(client: AsyncArtemisClient) -> None:
         with suppress(TimeoutError):
@@ -477,6 +479,7 @@ def test_a_client_that_was_forgotten_says_so() -> None:
         del client
 
 
+@pytest.mark.slow
 def test_a_script_that_forgets_to_close_still_unregisters() -> None:
     """Also after SIGTERM, if it asks for that."""
     program = (

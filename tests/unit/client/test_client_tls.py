@@ -50,6 +50,7 @@ def test_a_certificate_for_another_name_is_refused(register: Register, authority
             register(address, verify=trusting(authority))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore:`verify=<str>` is deprecated")  # by httpx, which still takes it
 @both_clients
 def test_the_authority_may_be_a_file_or_named_by_the_environment(
@@ -93,6 +94,7 @@ def test_headers_and_credentials_go_with_each_request(register: Register, auth: 
         assert request.headers["authorization"] == "Basic dXNlcjpzZWNyZXQ="
 
 
+@pytest.mark.sample(1)
 @both_clients
 def test_files_may_be_given_as_paths(register: Register, authority: trustme.CA, tmp_path: Path) -> None:
     ca, both, certificate, key = (tmp_path / name for name in ("ca", "both", "certificate", "key"))

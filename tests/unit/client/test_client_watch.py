@@ -142,6 +142,7 @@ def test_a_revision_that_is_too_old_is_answered_with_the_state(watch: Watch) -> 
     assert take(2) == [("compacted", [("orders", 6)], 6), ("bookmark", 6)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("trouble", ["refused", "lost-request", "slow", "unavailable", "http-503", "garbage"])
 def test_a_node_in_trouble_is_left_for_another_and_nothing_is_missed(watch: Watch, trouble: Any) -> None:
     cluster = FakeCluster()
@@ -192,6 +193,7 @@ def test_a_cluster_that_lost_its_history_is_read_anew(watch: Watch) -> None:
     assert take(1) == [("changes", [(2, "new", "stock")], 2)]
 
 
+@pytest.mark.sample(11)
 @pytest.mark.parametrize(
     ("arguments", "options", "field"),
     [
@@ -227,6 +229,7 @@ def test_a_refusal_ends_the_watch(watch: Watch) -> None:
         take(1)
 
 
+@pytest.mark.sample(1)
 def test_an_outage_is_not_asked_again_and_again_without_a_pause(watch: Watch) -> None:
     """Refused connections fail at once, and without tokens for retries so does a call: the next one has to wait."""
     cluster = FakeCluster()

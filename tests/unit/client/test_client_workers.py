@@ -120,6 +120,7 @@ def test_the_instance_stays_until_the_last_worker_exits(fleet, order, together_s
     assert fleet.listed() == ()
 
 
+@pytest.mark.sample(1)
 def test_workers_read_the_instance_only_from_nodes_that_do_not_report_renewals(fleet, monkeypatch):
     fleet.start(), fleet.start()
     fleet.run(TTL_S)
@@ -131,6 +132,7 @@ def test_workers_read_the_instance_only_from_nodes_that_do_not_report_renewals(f
     assert paths.count("/artemis/api/instances") == (2 * heartbeats if fleet.flavor == "old nodes" else 0)
 
 
+@pytest.mark.sample(1)
 def test_workers_that_exit_together_are_gone_in_half_a_ttl(fleet):
     workers = [fleet.start() for _ in range(3)]
     fleet.run(TTL_S)
@@ -148,7 +150,7 @@ def test_a_short_lived_second_worker_does_not_delay_the_removal(fleet):
     assert fleet.listed() == ()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("overlap_s", [0, TTL_S])
 def test_a_rolling_restart_keeps_the_instance_and_the_new_data(fleet, overlap_s):
     new = ORDERS.replace(metadata={"version": "2"})
@@ -171,7 +173,7 @@ def test_the_instance_survives_the_crash_of_the_latest_worker(fleet):
     assert first.registration._lease.workers is None, "it has stopped looking for other workers"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 def test_workers_that_register_in_the_background_or_with_another_ttl(fleet):
     first = fleet.start()
     second = fleet.start(ttl_s=12, wait=False)
@@ -185,6 +187,7 @@ def test_workers_that_register_in_the_background_or_with_another_ttl(fleet):
     assert first.registration.state == "active"
 
 
+@pytest.mark.sample(1)
 def test_workers_share_an_instance_that_is_pulled_out(fleet):
     first, second = fleet.start(), fleet.start()
     fleet.observer.pull_out(ORDERS, by="ann", reason="test")
@@ -196,6 +199,7 @@ def test_workers_share_an_instance_that_is_pulled_out(fleet):
     assert first.registration.state == "active"
 
 
+@pytest.mark.sample(1)
 def test_a_successor_at_another_address_replaces_all_workers(fleet):
     workers = [fleet.start(), fleet.start()]
     successor = fleet.start(ELSEWHERE)
@@ -215,6 +219,7 @@ def test_a_conditional_registration_is_never_shared(fleet):
     assert leader.registration.state == "lost"
 
 
+@pytest.mark.sample(1)
 def test_a_process_that_updates_its_own_registration_is_still_alone(fleet):
     only = fleet.start()
     fleet.call(only.register(ORDERS.replace(status="up"), TTL_S * 1000))

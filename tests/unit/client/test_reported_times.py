@@ -22,6 +22,7 @@ def reported_times(client):
     return row["registered_at"], row["renewed_at"], pull_out["orders"][0]["until"], reason.text
 
 
+@pytest.mark.slow
 @settings(max_examples=5)
 @given(pause_s=st.integers(1, 86_400))
 def test_times_depend_on_the_state_and_not_on_the_moment_of_the_read(pause_s):

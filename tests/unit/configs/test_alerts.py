@@ -108,7 +108,7 @@ def test_every_alert_has_an_example() -> None:
     assert names == list(FIRING)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("alert", FIRING)
 def test_an_alert_fires(tmp_path: Path, alert: str) -> None:
     is_patient = alert in ("ArtemisUnboundedLock", "ArtemisLongFailover", "ArtemisKubernetesSyncProblem")
@@ -116,6 +116,7 @@ def test_an_alert_fires(tmp_path: Path, alert: str) -> None:
     check(tmp_path, {labelled(name): values for name, values in FIRING[alert].items()}, firing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scrape_s", [5, 15, 30])
 def test_a_change_of_leader_is_no_alert(tmp_path: Path, scrape_s: int) -> None:
     """The worst moments to look: the old leader after its end, the others before the new one was elected. Prometheus

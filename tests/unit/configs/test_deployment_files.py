@@ -109,6 +109,7 @@ def test_any_uid_with_group_0_may_write_the_data_of_the_image() -> None:
     assert int(options["--mode"], 8) & 0o772 == 0o770
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("status", "exit_code"), [(200, 0), (503, 1)])
 def test_the_health_check_ignores_proxy_variables(status: int, exit_code: int) -> None:
     class Probes(BaseHTTPRequestHandler):

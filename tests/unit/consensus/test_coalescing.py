@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from artemis.catalog.commands import Renew
 from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
@@ -53,6 +55,7 @@ def test_heartbeats_of_single_instances_share_an_entry_too() -> None:
     assert len(entry) < 3_000 * 40
 
 
+@pytest.mark.slow
 def test_an_entry_is_bounded_by_proposals_and_bytes_and_nothing_is_left_behind() -> None:
     limits = Limits()
     many = entries(commands_per_node=5_000, leases_each=1)

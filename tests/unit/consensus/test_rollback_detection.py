@@ -24,6 +24,7 @@ def test_the_indexes_come_back_with_the_journal_beside_them() -> None:
     assert rollback_detection.load(SimDisk(), OWNER) == {}
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("flipped", range(len(rollback_detection.encode(OWNER, {"n2": 70_000}))))
 def test_a_damaged_file_accuses_nobody(flipped: int) -> None:
     data = bytearray(rollback_detection.encode(OWNER, {"n2": 70_000}))

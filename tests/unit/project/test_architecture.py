@@ -232,6 +232,7 @@ CACHES = {
 
 
 @cache
+@cache
 def sources(*folders: str) -> list[Path]:
     """Python files under their real paths; the links inside ``artemis/`` are left out."""
     found: list[Path] = []
@@ -457,7 +458,7 @@ def test_protocols_reach_consensus_only_through_the_service_layer() -> None:
     wrong = [
         f"{name_of(path)}:{node.lineno}"
         for path in sources("api/protocols")
-        for node in ast.walk(parsed(path))
+        for node in nodes(parsed(path), ast.Call)
         if is_call_of(node, "propose", "barrier", "read_barrier", "applied")
         or (is_call_of(node, "change_members") and not ast.unparse(node.func).endswith(".cluster.change_members"))
     ]
@@ -492,6 +493,7 @@ def test_only_consensus_imports_pysyncobj() -> None:
     wrong = [
         name_of(path)
         for path in sources(*others)
+        if "pysyncobj" in path.read_text("utf-8")
         for module in imports(parsed(path))
         if module.split(".")[0] == "pysyncobj"
     ]
@@ -509,9 +511,9 @@ def test_only_the_server_imports_uvicorn() -> None:
 
 def interpreter_tricks(tree: ast.AST) -> Iterator[str]:
     """Code that relies on internals of asyncio, or on objects that their own class has not built."""
-    for node in ast.walk(tree):
+    for node in nodes(tree, ast.Attribute, ast.ImportFrom, ast.ClassDef):
         if isinstance(node, ast.Attribute):
-            of_asyncio = ast.unparse(node.value).split(".")[0] == "asyncio" and node.attr.startswith("_")
+            of_asyncio = node.attr.startswith("_") and ast.unparse(node.value).split(".")[0] == "asyncio"
             swaps_class = node.attr == "__class__" and isinstance(node.ctx, ast.Store)
             if of_asyncio or swaps_class or node.attr.startswith("_asyncio") or isinstance(node.ctx, ast.Del):
                 yield ast.unparse(node)
@@ -637,7 +639,8 @@ def test_no_test_module_is_imported() -> None:
 
 
 def test_only_named_functions_catch_everything() -> None:
-    found = {f"{name_of(path)}:{function}" for path in sources(*PRODUCT) for function in broad_excepts(parsed(path))}
+    paths = [path for path in sources(*PRODUCT) if re.search(r"except *:|Exception", path.read_text("utf-8"))]
+    found = {f"{name_of(path)}:{function}" for path in paths for function in broad_excepts(parsed(path))}
     assert found - BROAD_EXCEPTS.keys() == set()
     assert BROAD_EXCEPTS.keys() - found == set(), "named, but no longer there"
 

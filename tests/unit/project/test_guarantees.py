@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import tomllib
 from collections.abc import Iterable, Iterator
@@ -55,9 +54,7 @@ def untested(text: str, openings: Iterable[str]) -> list[str]:
 @cache
 def names_in(path: Path) -> frozenset[str]:
     """Names of the test functions in a file, which is not imported."""
-    nodes = ast.walk(ast.parse(path.read_text("utf-8")))
-    functions = (node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
-    return frozenset(function.name for function in functions if function.name.startswith("test_"))
+    return frozenset(re.findall(r"^ *(?:async )?def (test_\w+)", path.read_text("utf-8"), re.MULTILINE))
 
 
 def exists(citation: str) -> bool:

@@ -1,13 +1,14 @@
-"""Each case of a sampled test belongs to exactly one make target."""
+"""Which tests a command line selects, and how many workers run them."""
 
+import os
 import re
-import shutil
 import subprocess
 import sys
 
 import pytest
 
-from tests.support.paths import ROOT
+from tests.support.scheduling import WORKERS_MAX, worker_count, workers_here
+from tests.support.tiers import NO_QUICK_TESTS
 
 pytestmark = pytest.mark.tools
 
@@ -19,14 +20,65 @@ import pytest
 @pytest.mark.parametrize("seed", range(7))
 def test(seed): pass
 """
+GIB = 2**30
 
 
-@pytest.mark.parametrize(("target", "seeds"), [("test", "0"), ("test-rest", "3 6"), ("test-repeats", "1 2 4 5")])
-def test_a_target_selects_its_cases(target, seeds, tmp_path):
-    selection = re.search(rf'^{target}:.*\n.* -m "(.*?)"', (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE)[1]
+@pytest.fixture
+def run_pytest(tmp_path):
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "test_sampled.py").write_text(SAMPLED)
-    shutil.copy(ROOT / "tests" / "support" / "tiers.py", tmp_path / "conftest.py")
-    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "xdist", "--collect-only", "-q"]
-    done = subprocess.run([*command, "-m", selection], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert re.findall(r"::test\[(\d)\]", done.stdout) == seeds.split()
+    plugins = [f"-p{name}" for name in ("xdist", "hypothesispytest", "tests.support.scheduling", "tests.support.tiers")]
+
+    def run(*arguments):
+        command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "--hypothesis-profile=default"]
+        return subprocess.check_output([*command, *plugins, *arguments], cwd=tmp_path, text=True)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("arguments", "seeds"),
+    [
+        (".", "0"),
+        ("--tier=rest", "3 6"),
+        ("--tier=repeats", "1 2 4 5"),
+        ("-m slow", "3 6"),
+        ("test_sampled.py", "0 1 2 3 4 5 6"),
+    ],
+)
+def test_a_command_line_selects_its_cases(run_pytest, arguments, seeds):
+    assert re.findall(r"::test\[(\d)\]", run_pytest("--collect-only", "-q", *arguments.split())) == seeds.split()
+
+
+def test_bare_pytest_runs_the_quick_tier_in_parallel_and_imports_no_slow_file(run_pytest, tmp_path):
+    (tmp_path / "test_slow.py").write_text("raise RuntimeError\npytestmark = pytest.mark.slow\n")
+    assert re.search(rf"\n{workers_here(extra=1)} workers? \[1 item\]", run_pytest())
+
+
+@pytest.mark.parametrize(
+    ("line", "is_ignored"),
+    [
+        ("pytestmark = [pytest.mark.cluster, pytest.mark.slow]", True),
+        ("pytestmark = [\n    pytest.mark.tools,\n]", True),
+        ("pytestmark = pytest.mark.cluster\nslow = pytest.mark.slow", False),
+        ("pytestmark = pytest.mark.slow if LARGE else []", False),
+        ("pytestmark = pytest.mark.parametrize('n', [1, pytest.param(2, marks=[pytest.mark.slow])])", False),
+        ("class TestLarge:\n    pytestmark = pytest.mark.slow", False),
+    ],
+)
+def test_only_a_mark_on_all_its_tests_excludes_a_file(line, is_ignored):
+    assert bool(NO_QUICK_TESTS.search(f"import pytest\n{line}\n".encode())) == is_ignored
+
+
+@pytest.mark.parametrize(
+    ("cores", "memory", "workers"),
+    [(2, 8 * GIB, 3), (0.5, 8 * GIB, 2), (64, 256 * GIB, WORKERS_MAX), (64, 2 * GIB, 3), (4, GIB // 2, 1)],
+)
+def test_workers_fit_the_machine(cores, memory, workers):
+    assert worker_count(cores, memory, extra=1) == workers
+
+
+def test_workers_follow_the_affinity_and_not_the_installed_cores(monkeypatch):
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {5}, raising=False)
+    assert workers_here() == 1

@@ -33,6 +33,7 @@ async def http(world, method, path, **options):
         return await client.request(method, path, headers={"accept": "application/json"}, **options)
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_everyone_finds_everyone_and_copies_follow_their_originals(world):
     await pair(world)
@@ -79,7 +80,7 @@ async def test_a_move_and_its_way_back_do_not_wait_for_the_cache_of_eureka(world
     assert await world.listed() == {"web/new": 4}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_originals_on_both_sides_are_left_alone_until_one_leaves(world):
     await pair(world, renew_s=0.02)
@@ -104,6 +105,7 @@ async def test_originals_on_both_sides_are_left_alone_until_one_leaves(world):
     await world.agree({"web/new": 3, "web/old": 4})
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_a_removal_spares_an_application_that_the_listing_does_not_show_yet(world):
     bridge = await pair(world)
@@ -189,6 +191,7 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
     await until_async(lambda: any("drain it there" in line for line in bridge.status.describe()))
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_an_instance_that_leaves_while_hidden_can_move_back(world):
     await pair(world)
@@ -227,7 +230,7 @@ async def test_eureka_registrations_keep_their_form_in_both_directions(world):
         assert {name: copy[name] for name in fields} == fields
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_a_blind_bridge_only_renews(world):
     world.old.start("web", "gone", 3)
@@ -243,7 +246,7 @@ async def test_a_blind_bridge_only_renews(world):
     assert await world.listed() == {"web/old": 1}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("restarts", [False, True])
 @bridged(*BOTH)
 async def test_an_empty_or_restarted_registry_is_not_believed_until_it_has_settled(world, restarts):
@@ -293,6 +296,7 @@ async def test_an_instance_that_one_node_of_eureka_knows_stays(world):
     assert not (await world.bridge(transport=transport, urls=("http://old", "http://peer")).check()).can_switch_off
 
 
+@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_an_empty_artemis_keeps_its_copies_at_the_old_registry(world):
     await pair(world)
@@ -402,6 +406,7 @@ async def test_a_write_that_hangs_or_fails_delays_no_other(world):
     await until_async(lambda: world.old.listed() == {"web/old": 1}, seconds=9)  # the write times out after 10 s
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_retry_after_is_honoured(world):
     times = []
@@ -464,6 +469,7 @@ async def test_dry_run_and_check_say_why_an_instance_gets_no_copy(world):
     assert ": it has no " in (await world.bridge().check()).differences[Key("web", "nowhere")]
 
 
+@pytest.mark.slow
 @bridged(MockEureka)
 async def test_clean_finds_a_bridge_that_runs_with_other_options(world):
     world.old.start("web", "old", 1)

@@ -58,7 +58,7 @@ def write_unrelated_keys(world):
 # Lost keys
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
 @pytest.mark.parametrize("loss", ["restart", "restore"])
 @bridged(*ONE_VERSION)
@@ -383,6 +383,7 @@ async def test_the_write_of_a_hidden_key_is_not_taken_for_a_deletion(world):
     assert writes == []
 
 
+@pytest.mark.slow
 @bridged(MockConsul)
 async def test_a_standby_without_permissions_is_not_ready(world):
     world.old.hide(("service", None))

@@ -282,6 +282,7 @@ def test_a_limited_token_applies_only_its_own_services_and_keys(site):
     assert list(site.lookup("billing")) == ["db-1"]
 
 
+@pytest.mark.slow
 def test_a_limited_token_neither_joins_nor_lists_the_set_of_another_team(site):
     write(Path("other"), keys=[{"key": "billing/merger", "value": ""}], instances=[instance(service_id="billing")])
     site.run("apply -f other")
@@ -437,7 +438,7 @@ def test_a_large_set_takes_several_transactions(site):
     assert (len(site.cluster.log), len(site.keys())) == (entries + 2, 4)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("lost_responses", [False, True])
 def test_the_transactions_of_a_large_set_do_not_each_plan_all_of_it(site, monkeypatch, lost_responses):
     def note(request):
@@ -661,7 +662,7 @@ def test_an_apply_warns_of_values_that_clients_cannot_use(site, fields, text):
 LINES = [f"setting_{number} = {number}" for number in range(1, 301)]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [

@@ -140,7 +140,7 @@ def answer_in_terminal(monkeypatch, text):
     monkeypatch.setattr(pruning, "_wait_for_input", lambda timeout_s: timeout_s > 0)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ci", ["", "true"])
 @pytest.mark.parametrize("typed", [b"", b"\x04"], ids=["silent", "ended"])
 def test_without_an_answer_only_a_mass_deletion_outside_ci_fails(site, monkeypatch, mishap, ci, typed):
@@ -190,7 +190,7 @@ def test_an_unattended_prune_warns_of_files_that_may_be_incomplete(site, mishap)
     assert "warning" not in site.run(command)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_a_terminal_asks_before_it_prunes_with_such_files(site, monkeypatch, mishap):
     command, warning, deletions = mishap
     for answer in "\n", "y\n", "":

@@ -124,6 +124,7 @@ def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_wit
     assert "no changes" in site.run("apply -f out")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("distinction", [{}, {"name": "b"}, {"failures": 5}])
 def test_without_recorded_variables_a_check_is_recognized_or_refused(site, apply_with_variables, distinction):
     site.use_log_format(7)
@@ -177,7 +178,7 @@ def leave_the_set(site):
     site.run("apply -f team --prune-all")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("event", [lambda site: None, restore, rotate_by_hand, leave_the_set])
 def test_neither_a_difference_nor_an_export_shows_a_former_secret(site, apply_with_variables, event):
     write_secrets()

@@ -41,7 +41,7 @@ def exported(site):
     return site.stdout
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "bac", "cba"])
 def test_a_shared_object_is_pruned_by_the_last_set_that_drops_it(site, order):
     for name in "abc":
@@ -149,6 +149,7 @@ def test_a_set_that_begins_to_share_an_object_overtakes_its_prune(site):
     assert site.keys() == {"db/limit": b"50"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("log_format", [7, LOG_FORMAT])
 def test_a_busy_set_does_not_make_another_plan_again(site, monkeypatch, log_format):
     def apply_other_set():

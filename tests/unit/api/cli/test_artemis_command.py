@@ -31,6 +31,7 @@ def leaves(group: click.Group, path: str) -> Iterator[tuple[str, click.Command]]
 COMMANDS = dict(leaves(tools.command, "artemis"))
 
 
+@pytest.mark.sample(49)
 @pytest.mark.parametrize("path", COMMANDS)
 def test_each_command_has_a_summary_and_an_example(path: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert tools.main([*path.split()[1:], "--help"]) == 0
@@ -43,6 +44,7 @@ def test_each_command_has_a_summary_and_an_example(path: str, capsys: pytest.Cap
     assert not COMMANDS[path].get_short_help_str().endswith("...")
 
 
+@pytest.mark.slow
 def test_the_help_needs_neither_http_nor_the_settings_of_a_node() -> None:
     """They take longer to load than a person wants to wait."""
     code = "import sys, artemis.api.cli.tools; print(*sys.modules)"

@@ -95,6 +95,7 @@ TABLES = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("table", TABLES)
 @pytest.mark.parametrize(
     "line", ['check_networks = "127.0.0.0/8"', 'probe_listen = "127.0.0.1:9100"', 'access = "enforce"', "readers = 2"]
@@ -293,6 +294,7 @@ def test_the_bridge_and_the_sync_ignore_a_blank_token(monkeypatch):
     asyncio.run(client.close())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("form", FROM_FILES)
 def test_a_node_takes_such_a_token_from_other_clients(form):
     site = Site()

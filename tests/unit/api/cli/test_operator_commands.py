@@ -352,6 +352,7 @@ def test_traffic_adds_up_the_shares_of_a_canary_in_several_zones(artemis, client
     assert "next is also pulled out" in artemis("canary rollback shop next --reason x").err
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("slow", "successor"), [("n2", "n3"), ("n3", "n2"), ("n1", "n2")])
 def test_leader_move_avoids_a_member_with_a_finding(slow, successor):
     members = [

@@ -129,6 +129,7 @@ def test_an_error_begins_with_its_cause(artemis):
     assert artemis(f"pull-out vault db-9 --strict {DRY_RUN}", code=2).startswith("artemis: error: No registered")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("prefix", ["orders,vault", " orders", "ault", "stock@eu"])
 def test_an_export_warns_of_a_prefix_that_matches_nothing(artemis, prefix):
     printed = artemis(f"region export ap --service VAU --service '{prefix}'")
@@ -170,6 +171,7 @@ def test_the_history_has_the_changes_of_failover_policies(artemis, linked):
         assert "policy set" in linked.api.send("GET", page, headers=ADMIN).text
 
 
+@pytest.mark.slow
 def test_the_traffic_of_a_service_has_the_pull_outs_of_the_imports_in_its_policy(artemis):
     for region in ("eu", "ap"):
         artemis(f"pull-out orders@{region} db-1@{region} --reason x")

@@ -52,7 +52,7 @@ def token_in(tmp_path, content):
         return api_client.token()
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
 def test_invisible_differences_change_nothing(save, run, tmp_path) -> None:
     assert token_in(tmp_path, save("artemis_abc\n")) == "artemis_abc"

@@ -129,6 +129,7 @@ def test_a_node_with_a_certificate_announces_https() -> None:
     assert load(TLS, {}).advertise == "https://127.0.0.1:8080"
 
 
+@pytest.mark.sample(25)
 @pytest.mark.parametrize(
     ("flags", "parts"),
     [

@@ -77,7 +77,7 @@ def answers(content: bytes) -> Iterator[tuple[str, httpx.Response]]:
             yield path, api.send(method, path, content=content, headers={"x-artemis-replication": "1", **ADMIN})
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", COSTLY)
 def test_every_endpoint_refuses_a_costly_body_before_it_is_decoded(kind: str) -> None:
     for path, answer in answers(COSTLY[kind]):
@@ -85,6 +85,7 @@ def test_every_endpoint_refuses_a_costly_body_before_it_is_decoded(kind: str) ->
         assert "JSON values" in answer.text, path
 
 
+@pytest.mark.slow
 def test_every_endpoint_takes_a_deeply_nested_body_for_a_wrong_one() -> None:
     for path, answer in answers(b'{"a":' * 990 + b"0" + b"}" * 990):
         assert answer.status_code < 500, path

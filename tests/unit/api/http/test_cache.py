@@ -79,7 +79,7 @@ def test_a_long_header_is_read_each_time_and_not_kept() -> None:
 NASTY_ID = 'a"instances":[]b'
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
 def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(dialect: Dialect) -> None:
     replica = Replica()
@@ -112,6 +112,7 @@ def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(diale
     assert max(parts) == LIGHT_BATCH_SIZE
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
 def test_a_large_service_has_its_routes_once(dialect: Dialect) -> None:
     replica = Replica()
@@ -143,6 +144,7 @@ def test_the_instances_of_routes_are_encoded_in_slices(dialect: Dialect) -> None
     assert asyncio.run(look_up()) > 3
 
 
+@pytest.mark.slow
 def test_a_long_list_takes_several_turns_also_when_everything_is_known_already() -> None:
     replica = Replica()
     count = 2 * LIGHT_BATCH_SIZE + 7

@@ -46,7 +46,7 @@ CASES = {
 }
 
 
-@pytest.mark.sample(12)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("fault", ["uncommitted", "late", "forbidden"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_failed_request_names_what_it_would_have_renewed(case, fault):

@@ -102,7 +102,7 @@ async def transcript(event, headers, fast_path):
     return seen, counted
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "headers", [b"", b"authorization: Bearer secret\r\n", b"x-artemis-renewals: true\r\n", b"origin: http://a\r\n"]
 )

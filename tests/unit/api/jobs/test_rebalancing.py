@@ -128,7 +128,7 @@ def knows_one_address(_fleet, node, _url):
     return node
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reconnect", [follows, through_a_balancer])
 @pytest.mark.parametrize("counts", [(1_500, 1_500, 0), (1_100, 1_900, 0), (1_000, 1_000, 1_000, 0, 0)])
 def test_connections_spread_out_and_then_stay(counts, reconnect):

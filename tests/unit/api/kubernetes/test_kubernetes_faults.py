@@ -77,7 +77,7 @@ def test_syncs_of_different_namespaces_do_not_wait_for_each_other():
     assert (len(set(names)), names[2]) == (4, names[4])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["down", "silent"])
 async def test_during_an_outage_a_removed_instance_is_not_registered_again(state):
     async with new_world() as world:
@@ -152,7 +152,7 @@ async def test_a_service_that_has_moved_into_the_cluster_can_be_imported():
         await until_async(lambda: world.instances("billing"), equals={(A, 8080): None, (B, 8080): "up"})
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["hangs", "times out", 403, 422, 500, 504])
 async def test_the_failure_of_some_objects_delays_no_other(fault, monkeypatch):
     monkeypatch.setattr(exporter, "FIRST_PASS_STALL_S", 0.1)
@@ -180,6 +180,7 @@ async def test_the_failure_of_some_objects_delays_no_other(fault, monkeypatch):
         assert replica.status.is_ready
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("second", ["web-b", "admin-a"], ids=["one Service", "two Services"])
 async def test_two_ports_of_one_name_are_both_imported_and_keep_their_ids(second):
     async with new_world() as world:
@@ -300,6 +301,7 @@ async def test_unicode_line_breaks_do_not_break_a_watch(caplog):
     assert "cannot list and watch" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["GET", "POST"])
 async def test_retry_after_is_obeyed(method):
     times = []

@@ -64,6 +64,7 @@ def test_a_quiet_loop_is_measured_when_it_is_awake_anyway_but_never_instead_of_a
     assert len(lags) == 5, "the sockets have not all been read yet"
 
 
+@pytest.mark.slow
 def test_a_real_loop_that_was_held_up_reports_it() -> None:
     """The blocked time is the subject here, so it has to pass."""
     reported: list[float] = []

@@ -179,7 +179,7 @@ def test_a_client_that_is_alone_loses_no_time(seconds: float) -> None:
     play(story)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("connections", [1, 40, 500])
 @pytest.mark.parametrize("step_s", [SHORT_S, 0.003, LONG_S])
 def test_the_callbacks_of_a_client_that_is_alone_lose_no_time(connections, step_s):
@@ -200,6 +200,7 @@ def test_the_callbacks_of_a_client_that_is_alone_lose_no_time(connections, step_
     play(story)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("connections", [10, 40, 128, 500])
 def test_a_client_that_is_alone_waits_at_most_once(connections: int) -> None:
     """Otherwise each pause would make it light again, and so cause the next one."""
@@ -394,7 +395,7 @@ def test_a_client_with_many_steps_gets_every_other_turn(waited_s):
     play(story)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("other", [kind for kind in WEIGHTS if WEIGHTS[kind] < WEIGHTS["renewal"]])
 @pytest.mark.parametrize("urgent", ["renewal", "bookmark", "probe"])
 def test_urgent_kinds_get_most_of_the_time_but_not_all(urgent, other):
@@ -445,6 +446,7 @@ def test_iterations_stay_short_with_any_share_of_a_core(cores):
     play(story)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", WEIGHTS)
 @pytest.mark.parametrize("are_renewals_queued", [False, True])
 def test_only_a_few_renewals_and_bookmarks_skip_the_queue(kind, are_renewals_queued):
@@ -463,6 +465,7 @@ def test_only_a_few_renewals_and_bookmarks_skip_the_queue(kind, are_renewals_que
     play(story)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("kind", WEIGHTS)
 @pytest.mark.parametrize(("cores", "has_spare"), [(0.03, False), (0.03, True), (0.3, False)])
 def test_an_exhausted_quota_defers_closes_and_changes_but_does_not_stop_them(kind, cores, has_spare):
@@ -550,6 +553,7 @@ def test_a_long_backlog_costs_a_few_wakeups_per_step_and_does_not_delay_a_probe(
     play(story)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("connections", [1, 3 * SLICE_STEPS_MAX])
 def test_probes_get_a_fair_share_and_no_more_while_heavy_clients_fill_the_queue(connections):
     """A scrape takes long enough to count as heavy, and is needed most when the node is overloaded."""

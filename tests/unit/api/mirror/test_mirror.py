@@ -210,6 +210,7 @@ async def test_an_outage_is_no_reason_to_work_alone(memory, client):
         await replica.stop()
 
 
+@pytest.mark.slow
 @in_memory
 async def test_a_full_quota_of_sessions_is_no_reason_to_work_alone(memory, client):
     await asyncio.to_thread(set_session_quota, memory, 1)

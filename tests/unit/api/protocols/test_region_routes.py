@@ -30,6 +30,7 @@ def error_of(response):
     return found["message"] if "message" in found else found["response_status"]["error_message"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", ["off", "warn", "enforce"])
 def test_the_export_needs_an_export_token_in_every_mode_and_has_only_its_services(world, mode):
     eu = world.region("eu", access=AccessSettings(mode=mode, anonymous_read=("127.0.0.1",)))
@@ -221,6 +222,7 @@ def test_a_dry_run_tells_the_effect_of_a_policy_and_changes_nothing(world):
     assert us.get("/api/failover?service=Orders").json()["services"][0]["policy"] == "*"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dry_run", [False, True])
 def test_a_policy_is_refused(world, dry_run):
     eu, us = world.region("eu"), world.region("us")

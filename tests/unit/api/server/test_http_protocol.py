@@ -173,7 +173,7 @@ def test_a_head_just_within_the_bound_is_served(piece: int) -> None:
     play(story)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("piece", [PIECE, 10 * HEAD_BYTES_MAX])
 def test_bodies_and_requests_one_after_another_are_not_taken_for_a_head(piece: int) -> None:
     async def story(scene: Scene) -> None:
@@ -242,7 +242,7 @@ def test_a_refusal_comes_after_the_answer_to_the_request_before() -> None:
     play(story)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_text",
     [

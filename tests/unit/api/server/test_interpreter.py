@@ -36,6 +36,7 @@ def test_a_single_large_cycle_is_freed(monkeypatch):
     asyncio.run(leak())
 
 
+@pytest.mark.slow
 def test_cycles_of_the_oldest_generation_stay_below_a_fixed_bound():
     collector = GrowthCollector()
     baseline = allocated_bytes()

@@ -57,7 +57,7 @@ async def send(site, write, *, split, is_stalled):
     return connection.transport.written
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("split", ["before the request", "after the head", "at the end"])
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_stall_counts_against_the_timeout_and_a_slow_upload_does_not(write, split):

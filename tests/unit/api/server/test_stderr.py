@@ -29,6 +29,7 @@ def running(script):
             process.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocking", [True, False])
 def test_a_late_reader_gets_the_last_lines_and_the_size_of_each_gap(blocking):
     script = f"os.set_blocking(2, {blocking}); stderr.DRAIN_S = 60{FLOOD}print(stderr.dropped_lines(), flush=True)"
@@ -48,6 +49,7 @@ def test_a_late_reader_gets_the_last_lines_and_the_size_of_each_gap(blocking):
     assert sum(gaps) == dropped > 0
 
 
+@pytest.mark.slow
 def test_a_crash_ends_the_process_although_nobody_reads():
     with running(f"stderr.DRAIN_S = 0.01{FLOOD}1 / 0") as process:
         assert process.wait(60) == 1
@@ -58,6 +60,7 @@ def test_the_traceback_of_a_crash_follows_the_backlog():
         assert process.stderr.readlines()[-1].startswith("ZeroDivisionError")
 
 
+@pytest.mark.slow
 def test_lines_for_a_closed_pipe_are_counted():
     with running(
         f"sys.stdin.read(); stderr.DRAIN_S = 60{FLOOD}stderr.drain(); print(stderr.dropped_lines())"

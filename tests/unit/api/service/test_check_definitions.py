@@ -29,6 +29,7 @@ def refusal(*definitions, instance=INSTANCE, networks=NETWORKS):
     return raised.value
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("definition", "instance_fields", "described"),
     [

@@ -8,6 +8,7 @@ from artemis.api.service.checks.networks import CheckNetworks
 EVERYTHING = "0.0.0.0/0 ::/0"
 
 
+@pytest.mark.sample(19)
 @pytest.mark.parametrize(
     ("networks", "address", "allowed"),
     [
@@ -75,6 +76,7 @@ DENIED_IPV6 = (
 )
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     "address", [*(prefix + each for each in DENIED_IPV4 for prefix in ("", "::ffff:", "64:ff9b::")), *DENIED_IPV6]
 )

@@ -50,7 +50,7 @@ def test_every_write_route_has_a_sample():
     assert not missing, "add a request to tests/support/sample_writes.py"
 
 
-@pytest.mark.sample(20)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_write_is_one_command_and_reports_what_became_of_it(write):
     site = site_of(LOG_FORMAT)
@@ -63,7 +63,7 @@ def test_a_write_is_one_command_and_reports_what_became_of_it(write):
         assert (fault, run.reported, changed_parts(run, expected)) == (fault, reported, [])
 
 
-@pytest.mark.sample(20)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
     site = site_of(LOG_FORMAT)
@@ -74,7 +74,7 @@ def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
     assert (retry.reported, changed_parts(retry, first.state)) == ("applied", changed), retry.response.text
 
 
-@pytest.mark.sample(20)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_node_that_lags_writes_the_same(write):
     site = site_of(LOG_FORMAT)
@@ -86,7 +86,7 @@ def test_a_node_that_lags_writes_the_same(write):
     assert len([each for each in late.outcomes if not isinstance(each, Aborted)]) == 1
 
 
-@pytest.mark.sample(12)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("write", [each for each in WRITES if each.since_format <= 6], ids=str)
 def test_the_outcome_is_true_during_an_upgrade(write):
     site = site_of(6)

@@ -203,6 +203,7 @@ def test_names_of_services_are_compared_in_lower_case() -> None:
     play(story)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("services", [None, ("a",)])
 @pytest.mark.parametrize(
     ("since", "expected"),
@@ -384,6 +385,7 @@ def test_nothing_is_kept_of_a_closed_reader() -> None:
     play(story)
 
 
+@pytest.mark.slow
 def test_thousands_of_readers_are_called_in_slices() -> None:
     async def story(scene: Scene) -> None:
         got = 0
@@ -508,6 +510,7 @@ class SinkReader:
             self.revisions += [each.revision for each in batch.changes]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_change_wakes_exactly_its_readers_however_changes_and_subscriptions_interleave(seed) -> None:
     async def story(scene: Scene) -> None:

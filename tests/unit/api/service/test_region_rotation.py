@@ -33,6 +33,7 @@ def is_rotating(exporter):
     return exporter.get("/api/regions").json()["exports"][0]["rotating"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("pause_s", [0, 0.05, 30])
 def test_a_rotation_changes_only_the_secret_and_leaves_no_gap(world, pause_s):
     eu, us = world.region("eu", "n1", "n2"), world.region("us", "n1", "n2")
@@ -68,6 +69,7 @@ def test_rotating_again_replaces_only_the_secret_that_was_not_used(world):
     assert us.node.registry.imports.by_name["eu"].link.secret == old
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "body", "still_work"),
     [
@@ -84,6 +86,7 @@ def test_both_secrets_share_the_fate_of_their_export(world, path, body, still_wo
     assert [works(eu, secret) for secret in secrets] == [still_work] * 2
 
 
+@pytest.mark.slow
 def test_the_end_of_a_rotation_does_not_undo_a_concurrent_narrowing(world):
     eu = world.region("eu", "n1", "n2")
     world.invitation(eu, world.region("us"))

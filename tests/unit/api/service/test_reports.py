@@ -21,6 +21,7 @@ def lab():
     return lab
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("query", "found"),
     [

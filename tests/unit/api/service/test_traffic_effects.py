@@ -39,6 +39,7 @@ def assert_loses_the_last(effect):
     assert (effect["services"][0]["available_before"], effect["services"][0]["available"]) == (1, 0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fields", UNAVAILABLE.values())
 def test_an_unavailable_instance_does_not_stand_in_for_the_last_available_one(fields) -> None:
     lab = vault(**fields)
@@ -46,6 +47,7 @@ def test_an_unavailable_instance_does_not_stand_in_for_the_last_available_one(fi
     assert lab.served("vault") == []
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("target", COVERING_V2.values())
 def test_each_kind_of_target_warns_only_when_it_takes_the_last_instance(target) -> None:
     lab = vault()
@@ -96,6 +98,7 @@ def test_a_bring_back_names_the_pull_out_that_keeps_an_instance_out(name) -> Non
     )
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("why", UNAVAILABLE)
 def test_a_bring_back_says_why_an_instance_is_still_unavailable(why) -> None:
     lab = vault(**UNAVAILABLE[why])
@@ -136,7 +139,7 @@ def test_a_machine_is_found_by_the_host_of_a_url(url, typed) -> None:
     assert [each["code"] for each in lab.get(f"why?ip={typed}")["reasons"]] == ["unregistered"]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("target", "hint"),
     [
@@ -225,7 +228,7 @@ def longest_slice(work) -> int:
     return max(calls)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("instances_per_service", [1, 10_000])
 def test_the_slices_of_a_zone_preview_do_not_grow_with_the_registry(instances_per_service, monkeypatch) -> None:
     monkeypatch.setattr(effects, "HEAVY_BATCH_SIZE", 5)

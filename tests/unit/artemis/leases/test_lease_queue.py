@@ -25,7 +25,7 @@ def drained(queue: LeaseQueue, clock_ms: int = 2**80) -> list[tuple[int, int]]:
     return found
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(20))
 def test_clearing_keeps_every_lease_there_is_and_its_order(seed: int) -> None:
     rng = random.Random(seed)

@@ -264,6 +264,7 @@ def test_a_machine_is_pulled_out_in_the_same_order_after_a_snapshot() -> None:
     assert steady.registry.history() == restarted.registry.history()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("fields", "machine"),
     [

@@ -36,7 +36,7 @@ def worker(configured, pid, **fields):
     return member(f"{configured}-{pid}", metadata={WORKER_OF: configured}, **fields)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("kind", "fields"), TARGETS)
 @pytest.mark.parametrize(("registered", "out", "back"), [(None, "Lab", ""), ("lab", "", "lab")])
 def test_a_missing_region_matches_that_of_the_node(kind, fields, registered, out, back) -> None:

@@ -330,6 +330,7 @@ def test_with_asyncio_a_body_that_never_awaits_still_learns_of_the_loss(running)
     asyncio.run(hold())
 
 
+@pytest.mark.slow
 def test_a_forked_child_leaves_the_campaign_to_its_parent(client):
     campaign = client.campaign(client.register(instance("a")))
     until(lambda: campaign.is_primary)

@@ -114,6 +114,7 @@ def test_releasing_the_lock_of_a_campaign_frees_it_only_after_on_deposed(client)
 # Closing the client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["with", "acquire"])
 def test_closing_the_client_does_not_free_the_lock_of_another_thread(running, client, other_thread, how):
     closing = running.client()
@@ -125,6 +126,7 @@ def test_closing_the_client_does_not_free_the_lock_of_another_thread(running, cl
     assert not is_taken(client)
 
 
+@pytest.mark.slow
 def test_a_lock_that_its_holder_never_releases_expires_after_the_client_is_closed(running, client, other_thread):
     with running.client() as closing:
         other_thread(closing.lock("job", ttl_ms=60_000).acquire)
@@ -132,6 +134,7 @@ def test_a_lock_that_its_holder_never_releases_expires_after_the_client_is_close
     assert not is_taken(client)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_other_thread", [False, True])
 def test_closing_frees_the_lock_of_an_ended_thread_unless_another_may_have_it(
     running, client, monkeypatch, has_other_thread
@@ -254,7 +257,7 @@ def delegate(request, other_thread):
         yield {"executor": other_thread, "multiprocessing": pool.apply, "thread": in_new_thread}[request.param]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_a_with_statement_releases_what_a_finished_job_has_acquired(client, delegate, is_wrapped):
     lock = client.lock("job")
@@ -370,6 +373,7 @@ def test_with_asyncio_a_refused_task_does_not_release_the_lock(running):
 # Deadlines
 
 
+@pytest.mark.slow
 def test_force_after_a_revocation_shortens_the_deadline(running, client):
     with client.lock("job", ttl_ms=LONG_MS) as lock:
         client.request("/api/locks/revoke", body={"name": "job"})

@@ -106,6 +106,7 @@ def test_only_the_first_prefix_waits_for_the_nodes(running, tmp_path, monkeypatc
         assert (values(mail), mail.stale) == ({"password": b"secret"}, True)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data[:-1], lambda data: data.replace(b"lo", b"LO")])
 def test_a_damaged_file_is_never_used_and_is_replaced(running, tmp_path, damage, caplog):
     store(running, tmp_path, "shop/")
@@ -130,6 +131,7 @@ def test_what_a_lagging_process_has_written_is_not_confirmed(running, tmp_path):
     assert during_an_outage(tmp_path) == {"color": b"green"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cause", ["directory", "size"])
 def test_keys_that_cannot_be_stored_are_still_followed(running, tmp_path, monkeypatch, caplog, cause):
     if cause == "size":

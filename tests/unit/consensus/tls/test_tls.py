@@ -122,6 +122,7 @@ class Talk:
         return heard
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("piece", [1, 1_000, 100_000])
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_bytes_arrive_in_order_whatever_the_pieces(files: Files, version: ssl.TLSVersion, piece: int) -> None:

@@ -62,6 +62,7 @@ def member(tmp_path: Path) -> Member:
     return made
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("one", "other"), list(itertools.combinations_with_replacement(MODES, 2)))
 def test_each_step_of_a_rolling_change_works_with_the_next(member: Member, one: Mode, other: Mode) -> None:
     def connects(dialer: Mode, listener: Mode) -> bool:
@@ -93,7 +94,7 @@ def test_a_second_process_is_refused_through_tls(member: Member, run: Run, monke
     run(scenario)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("secret", [SECRET, None], ids=["secret", "certificates"])
 def test_messages_of_every_size_arrive_in_order(run: Run, member: Member, secret: bytes | None) -> None:
     async def scenario() -> None:

@@ -13,6 +13,7 @@ NEW = b"the next secret of the tests"
 QUICK = TransportSettings(stall_s=0.5, redial_max_s=0.05)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("restarts", [False, True])
 def test_members_switch_one_by_one(restarts, caplog):
     async def scenario():

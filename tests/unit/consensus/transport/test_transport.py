@@ -27,6 +27,7 @@ def run(request: pytest.FixtureRequest) -> Run:
     return partial(run_clean, request.param)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("secret", [SECRET, None], ids=["secret", "insecure"])
 def test_every_pair_exchanges_messages_in_order(run: Run, secret: bytes | None) -> None:
     async def scenario() -> None:
@@ -49,6 +50,7 @@ def test_every_pair_exchanges_messages_in_order(run: Run, secret: bytes | None) 
     run(scenario)
 
 
+@pytest.mark.sample(1)
 def test_messages_of_every_size_pass(run: Run) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2") as nodes:
@@ -95,6 +97,7 @@ def test_sends_to_a_peer_that_is_not_there_are_dropped_and_counted(run: Run) -> 
     run(scenario)
 
 
+@pytest.mark.sample(1)
 def test_a_restarted_peer_is_reported_and_reached_again(run: Run) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2") as nodes:

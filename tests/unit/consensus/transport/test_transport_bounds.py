@@ -109,6 +109,7 @@ def test_strangers_get_nothing_and_their_bytes_are_never_decoded(
     run(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "first", [b"", b"A", b"ARTMLINK\x00\x01\x00\x80half of a hello"], ids=["silent", "slow", "half"]
 )
@@ -308,11 +309,13 @@ def test_a_full_queue_ends_the_link_and_no_other(run: Run) -> None:
 STALL = TransportSettings(queued_bytes_max=200_000_000, stall_s=0.3)
 
 
+@pytest.mark.slow
 def test_a_peer_that_stops_reading_is_given_up(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbound, "set_socket_options", lambda *_args, **_named: None)
     run(partial(with_deaf_n2, STALL, 100, {"stalled"}))
 
 
+@pytest.mark.slow
 def test_a_peer_that_stops_reading_is_given_up_by_the_kernel_or_by_us(run: Run) -> None:
     run(partial(with_deaf_n2, STALL, 100, {"stalled", "closed"}))
 

@@ -141,6 +141,7 @@ async def test_a_redirect_may_name_the_server_as_the_request_did(prober, host):
         assert await check(prober, url=url, headers=(("Host", "shop.test:80"),)) == "pass"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("scheme", ["http", "https"])
 async def test_probes_leave_no_error_in_a_python_server(prober, scheme):
     with python_server(authorities().server_context() if scheme == "https" else None) as server:

@@ -105,6 +105,7 @@ HTTP_RESPONSES = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("case", HTTP_RESPONSES)
 async def test_http_responses(case):
     response, expected = HTTP_RESPONSES[case]
@@ -171,6 +172,7 @@ async def test_a_closed_port_is_refused(type, closed_port):
     assert await probe(type, closed_port) == failed("refused")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fields", [{"type": "http"}, {"type": "grpc"}, {"type": "tcp", "tls": True}], ids=str)
 async def test_a_silent_server_times_out_and_the_connection_is_closed(fields):
     async with scripted_server(None) as server:
@@ -328,6 +330,7 @@ async def test_exhausted_resources_give_no_result(name):
     assert await probe("tcp", 80, host=["127.0.0.2", "127.0.0.1"], connect=connect) is None
 
 
+@pytest.mark.slow
 async def test_the_timeout_does_not_run_while_the_process_is_stalled():
     def stall(address, port):
         time.sleep(0.7)

@@ -184,6 +184,7 @@ def test_the_age_covers_every_acknowledged_write_also_when_the_exporter_lags(wor
     assert min(ages) < 1_500 < 2_500 < max(ages)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reason", ["compacted", "scope", "history"])
 def test_a_resync_changes_only_what_differs(world, reason):
     eu, us = world.region("eu", limits=StateLimits(changes_max=3)), world.region("us")
@@ -247,6 +248,7 @@ def test_an_instance_above_the_importers_quota_counts_as_deleted(world):
     assert us.jobs["n1"].followers["eu"].skipped == 4
 
 
+@pytest.mark.slow
 def test_an_import_above_its_bound_keeps_its_copy_and_recovers(world):
     eu, us = world.region("eu"), world.region("us")
     old, new = many(300, "old"), many(300, "new")
@@ -339,6 +341,7 @@ def test_attempts_back_off_to_five_seconds(world):
     assert len(pauses) > 7
 
 
+@pytest.mark.slow
 def test_a_follower_that_crashes_is_started_again(world, monkeypatch, caplog):
     eu, us = world.region("eu"), world.region("us")
     world.link(eu, us)
