@@ -22,6 +22,8 @@ KEPT = re.compile(
     | (ASDF|CARGO|MAVEN|MISE|NIX|PIP|PYENV|RUSTUP|UV)_.*
     # The test runner
     | PYTEST_(CURRENT_TEST|VERSION|XDIST_.*) | HYPOTHESIS_STORAGE_DIRECTORY | COVERAGE_.* | FOR_DOWNLOADS_.*
+    # Tells the harness that it has already restarted itself in a mount namespace
+    | JEPSEN_LITE_IN_NAMESPACE
     # Options of single tests
     | AGAINST_CONSUL | (LINCHECK|SIMULATION|SWEEP)_.* | (PROBE|SYNC)_SEEDS | SPRING_DEFAULT_TIMINGS | WINDOWS_PYTHON
     | WINE.*

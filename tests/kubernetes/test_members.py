@@ -48,7 +48,8 @@ def follow_the_manual(kubelet, heading):
         if " exec " in line:
             kubelet.shell(line)
         else:
-            local = line.replace("-n artemis", f"-n {kubelet.namespace}").replace("configs/helm/artemis", str(CHART))
+            local = line.replace("-n artemis", f"-n {kubelet.namespace}")
+            local = local.replace("configs/helm/artemis", shlex.quote(str(CHART)))
             succeeds(kubelet.plane.run(*shlex.split(local), *(["--wait=false"] if " delete " in line else [])))
 
 

@@ -336,11 +336,7 @@ def test_a_primary_hands_over_in_a_fixed_time_whatever_it_leaves_behind(start, c
 @pytest.mark.parametrize("end", ["finish", "revoke"])
 def test_a_primary_is_unlisted_and_keeps_its_lock_while_leftovers_finish(start, client, service, tmp_path, end):
     def listed():
-        return [
-            each["status"]
-            for each in client.request("/api/instances").content["instances"]
-            if each["service_id"] == service
-        ]
+        return [each["status"] for each in client.request("/api/instances", {"service": service}).content["instances"]]
 
     for name in "exit", "gate":
         os.mkfifo(tmp_path / name)

@@ -43,12 +43,13 @@ def kind(request):
 def wrapper(kind, cluster, service, tmp_path, monkeypatch):
     """The beginning of a command line, to which the program is added."""
     monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(address.url for address in cluster.addresses.values()))
+    monkeypatch.setenv("PATH", str(ARTEMIS.parent), prepend=os.pathsep)
     monkeypatch.chdir(tmp_path)
     if kind == "flock":
         return "flock lock-file"
     if kind.startswith("lock"):
-        return f"{shlex.quote(str(ARTEMIS))} {kind} {service} --ttl 2m --"
-    return f"{shlex.quote(str(ARTEMIS))} {kind} {service} --quiet --url http://127.0.0.1/ --ttl 2m --"
+        return f"artemis {kind} {service} --ttl 2m --"
+    return f"artemis {kind} {service} --quiet --url http://127.0.0.1/ --ttl 2m --"
 
 
 def bash(script):
