@@ -23,7 +23,7 @@ KEPT = re.compile(
     # The test runner
     | PYTEST_(CURRENT_TEST|VERSION|XDIST_.*) | HYPOTHESIS_STORAGE_DIRECTORY | COVERAGE_.* | FOR_DOWNLOADS_.*
     # Tells the harness that it has already restarted itself in a mount namespace
-    | JEPSEN_LITE_IN_NAMESPACE
+    | JEPSEN_LITE_MOUNT_NAMESPACE
     # Options of single tests
     | AGAINST_CONSUL | (LINCHECK|SIMULATION|SWEEP)_.* | (PROBE|SYNC)_SEEDS | SPRING_DEFAULT_TIMINGS | WINDOWS_PYTHON
     | WINE.*

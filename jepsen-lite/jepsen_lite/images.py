@@ -29,7 +29,7 @@ TOOLS = ("mkfs.ext4", "mount", "umount", "unshare", "cp", "fsfreeze")
 MOUNT_OPTIONS = "loop,commit=300,noatime"
 """``commit``: the file system's own periodic sync, every 5 s by default, must not do what the node forgot."""
 COPIES_MAX = 20
-_INSIDE = "JEPSEN_LITE_IN_NAMESPACE"
+_INSIDE = "JEPSEN_LITE_MOUNT_NAMESPACE"
 
 
 class ImageError(Exception):

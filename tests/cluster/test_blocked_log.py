@@ -32,6 +32,7 @@ def with_full_pipe(command):
             process.kill()
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("readers", [0, 1])
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_a_node_serves_and_stops(tmp_path, readers, is_closed):

@@ -144,6 +144,7 @@ def test_prometheus_follows_instances_of_any_protocol(node, tmp_path):
         until(targets, equals={f"{HOST}:{second}": None}, seconds=SETTLE_S)
 
 
+@pytest.mark.repetition
 def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redeploy(node, tmp_path):
     """One replica has Spring's default, an HTTP check every 10 s. The other reports to a TTL check instead."""
     defaults = {

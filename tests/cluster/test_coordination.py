@@ -86,6 +86,7 @@ def test_workers_hand_over_locks_and_wake_watches_and_nothing_records_a_value(in
     assert encoded(SECRET).encode() not in recorded
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("how", ["restore", "recover"])
 def test_a_new_cluster_keeps_the_keys_ends_the_sessions_and_issues_higher_tokens(installed, tmp_path, how):
     ports, file, former = free_ports(2), tmp_path / "backup", tmp_path / "former"

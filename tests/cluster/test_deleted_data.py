@@ -35,6 +35,7 @@ def open_token_file(cluster: Cluster, node: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(("size", "workers"), [(3, 0), (1, 0), (1, 1)])
 async def test_a_cluster_whose_directories_are_deleted_is_restored_from_memory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], size: int, workers: int

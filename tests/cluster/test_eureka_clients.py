@@ -96,6 +96,7 @@ def test_two_spring_replicas_survive_a_pause_and_a_rolling_redeploy(node, tmp_pa
             assert_serving(replicas, replicas)
 
 
+@pytest.mark.ci_sample(1)
 @pytest.fixture(scope="module")
 def fargo():
     require("go")

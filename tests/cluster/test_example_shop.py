@@ -104,6 +104,7 @@ def start_scheduler(shop, name):
     shop.start_scheduler(name, "flock", "--nonblock", "--no-fork", str(shop.directory / "beat.lock"))
 
 
+@pytest.mark.repetition
 def test_no_order_fails_and_beat_never_runs_twice(cluster, shop):
     old_storefronts, storefronts, old_stocks, stocks = (free_ports(2) for _ in range(4))
     for storefront, stock in zip(old_storefronts, old_stocks, strict=True):

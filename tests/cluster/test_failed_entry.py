@@ -25,6 +25,7 @@ def register(cluster, node, *names):
     return response is not None and response[0] == 200 and "x-artemis-outcome" not in response[1]
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("readers", [0, 1])
 def test_the_cluster_returns_without_the_listed_writes(tmp_path, capsys, monkeypatch, readers):
     monkeypatch.setattr(Catalog, "put", faulty_put)

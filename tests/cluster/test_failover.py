@@ -148,6 +148,7 @@ def test_envoy_reads_an_import_by_name_and_uses_a_lower_priority_before_the_regi
         assert [each.port for each in regions.here.lookup("stock").instances] == [local]
 
 
+@pytest.mark.repetition
 def test_the_java_sdk_follows_an_import_and_a_failover(regions, class_path, tmp_path):
     local, sdk = instance(REGION, "billing", 1), Sdk(tmp_path / "sdk.log")
     regions.here.register(local)
@@ -181,6 +182,7 @@ def test_the_java_sdk_follows_an_import_and_a_failover(regions, class_path, tmp_
     assert [alarm for alarm in sdk.alarms() if not alarm.startswith(EXPECTED_ALARMS)] == []
 
 
+@pytest.mark.repetition
 def test_spring_fetches_a_remote_region_through_the_eureka_api(regions, tmp_path):
     properties = {
         "spring.application.name": "shop",

@@ -107,6 +107,7 @@ async def capture(start, argument):
         return requests
 
 
+@pytest.mark.repetition
 def test_the_generator_sends_the_same_bytes_as_both_clients(tmp_path):
     generated = asyncio.run(capture(start_generator, load.build(tmp_path)))
     assert asyncio.run(capture(start_client, ArtemisClient)) == generated

@@ -177,6 +177,7 @@ def test_the_script_has_every_command() -> None:
     assert [path for path in paths if not any(f"{line} ".startswith(f"{path} ") for line in lines)] == []
 
 
+@pytest.mark.repetition
 def test_with_only_the_extra_cli_every_command_works_or_says_what_to_install(wheel: Path, tmp_path: Path) -> None:
     artemis = install(tmp_path / "environment", f"{wheel}[cli]") / "artemis"
     (free,) = free_ports(1)
@@ -231,6 +232,7 @@ def test_the_extra_cli_leaves_an_applications_uvicorn_alone(wheel: Path, tmp_pat
     )
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("beside", [(), OLD_APPLICATION, ("fastapi", "uvicorn")], ids=["alone", "old", "newest"])
 def test_the_extra_testing_works_beside(beside: tuple[str, ...], wheel: Path, tmp_path: Path) -> None:
     python = install(tmp_path / "environment", *beside, f"{wheel}[testing]") / "python"

@@ -75,6 +75,7 @@ def assert_caught(tmp_path, contender, violation):
     assert (result, violation in report) == ("invalid", True), report
 
 
+@pytest.mark.repetition
 @pytest.mark.tools
 @pytest.mark.needs("go", "etcd")
 def test_the_benchmark_drives_both_systems(tmp_path):

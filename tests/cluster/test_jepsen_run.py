@@ -19,6 +19,7 @@ SECONDS = 12.0
 SMALL_LOG_NODE = [sys.executable, "-P", str(Path(__file__).parents[1] / "support" / "small_log_node.py")]
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_short_run_is_valid(tmp_path: Path, workers: int) -> None:
     """Nodes that were away come back by a snapshot; without one installed the run has not shown it."""

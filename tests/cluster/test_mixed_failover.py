@@ -21,6 +21,7 @@ def older():
         pytest.skip(str(exc))
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("old_members", [["n1"], ["n2", "n3"]], ids=["old to new", "new to old"])
 async def test_the_other_version_takes_over_from_a_leader(tmp_path, older, old_members):
     cluster = Cluster(tmp_path, older=older)

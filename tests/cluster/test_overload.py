@@ -67,6 +67,7 @@ class Load:
         return sum(count for (at, found, _), count in self.answers.items() if (at, found) == (node, code))
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(("size", "secure"), [(3, False), (5, True)])
 @pytest.mark.slow
 async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(

@@ -28,6 +28,7 @@ REQUESTS = {
 }
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(("protocol", "workers"), [("artemis", 0), ("eureka", 1), ("consul", 0)])
 def test_an_instance_is_held_while_its_heartbeats_fail_and_expires_afterwards(tmp_path, protocol, workers):
     registration, heartbeat = REQUESTS[protocol]

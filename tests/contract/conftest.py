@@ -1,4 +1,4 @@
-"""Repeats the tests of the routes that have a fast path with that path off, mostly in ``make test-slow``."""
+"""Repeats the tests of the routes that have a fast path with that path off, mostly in ``make test-repeats``."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ REPEATED_IN_MAKE_TEST = ("test_http_registry_snake.py", "test_http_routing.py")
 def pytest_generate_tests(metafunc):
     file = metafunc.definition.path.name
     if any(fnmatch(f"{file}::{metafunc.definition.name}", pattern) for pattern in REPEATED):
-        off = pytest.param(False, id="router", marks=() if file in REPEATED_IN_MAKE_TEST else pytest.mark.slow)
+        off = pytest.param(False, id="router", marks=() if file in REPEATED_IN_MAKE_TEST else pytest.mark.repetition)
         metafunc.parametrize("fast_path", [pytest.param(True, id=pytest.HIDDEN_PARAM), off], indirect=True)
 
 

@@ -57,6 +57,7 @@ def longest_turn(api: Api, path: str, monkeypatch: pytest.MonkeyPatch) -> int:
     return longest
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
 @pytest.mark.slow
 def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(

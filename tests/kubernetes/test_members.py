@@ -159,6 +159,7 @@ def test_upgrades_a_lost_volume_and_scaling_never_cost_the_quorum(plane, namespa
     writes.assert_all_are_voters_and_have_every_write(3)
 
 
+@pytest.mark.repetition
 def test_the_first_chart_upgrades_and_then_rotates_its_secret_without_a_gap(plane, namespace, kubelet, tmp_path):
     (release,) = (each for each in releases() if each.version == "0.3.0")
     kubelet.programs["artemis:0.3.0"] = release.install()

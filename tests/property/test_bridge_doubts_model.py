@@ -238,7 +238,7 @@ def _quick_retries(monkeypatch):
     monkeypatch.setattr(keys, "WAIT_S", 0.05)
 
 
-@pytest.mark.ci_sample(8)
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @pytest.mark.usefixtures("_quick_retries")
 @pytest.mark.parametrize("seed", SEEDS)

@@ -101,7 +101,7 @@ def _quick_retries(monkeypatch):
     monkeypatch.setattr(outbound, "FAILURE_PAUSE_S", 0.01)
 
 
-@pytest.mark.ci_sample(6)
+@pytest.mark.ci_sample(2)
 @pytest.mark.sample(1)
 @pytest.mark.usefixtures("_quick_retries")
 @pytest.mark.parametrize("seed", SEEDS)

@@ -50,7 +50,7 @@ class Comparison:
 
     @cached_property
     def after(self):
-        return surface.observe_reads(self.new, self.data, self.directory / "after", self.ports)
+        return surface.observe_reads(self.new, self.data, self.directory / "after", self.ports, follow_links=True)
 
     @cached_property
     def old_surface(self):

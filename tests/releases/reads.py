@@ -190,7 +190,7 @@ def read_openapi_routes(node):
     return fetch(node, [(path, None) for path, item in paths.items() if "get" in item and "{" not in path])
 
 
-def read_console(node):
+def read_console(node, *, follow_links=True):
     """Request the console's pages, and follow their links."""
     pages = ("", "services", "find?text=127", "history", "traffic", "listeners", "members", "tokens", "why")
     waiting = [f"/ui/{page}" for page in pages]
@@ -201,7 +201,7 @@ def read_console(node):
     responses = fetch(node, [(path, None) for path in waiting])
     linked = {}
     links = [link for response in responses.values() for link in page_links(response)]
-    while links and len(linked) < PAGES_MAX:
+    while follow_links and links and len(linked) < PAGES_MAX:
         link = links.pop(0)
         if f"GET {link}" not in linked and not re.search(r"fleet|silent", link):
             linked[f"GET {link}"] = response = node.http.get(link)

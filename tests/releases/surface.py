@@ -85,12 +85,12 @@ class Observation:
     log: str
 
 
-def observe_reads(installation, data, directory, ports):
-    """Start a node on a copy of ``data``, and read everything."""
+def observe_reads(installation, data, directory, ports, *, follow_links=False):
+    """Start a node on a copy of ``data``, and read everything. The console's linked pages add no facts."""
     shutil.copytree(data, directory / "n1")
     with installation.node(directory, ports) as node:
         registry = reads.read_registry(node)
-        pages, linked_pages = reads.read_console(node)
+        pages, linked_pages = reads.read_console(node, follow_links=follow_links)
         compared = registry | reads.read_status(node) | pages
         commands = reads.run_commands(node, installation, "--json")
         facts = response_facts(compared) | command_facts(commands) | metric_facts(node) | openapi_facts(node)

@@ -13,6 +13,7 @@ FLAGS = ("--consul", "--consul-trusted-proxies=127.0.0.1", "--no-rate-limiting")
 A, B, C = "127.0.0.11", "127.0.0.12", "127.0.0.13"
 
 
+@pytest.mark.repetition
 def test_nodes_can_be_written_at_any_member_before_during_and_after_the_upgrade(comparisons, tmp_path):
     (old,) = [each.old for each in comparisons.values() if each.release.version == "0.3.0"]
     cluster = Cluster(tmp_path, arguments=FLAGS, environment=old.environment, older=old.bin / "artemis-node")

@@ -74,6 +74,7 @@ def python_output(release, client, node, backend, cwd):
     return re.sub(r"\d+(\.\d+)?|(?<= \| ).*", "N", done.stdout).split("---\n")
 
 
+@pytest.mark.ci_sample(2)
 def test_the_python_snippets_of_the_manual_print_the_same(comparison, backend, tmp_path):
     release, old, new = comparison.release, comparison.old, comparison.new
     with old.node(tmp_path / "old", free_ports(2)) as node:
@@ -104,6 +105,7 @@ def test_the_shell_sessions_of_the_manual_end_the_same(comparison, tmp_path):
     assert surface.breaks(before, shell_facts(comparison.release, comparison.new, tmp_path / "new")) == []
 
 
+@pytest.mark.ci_sample(2)
 def test_the_commands_of_the_release_read_from_this_version(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     expected = {command: done.returncode for command, done in comparison.before.commands.items()}
@@ -167,6 +169,7 @@ def start_and_stop(installation, log, port, *flags):
         process.wait(TIMEOUT_S)
 
 
+@pytest.mark.ci_sample(2)
 def test_a_member_starts_with_its_old_configuration_and_data(comparison, tmp_path):
     config, port = member_config(comparison.release, tmp_path)
     # Behind NAT, 0.1.0 could listen on another port than the one in its peers.

@@ -49,6 +49,7 @@ def today(current, generated, tmp_path_factory):
         yield node, refusals(node, generated)
 
 
+@pytest.mark.ci_sample(2)
 def test_what_a_release_accepted_is_accepted(comparison, generated, today, tmp_path):
     _, refused_today = today
     assert not [each.label for each, result in refused_today.items() if result and result.startswith("5")]

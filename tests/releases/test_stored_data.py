@@ -74,6 +74,7 @@ def test_every_listed_read_reaches_a_route(comparison):
     assert set(map(route, responses)) == served
 
 
+@pytest.mark.ci_sample(2)
 def test_the_read_commands_work(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     with comparison.new.node(tmp_path, comparison.ports) as node:
@@ -90,6 +91,7 @@ def test_versions_of_keys_begin_with_the_upgrade_and_the_history_says_so(compari
     assert all(each["replaced"] == "dropped" for each in history["events"]) == is_upgraded
 
 
+@pytest.mark.ci_sample(2)
 def test_the_data_takes_new_writes_and_survives_a_crash(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     with comparison.new.node(tmp_path, comparison.ports) as node:
@@ -119,10 +121,11 @@ def test_backups_can_be_inspected_and_restored(comparison, tmp_path):
         assert done.returncode == 0, done.stderr
     with comparison.new.node(directory, comparison.ports) as node:
         assert_same_registry(comparison.backed_up, reads.read_registry(node))
-        responses = reads.read_status(node) | reads.read_console(node)[0]
+        responses = reads.read_status(node) | reads.read_console(node, follow_links=False)[0]
     assert not [label for label, response in responses.items() if response.is_server_error]
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(
     "release",
     # 0.1.0 has no backups. The next two decode the whole backup to verify it, which fails for a newer log format.

@@ -34,12 +34,14 @@ def current_writes(current, tmp_path_factory):
     return surface.observe_writes(current, tmp_path_factory.mktemp("writes"), free_ports(2))
 
 
+@pytest.mark.ci_sample(2)
 def test_nothing_public_was_removed(comparison, current_writes):
     now = comparison.new.declared | comparison.after.facts | current_writes
     broken = unaccepted(comparison.release, surface.breaks(comparison.old_surface, now))
     assert not broken, f"{len(broken)} facts of {comparison.release.version} no longer hold:\n" + "\n".join(broken)
 
 
+@pytest.mark.ci_sample(1)
 def test_every_operation_in_the_openapi_document_of_the_release_is_compared(any_comparison):
     facts = any_comparison.old_surface
     documented = {fact.removeprefix("operation ") for fact in facts if fact.startswith("operation ")}

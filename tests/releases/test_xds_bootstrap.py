@@ -19,6 +19,7 @@ from tools.releases import ReleaseUnavailable, releases
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
+@pytest.mark.repetition
 def test_older_members_are_left_out_and_dead_ones_are_kept(current, tmp_path):
     (release,) = (each for each in releases() if each.version == "0.4.0")
     try:

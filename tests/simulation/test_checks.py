@@ -353,7 +353,7 @@ def test_mass_silence_is_held_without_further_reports_until_an_answer(start):
 # Random faults
 
 
-@pytest.mark.ci_sample(3)
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_under_random_faults_healthy_instances_stay_listed_and_all_converge(start, seed):

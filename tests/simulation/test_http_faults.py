@@ -62,6 +62,7 @@ def test_a_node_that_acts_on_old_requests_is_found(monkeypatch: pytest.MonkeyPat
         run_long_pauses(range(1, 15))
 
 
+@pytest.mark.repetition
 @pytest.mark.tools
 def test_the_runs_do_what_they_claim() -> None:
     runs = [finished(seed) for seed in range(1, 15)]

@@ -10,7 +10,7 @@ from tests.simulation.harness.overload.run import simulate
 from tests.simulation.harness.overload.scenarios import SCENARIOS, Scenario, capped, drawn
 from tests.simulation.harness.world import World
 
-SLOW = ("cap-0.6", "cap-0.4", "failover-tls", "consul-0.4", "slow-follower", "bursts", "full-disk", "read-flood")
+SLOW = ("cap-0.6", "slow-follower")
 """All other scenarios are repetitions."""
 
 
@@ -27,14 +27,13 @@ def test_a_scenario_keeps_all_promises(name):
     assert simulate(SCENARIOS[name]).violations == {}
 
 
-@pytest.mark.slow
-@pytest.mark.ci_sample(1)
+@pytest.mark.repetition
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_drawn_conditions_keep_all_promises(seed):
     assert simulate(drawn(seed), seed).violations == {}
 
 
-@pytest.mark.slow
+@pytest.mark.repetition
 @pytest.mark.tools
 def test_a_seed_determines_its_run():
     scenario = Scenario(capped(0.3, 5), applications=200, clients=("python", "eureka", "consul"))

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.tools
 HEAD = '{"format": 1, "seed": 1, "seconds": 1'
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("seed", [1, 5, 9, 12])
 def test_a_recorded_run_replays_to_the_same_trace(seed: int, tmp_path: Path) -> None:
     run = drawn(seed)

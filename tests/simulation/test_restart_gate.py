@@ -6,7 +6,7 @@ from tests.simulation.harness.directed import followers_of, leader_of, write
 from tests.simulation.harness.gate import DETECTION_S, GateRun, healthy_cluster, verdicts
 
 
-@pytest.mark.ci_sample(20)
+@pytest.mark.ci_sample(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_any_member_can_stop_if_the_gate_passes(seed):

@@ -164,6 +164,7 @@ def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypat
     assert scenario.failures() == []
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("can_ask_others", [True, pytest.param(False, marks=pytest.mark.repetition)])
 def test_callers_leave_a_member_that_is_cut_off(scenario, monkeypatch, can_ask_others):
     cluster = start_cluster(scenario, monkeypatch, SeverableXdsCluster)

@@ -69,6 +69,7 @@ def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypat
         assert scenario.failed_calls(language, "xds:///orders", ["{}", "Pay=20"], with_retries) == {}, language
 
 
+@pytest.mark.repetition
 def test_unchanged_instances_keep_their_connections_and_groups_their_shares(scenario, monkeypatch):
     start_cluster(scenario, monkeypatch, size=1, arguments=["--readers=1"])
     scenario.preload_in_node(*programs.snippets("Connections", REFERENCE))
@@ -95,6 +96,7 @@ def test_unchanged_instances_keep_their_connections_and_groups_their_shares(scen
     assert "billing (gRPC Go 1." in scenario.artemis("listeners")
 
 
+@pytest.mark.repetition
 def test_the_default_file_moves_to_another_member_or_says_what_to_use(scenario, monkeypatch):
     cluster = start_cluster(scenario, monkeypatch)
     scenario.deploy("a")

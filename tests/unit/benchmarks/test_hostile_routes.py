@@ -76,6 +76,7 @@ def test_the_node_accepts_the_amplifying_writes():
         assert is_accepted(response), (write.path, response.text[:300])
 
 
+@pytest.mark.repetition
 @pytest.mark.tools
 def test_the_node_accepts_the_bulk_writes():
     api = new_api(checks=CheckSettings(networks=(IpNetwork("127.0.0.0/8"),)), request_timeout_ms=30_000)

@@ -435,6 +435,7 @@ def test_a_slow_response_is_reported_and_not_repeated(new_caller, instance, froz
     assert caller.get().text == "b"
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("stalls_in", ["connect", "handshake"])
 def test_a_host_that_does_not_respond_leaves_time_for_another(new_caller, cluster, instance, stack, stalls_in):
@@ -480,6 +481,7 @@ FAULTS = {
 CALL_ERRORS = (OSError, httpx.TransportError, httpx2.TransportError, aiohttp.ClientError)
 
 
+@pytest.mark.ci_sample(5)
 @pytest.mark.slow
 @only(*CALLERS)
 @pytest.mark.parametrize("fault", FAULTS)

@@ -41,6 +41,7 @@ def opinions(kind: Kind, ops: list[Op]) -> dict[str, str]:
     return found
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_the_search_agrees_with_the_definition(kind: Kind) -> None:
     verdicts = {"valid": 0, "invalid": 0}

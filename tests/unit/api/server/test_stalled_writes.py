@@ -57,6 +57,7 @@ async def send(site, write, *, split, is_stalled):
     return connection.transport.written
 
 
+@pytest.mark.ci_sample(60)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("split", ["before the request", "after the head", "at the end"])
 @pytest.mark.parametrize("write", WRITES, ids=str)
