@@ -8,11 +8,12 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 
-from jepsen_lite.cluster import HOST, Address, Cluster
+from jepsen_lite.cluster import HOST, READY_S, Address, Cluster
 from jepsen_lite.process import ClusterError
 
 ARTEMIS_NODE = Path(sys.executable).parent / "artemis-node"
@@ -47,18 +48,21 @@ class LocalCluster(Cluster):
     def urls(self) -> dict[str, str]:
         return {node: address.url for node, address in self.addresses.items()}
 
-    def restart(self, node: str, *once: str) -> None:
-        super().restart(node, *once)
-        (self.directory / f"{node}.pid").write_text(f"{self.nodes[node].pid}\n", encoding="utf-8")
+    def wait_ready(self, nodes: Iterable[str] | None = None, timeout_s: float = READY_S) -> None:
+        super().wait_ready(nodes, timeout_s)
+        # Only now, so that a failed start does not replace the files of a cluster that runs in this directory.
+        for node in self.running():
+            (self.directory / f"{node}.pid").write_text(f"{self.nodes[node].pid}\n", encoding="utf-8")
 
     def stop(self, *nodes: str) -> dict[str, int | None]:
         """Send SIGTERM to these nodes or all, and kill any that hang. Return the exit codes of those that ran."""
         stopping = [node for node in self.running() if node in nodes or not nodes]
         for node in stopping:
             os.kill(self.nodes[node].pid, signal.SIGTERM)
+        deadline = time.monotonic() + STOP_S
         for node in stopping:
             try:
-                self.nodes[node].wait(STOP_S)
+                self.nodes[node].wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
                 self.kill(node)
         return {node: self.nodes[node].exit_code for node in stopping}

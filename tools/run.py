@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from jepsen_lite.cluster import free_ports
 from jepsen_lite.process import ClusterError
 from tools.local_cluster import Interrupted, LocalCluster, PortUnavailable, checked_addresses, interruptible
 
@@ -62,7 +63,8 @@ def main(directory: Path, http_ports: Sequence[int], raft_ports: Sequence[int]) 
         addresses = checked_addresses(http_ports, raft_ports)
     except PortUnavailable as exc:
         print(f"make run: {exc}", file=sys.stderr)
-        print("Stop the program that uses it, or choose other ports: make run PORT=6081", file=sys.stderr)
+        (other,) = free_ports(1, offset=RAFT_OFFSET)
+        print(f"Stop an earlier `make run`. If it is another program, try: make run PORT={other}", file=sys.stderr)
         return 1
     has_data = directory.exists()
     # Health checks may probe this machine only.

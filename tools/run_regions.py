@@ -54,7 +54,10 @@ def lines_to_try(clusters: Mapping[str, LocalCluster]) -> list[str]:
 
 def _start(clusters: Mapping[str, LocalCluster]) -> None:
     for cluster in clusters.values():
-        cluster.start()
+        for node_id in cluster.ids:
+            cluster.restart(node_id)
+    for cluster in clusters.values():
+        cluster.wait_ready()
     for source, target in itertools.permutations(clusters):
         invitation = _as_admin(clusters[source], "region", "export", target, "--all")
         _as_admin(clusters[target], "region", "import", "-", given=invitation)

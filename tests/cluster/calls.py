@@ -39,7 +39,6 @@ NODES = ("n1", "n2", "n3")
 DELTA = "/artemis/api/discovery/services-delta.json"
 SERVICES = "/artemis/api/discovery/services.json"
 UP_NODES = "/artemis/api/cluster/up-registry-nodes.json"
-T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
 
 
@@ -142,7 +141,7 @@ class Calls(Pool):
 
     async def eventual_ids(self, node: str, service: str) -> set[str]:
         """The first successful linearizable read after a fault, within ``SETTLE_S``."""
-        return await eventually_async(lambda: self.ids(node, service), f"{node} answers a linearizable read")
+        return await eventually_async(lambda: self.ids(node, service), f"{node} answers a linearizable read", SETTLE_S)
 
 
 @contextlib.asynccontextmanager

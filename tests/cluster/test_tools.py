@@ -116,6 +116,9 @@ def test_run_prints_lines_that_work_and_finds_its_data_again(terminal: Callable[
 
     victim = re.search(r"n2  http://\S+  pid (\d+) ", first.text)
     assert victim is not None
+    on_the_same_data = terminal(*run[:3], *map(str, free_ports(6)))
+    assert on_the_same_data.process.wait(DEADLINE_S) == 1
+    assert (directory / "n2.pid").read_text() == f"{victim[1]}\n"
     assert len(processes_of(directory)) == 3
     subprocess.run(["kill", "-9", victim[1]], check=True)
     first.wait_for("n2 ended with exit code -9; 2 left, the cluster goes on.")

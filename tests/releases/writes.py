@@ -17,7 +17,6 @@ from tests.support.sample_writes import issuer
 DAY_MS = 86_400_000
 AUTHOR = {"operatorId": "ann", "token": "ticket-7", "operation": "deploy", "reason": "größer <b>"}
 BY = {"by": "ann", "reason": "its disk fails"}
-DEADLINE_S = 60
 
 
 def instance(service, name, **fields):

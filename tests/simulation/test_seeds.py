@@ -34,7 +34,6 @@ def fresh_seeds(count: int) -> list[int]:
     return [rng.getrandbits(31) for _ in range(count)]
 
 
-@pytest.mark.ci_sample(2)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "seed", [*FIXED_SEEDS, *(pytest.param(seed, marks=pytest.mark.repetition) for seed in fresh_seeds(10))]

@@ -15,7 +15,6 @@ from tests.simulation.harness.plants import planted
 USUAL_STRIDES: dict[sweep.Script, int] = {"usual": 17, "members": 307}
 
 
-@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("script", USUAL_STRIDES)
 @pytest.mark.slow
 def test_a_crash_at_any_moment_of_the_script_loses_nothing(script: sweep.Script) -> None:

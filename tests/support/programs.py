@@ -11,7 +11,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.process import NodeProcess
@@ -20,7 +19,6 @@ from tests.support.environment import require
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "integrations.md"
 SETTLE_S = 30.0
-T = TypeVar("T")
 
 
 def snippets(section: str, page: Path = PAGE) -> list[str]:

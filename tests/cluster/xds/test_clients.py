@@ -48,6 +48,7 @@ ENVOY_TLS = """
 """
 
 
+@pytest.mark.needs(address="::1")
 def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypatch):
     exporter = Cluster(scenario.directory / "eu", size=1, arguments=["--region=eu"])
     scenario.stack.enter_context(checked(exporter))

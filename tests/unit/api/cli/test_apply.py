@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 
 import httpx
@@ -68,10 +69,10 @@ def test_all_kinds_take_effect_in_one_entry_and_only_once(site):
 
 
 def test_the_samples_apply(site):
-    assert "9 created" in site.run(f"apply -f {SAMPLES}")
+    assert "9 created" in site.run(f"apply -f {shlex.quote(str(SAMPLES))}")
     assert site.shares("orders-payments") == {"stable": 90, "next": 10}
     assert site.keys()["config/orders/greeting"] == "Grüße, 世界\n".encode()
-    site.assert_matches(f"-f {SAMPLES} --prune")
+    site.assert_matches(f"-f {shlex.quote(str(SAMPLES))} --prune")
 
 
 def test_the_difference_shows_each_field(site):

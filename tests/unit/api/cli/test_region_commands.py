@@ -8,6 +8,7 @@ import httpx
 import pytest
 
 from artemis.api.cli import api_client, changes, tools
+from artemis.api.cli.commands import status
 from artemis.client import ArtemisClient
 from artemis.regions.imports import STALE_AFTER_MS
 from tests.support.http import ADMIN
@@ -34,7 +35,7 @@ def artemis(linked, monkeypatch, capsys):
         headers = {name: value for name, value in response.headers.items() if name != "content-encoding"}
         return httpx.Response(response.status_code, headers=headers, stream=httpx.ByteStream(response.content))
 
-    def connect(**_):
+    def connect(*_, **__):
         return ArtemisClient(["http://node.test"], transport=httpx.MockTransport(handle))
 
     def run(line, code=0):
@@ -43,7 +44,7 @@ def artemis(linked, monkeypatch, capsys):
         assert actual == code, printed
         return printed
 
-    for module in (api_client, changes):
+    for module in (api_client, changes, status):
         monkeypatch.setattr(module, "connect", connect)
     return run
 
