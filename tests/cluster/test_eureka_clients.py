@@ -96,7 +96,6 @@ def test_two_spring_replicas_survive_a_pause_and_a_rolling_redeploy(node, tmp_pa
             assert_serving(replicas, replicas)
 
 
-@pytest.mark.ci_sample(1)
 @pytest.fixture(scope="module")
 def fargo():
     require("go")
@@ -111,6 +110,7 @@ def fargo():
     return program
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("wire_format", ["xml", "json"])
 def test_fargo_registers_changes_and_unregisters_an_instance(node, fargo, wire_format, tmp_path):
     expected = {

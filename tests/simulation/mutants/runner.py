@@ -99,7 +99,8 @@ SLOW = frozenset(
 )
 """Mutants that take more than about a second to detect. ``--fast`` skips them."""
 
-FAST = tuple(name for name in MUTANTS if name not in SLOW)
+FAST = tuple(sorted(MUTANTS.keys() - SLOW))
+"""Sorted, because the order of ``MUTANTS`` follows that of the imports, which differs between pytest's workers."""
 
 
 def run(names: Iterable[str], *, jobs: int, known_first: bool = False) -> Iterator[Verdict]:
