@@ -16,9 +16,27 @@ from tools.local_cluster import Interrupted, LocalCluster, PortUnavailable, chec
 
 FIRST_PORT = 8081
 RAFT_OFFSET = 1000
+SUGGESTIONS_TRIED = 10
 LOG_LINES_SHOWN = 8
 DIRECTORY = Path(".artemis") / "cluster"
 WATCH_S = 0.2
+
+
+def node_ports(first_port: int) -> tuple[list[int], list[int]]:
+    """Return the HTTP ports and the Raft ports of the three nodes."""
+    http_ports = [first_port, first_port + 1, first_port + 2]
+    return http_ports, [port + RAFT_OFFSET for port in http_ports]
+
+
+def free_first_port(candidates: Sequence[int]) -> int | None:
+    """Return the first candidate for ``make run PORT=…`` with which all six ports are free."""
+    for port in candidates:
+        try:
+            checked_addresses(*node_ports(port))
+        except PortUnavailable:
+            continue
+        return port
+    return None
 
 
 def lines_to_try(cluster: LocalCluster) -> list[str]:
@@ -63,7 +81,7 @@ def main(directory: Path, http_ports: Sequence[int], raft_ports: Sequence[int]) 
         addresses = checked_addresses(http_ports, raft_ports)
     except PortUnavailable as exc:
         print(f"make run: {exc}", file=sys.stderr)
-        (other,) = free_ports(1, offset=RAFT_OFFSET)
+        other = free_first_port(free_ports(SUGGESTIONS_TRIED, offset=RAFT_OFFSET)) or "<another port>"
         print(f"Stop an earlier `make run`. If it is another program, try: make run PORT={other}", file=sys.stderr)
         return 1
     has_data = directory.exists()
@@ -90,8 +108,7 @@ def main(directory: Path, http_ports: Sequence[int], raft_ports: Sequence[int]) 
 @click.argument("port", type=click.IntRange(1, 65_533 - RAFT_OFFSET), default=FIRST_PORT)
 def command(port: int) -> None:
     """Run three nodes, with HTTP on PORT and the next two ports, and Raft 1000 above these."""
-    http_ports = range(port, port + 3)
-    sys.exit(main(DIRECTORY, http_ports, [each + RAFT_OFFSET for each in http_ports]))
+    sys.exit(main(DIRECTORY, *node_ports(port)))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,8 @@ from artemis.client import ArtemisClient, RetryPolicy
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.process import ClusterError
 from jepsen_lite.waiting import until
+from tools.local_cluster import PortUnavailable
+from tools.run import free_first_port
 from tools.secure import Applications
 
 pytestmark = pytest.mark.cluster
@@ -133,6 +135,18 @@ def test_run_prints_lines_that_work_and_finds_its_data_again(terminal: Callable[
     (lookup,) = [line for line in again.text.splitlines() if line.endswith("instances orders")]
     assert "orders-1" in paste(lookup)
     assert again.interrupt() == 0
+
+
+@pytest.mark.parametrize("busy", [6081, 6082, 6083, 7081, 7082, 7083])
+def test_run_suggests_a_port_only_if_all_six_are_free(monkeypatch: pytest.MonkeyPatch, busy: int) -> None:
+    # No real listener: consecutive ports belong to other workers.
+    def check(http_ports, raft_ports):
+        if busy in (*http_ports, *raft_ports):
+            raise PortUnavailable(busy)
+
+    monkeypatch.setattr("tools.run.checked_addresses", check)
+    assert free_first_port([6081, 6084]) == 6084
+    assert free_first_port([6081]) is None
 
 
 @pytest.mark.slow
