@@ -11,19 +11,11 @@ import sys
 import pytest
 
 from artemis.api.cli import tools
-from artemis.client import ArtemisClient, Instance
+from artemis.client import Instance
 from jepsen_lite.waiting import until
 from tests.support.wrapped_programs import ARTEMIS, is_running, pid_in
 
 pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture
-def client(cluster, monkeypatch):
-    urls = [address.url for address in cluster.addresses.values()]
-    monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(urls))
-    with ArtemisClient(urls) as opened:
-        yield opened
 
 
 @pytest.fixture

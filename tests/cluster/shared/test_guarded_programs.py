@@ -32,14 +32,6 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @pytest.fixture
-def client(cluster, monkeypatch):
-    urls = [address.url for address in cluster.addresses.values()]
-    monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(urls))
-    with ArtemisClient(urls) as opened:
-        yield opened
-
-
-@pytest.fixture
 def start(tmp_path):
     """Starts ``artemis`` in a session of its own, with its stderr in the file ``errors``."""
     started = []
