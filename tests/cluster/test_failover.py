@@ -19,7 +19,7 @@ from jepsen_lite.waiting import until, until_async
 from tests.cluster.calls import checked
 from tests.support import programs, spring
 from tests.support.backends import REQUESTS, backend, checked_backend, through
-from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk
+from tests.support.java_sdk import HURRIED, Sdk
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -179,7 +179,7 @@ def test_the_java_sdk_follows_an_import_and_a_failover(regions, class_path, tmp_
             assert await sdk.service("watcher", "billing@eu") == {"db-1@eu"}
 
     asyncio.run(follow())
-    assert [alarm for alarm in sdk.alarms() if not alarm.startswith(EXPECTED_ALARMS)] == []
+    assert sdk.unexpected_alarms() == []
 
 
 @pytest.mark.repetition

@@ -17,7 +17,7 @@ from jepsen_lite.registry import REGION, ZONE, instances_in
 from jepsen_lite.registry import instance as wire_instance
 from jepsen_lite.waiting import eventually_async, until_async
 from tests.cluster.calls import SETTLE_S, Calls, checked, everybody_lists_everybody, succeeded
-from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk
+from tests.support.java_sdk import HURRIED, Sdk
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
@@ -126,7 +126,7 @@ async def test_the_sdk_registers_stays_is_told_of_changes_and_leaves(
         await on_every_node(calls, cluster, service, set())
         await cached(watcher, spelled, set())
         for one in (owner, watcher):
-            assert [alarm for alarm in one.alarms() if not alarm.startswith(EXPECTED_ALARMS)] == []
+            assert one.unexpected_alarms() == []
 
 
 async def test_the_sdk_is_told_what_operators_take_out_and_how_they_route(

@@ -25,6 +25,7 @@ LINE_BYTES_MAX = 16 * 1024 * 1024
 QUICK = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 JVM = ("-Xmx96m", *QUICK)
 _CONNECTED = re.compile(r"connected to: ws://127\.0\.0\.1:(\d+)/artemis/websocket/(\w+)/")
+_CLOSED = re.compile(r"WebSocketSession closed: CloseStatus\[code=(\d+)")
 _ALARM = re.compile(r"^\S+ \[[^]]*\] (?:WARN|ERROR) (.*)$", re.MULTILINE)
 
 
@@ -102,9 +103,16 @@ class Sdk:
         """Of every WebSocket so far, ``registry`` or ``discovery``; the last one is the present one."""
         return [int(port) for port, found in _CONNECTED.findall(self._log()) if found == plane]
 
-    def alarms(self) -> list[str]:
-        """Everything that it logged as a warning or an error."""
-        return _ALARM.findall(self._log())
+    def unexpected_alarms(self) -> list[str]:
+        """The warnings and errors in the log that the SDK has not caused itself."""
+        log = self._log()
+        alarms = [alarm for alarm in _ALARM.findall(log) if not alarm.startswith(EXPECTED_ALARMS)]
+        # At its start the SDK replaces its WebSocket, while another thread may send a heartbeat on the old one. Nodes
+        # never close with 1000, so each such closure is the SDK's own, and explains at most one failed heartbeat.
+        codes = _CLOSED.findall(log)
+        if set(codes) == {"1000"} and alarms.count(FAILED_HEARTBEAT) <= len(codes):
+            return [alarm for alarm in alarms if alarm != FAILED_HEARTBEAT]
+        return alarms
 
     def _log(self) -> str:
         return self.log_path.read_text(errors="replace")
@@ -170,6 +178,7 @@ HURRIED = {
     "websocket-session.reconnect-times.rate-limiter.default-rate-limit": 60,
 }
 """As often as the SDK lets itself be set; its defaults are 5 s, 20 s, 1 s and 5 in 20 s."""
+FAILED_HEARTBEAT = "org.mydotey.artemis.client.registry.InstanceRegistry - send heartbeat failed."
 EXPECTED_ALARMS = (
     "org.mydotey.scf.source.stringproperty.propertiesfile.PropertiesFileConfigurationSource - file not found",
     # Its watchdog begins as if it had never beaten.
