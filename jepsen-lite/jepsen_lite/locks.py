@@ -37,6 +37,8 @@ CONTENDER_EXTRA_S = 120
 """A contender ends by itself this long after the run should have, in case the run has died."""
 CLIENT_FAULTS = ("pause", "cut", "kill", "deaf")
 """``deaf``: the holder's requests arrive, but no response does."""
+WORST_CASE_TTLS = 2.5
+"""The length of a fault with ``Settings.worst_case``. ``lock_work`` works for up to three TTLs."""
 TENURES_MIN = 3
 WARM_UP_S_MAX = 60
 WRAPPER_EXIT_CODES = (0, 75)
@@ -53,6 +55,9 @@ class Settings:
     """For each lock."""
     key_clients: int = 3
     ttl_s: int = 3
+    worst_case: bool = False
+    """Strike only during a tenure, and always for longer than a successor needs to start. Otherwise, on a busy machine,
+    most faults hit a wrapper that is restarting, and a short run can miss a planted bug."""
 
 
 ContenderCommand = Callable[[Sequence[str], Settings], list[str]]
@@ -226,6 +231,11 @@ def _strike_holders(
     """Strike the latest holder with each kind of fault in turn, until ``stop`` is set. Return the faults by kind."""
     rng, struck = random.Random(settings.seed), Counter[str]()
     while not stop.wait(rng.uniform(1.0, 3.0)):
+        if settings.worst_case:
+            # A holder reports every step of its work, so the next report comes from one that is working.
+            counter.last_holder = None
+            while counter.last_holder is None and not stop.is_set():
+                stop.wait(0.005)
         if counter.last_holder is None:
             continue
         name, kind = counter.last_holder.partition(":")[0], CLIENT_FAULTS[struck.total() % len(CLIENT_FAULTS)]
@@ -242,8 +252,9 @@ def _strike_holders(
             for node in nodes:
                 proxies.cut(node, name)
         struck[kind] += 1
-        # From just below the TTL, where the holder may or may not keep the lock, to well above it.
-        stop.wait(settings.ttl_s * rng.uniform(0.6, 2.0))
+        # By default from just below the TTL, where the holder may or may not keep the lock, to well above it.
+        ttls = WORST_CASE_TTLS if settings.worst_case else rng.uniform(0.6, 2.0)
+        stop.wait(settings.ttl_s * ttls)
         contender.process.send_signal(signal.SIGCONT)
         proxies.heal()
         contender.is_struck = False

@@ -64,11 +64,11 @@ def test_a_campaign_whose_old_handles_get_the_new_token_is_caught(tmp_path):
 
 
 def assert_caught(tmp_path, contender, violation):
-    """Whether a fault hits a holder at the right moment is a matter of chance, so a few runs may be needed."""
+    """Whether a successor is ready at the right moment is a matter of chance, so a few runs may be needed."""
     plan = [nemesis.Fault(kind="pause", target="follower", lasts_s=0.1, then_quiet_s=15)]
     with Cluster(tmp_path / "cluster") as cluster:
         for seed in range(1, 6):
-            settings = locks.Settings(seed=seed, seconds=15, plan=plan, contenders=2, key_clients=0)
+            settings = locks.Settings(seed=seed, seconds=15, plan=plan, contenders=2, key_clients=0, worst_case=True)
             result, report = locks.locks(cluster, settings, {"lock": [contender]})
             if result == "invalid":
                 break
