@@ -47,6 +47,7 @@ class Stage(logging.Handler):
         self.urls = [address.url for address in cluster.addresses.values()]
         self.gate = Gate()
         self.warnings = []
+        self.fork_lock = threading.Lock()
 
     def emit(self, record):
         self.warnings.append(record)
@@ -106,6 +107,14 @@ class Stage(logging.Handler):
 
 
 def fork(feature, stage):
+    # One at a time. A fork holds the GIL, and on a busy machine sixteen in a row delay renewals for longer than a TTL.
+    with stage.fork_lock:
+        run_child(feature)
+    feature.assert_works()
+    yield None
+
+
+def run_child(feature):
     """The child is idle while the registry changes, and then uses what it has inherited."""
     changed, tell = os.pipe()
     child = os.fork()
@@ -131,8 +140,6 @@ def fork(feature, stage):
         os.close(changed)
         os.close(tell)
     assert code == 0, "the child has printed its traceback"
-    feature.assert_works()
-    yield None
 
 
 def lost_member(feature, stage):
@@ -249,7 +256,10 @@ def errors(request, tmp_path_factory):
                 stack.callback(app.close)
                 plays[feature_type, flavor] = play(event, feature_type(app, stage.operator), stage)
         stack.callback(stage.open_gate)
-        return run_together(plays)
+        errors = run_together(plays)
+        for error in errors.values():
+            error.add_note("\n".join(["Warnings of all clients:", *(each.getMessage() for each in stage.warnings)]))
+        return errors
 
 
 @pytest.mark.parametrize("flavor", FLAVORS)
