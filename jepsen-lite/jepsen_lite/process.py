@@ -33,6 +33,8 @@ class NodeProcess:
         self.environment = dict(environment)
         self._process: subprocess.Popen[bytes] | None = None
         self._paused = False
+        self._log_offset = 0
+        """Where the output of the last start begins in the log."""
         self._reaper: Reaper | None = None
 
     @property
@@ -56,6 +58,7 @@ class NodeProcess:
             raise RuntimeError(f"{self.node_id} runs already as process {self.pid}")
         self._forget()
         with self.log_path.open("ab") as log:
+            self._log_offset = log.tell()
             self._process = subprocess.Popen(
                 (*self.command, *once),
                 stdin=subprocess.DEVNULL,
@@ -111,7 +114,8 @@ class NodeProcess:
 
         def holds() -> object:
             if self.state == "dead":
-                raise ClusterError(f"{self.node_id} ended with {self.exit_code} before it {what}:\n{self.log_tail()}")
+                output = self.log_tail(offset=self._log_offset)
+                raise ClusterError(f"{self.node_id} ended with exit code {self.exit_code} before it {what}:\n{output}")
             return condition()
 
         try:
@@ -119,11 +123,11 @@ class NodeProcess:
         except WaitTimeout as exc:
             raise ClusterError(f"{exc}\n{self.log_tail()}") from None
 
-    def log_tail(self, lines: int = 20) -> str:
-        """The end of its log, for error texts."""
+    def log_tail(self, lines: int = 20, offset: int = 0) -> str:
+        """The end of its log, for error texts. Bytes before ``offset`` are left out."""
         if not self.log_path.exists():
             return "(no log)"
-        return "\n".join(self.log_path.read_text(errors="replace").splitlines()[-lines:])
+        return "\n".join(self.log_path.read_bytes()[offset:].decode(errors="replace").splitlines()[-lines:])
 
     def _thread_states(self) -> list[str]:
         """The kernel's state letter of each thread (proc_pid_stat(5), the field after the parenthesised name)."""

@@ -73,7 +73,7 @@ def test_teardown_ends_stopped_processes(tmp_path: Path) -> None:
 
 def test_a_node_that_ends_at_once_is_reported_with_its_log(tmp_path: Path) -> None:
     program = [sys.executable, "-c", "raise SystemExit('no such disk')"]
-    with pytest.raises(ClusterError, match=r"(?s)n1 ended with 1 .*no such disk"), Cluster(tmp_path, command=program):
+    with pytest.raises(ClusterError, match=r"(?s)n1 .* code 1 .*no such disk"), Cluster(tmp_path, command=program):
         pass
 
 

@@ -120,6 +120,8 @@ def test_run_prints_lines_that_work_and_finds_its_data_again(terminal: Callable[
     assert victim is not None
     on_the_same_data = terminal(*run[:3], *map(str, free_ports(6)))
     assert on_the_same_data.process.wait(DEADLINE_S) == 1
+    assert "in use by another process" in on_the_same_data.text
+    assert "has loaded its data" not in on_the_same_data.text, "lines of an earlier start would hide the cause"
     assert (directory / "n2.pid").read_text() == f"{victim[1]}\n"
     assert len(processes_of(directory)) == 3
     subprocess.run(["kill", "-9", victim[1]], check=True)
