@@ -51,10 +51,26 @@ def package_index() -> dict[str, str]:
     return releases.package_index() | download_environment()
 
 
+class TemplateCache(jinja2.FileSystemBytecodeCache):
+    """Compiled templates in a directory that workers share, each read only once by a process."""
+
+    def __init__(self, directory):
+        super().__init__(str(directory))
+        self._loaded = {}
+
+    def load_bytecode(self, bucket):
+        key = bucket.key, bucket.checksum
+        if self._loaded.get(key) is None:
+            super().load_bytecode(bucket)
+            self._loaded[key] = bucket.code
+        bucket.code = self._loaded[key]
+
+
 @pytest.fixture(scope="session", autouse=True)
-def compile_once(tmp_path_factory):
+def compile_once(tmp_path_factory, worker_id):
     """Cache the compiled route paths and console templates, which thousands of applications have in common."""
-    templates = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
+    own_directory = tmp_path_factory.getbasetemp()
+    templates = TemplateCache(own_directory if worker_id == "master" else own_directory.parent)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(jinja2, "Environment", partial(jinja2.Environment, bytecode_cache=templates))
         patch.setattr(routing, "compile_path", cache(routing.compile_path))
@@ -67,6 +83,8 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(trylast=True)  # after the teardown of fixtures
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    # pytest drops the fixtures' values only later. They would survive this collection, and be traversed twice.
+    item.funcargs.clear()
     # An unclosed socket warns when it is collected: in the test that left it, and not in any later one.
     gc.collect(1)
     if nextitem is None or nextitem.path != item.path:

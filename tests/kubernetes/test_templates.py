@@ -29,6 +29,7 @@ def config_of(objects, ip="192.0.2.1", **flags):
     return load(flags, environment_of(pod_of(objects)["containers"][0], fields))
 
 
+@pytest.mark.slow
 def test_every_namespaced_object_names_its_namespace_and_no_pod_has_service_links():
     objects = rendered({**EVERYTHING, "serviceMonitor": {"enabled": True}})
     for (kind, name), each in objects.items():
@@ -53,6 +54,7 @@ def test_an_empty_section_or_value_means_its_defaults():
     assert "limits" not in pod_of(rendered({"resources": {"limits": None}}))["containers"][0]["resources"]
 
 
+@pytest.mark.slow
 def test_the_chart_works_as_a_dependency(tmp_path):
     shutil.copytree(manifests.CHART, tmp_path / "charts" / "artemis")
     dependency = {"name": "artemis", "version": "*", "condition": "artemis.enabled"}
@@ -70,6 +72,7 @@ def test_the_service_for_clients_reaches_xds():
     assert {"name": "xds", "containerPort": config_of(objects, "10.0.0.1").xds_listen.port} in member["ports"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("value", "kind", "port"), [("withoutClientCertificates", "tls", 8503), ("withoutTls", "plain", 8504)]
 )
@@ -89,6 +92,7 @@ def test_services_can_preserve_the_addresses_of_clients():
         assert objects["Service", name]["spec"]["externalTrafficPolicy"] == "Local"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("run_as", "ids"), [({"assigned": True}, [None] * 3), ({"user": 1_000_680_000, "group": 0}, [1_000_680_000, 0, 0])]
 )
