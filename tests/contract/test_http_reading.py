@@ -190,6 +190,7 @@ def fields(sent: InstanceSpec | InstanceRef | None) -> dict[str, Any] | None:
     return None if sent is None else {name: getattr(sent, name) for name in sent.__struct_fields__}
 
 
+@pytest.mark.slow
 @given(st.data(), namings)
 def test_the_quick_reading_of_well_formed_writes_equals_the_lenient_one(data: st.DataObject, naming: str) -> None:
     content = orjson.dumps({"instances": data.draw(st.lists(well_formed_instances(naming), min_size=1, max_size=3))})

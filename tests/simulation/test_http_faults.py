@@ -34,7 +34,7 @@ def finished(seed: int) -> tuple[HttpRun, Report]:
 
 
 @pytest.mark.ci_sample(3)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 8))
 def test_every_promise_holds_over_http(seed: int) -> None:
     run, report = finished(seed)
