@@ -53,6 +53,7 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 @click.option("--dry-run", is_flag=True, help="Only show the difference. The exit code is 1 if there is one.")
 @click.option("--prune", is_flag=True, help="Delete what this set has created and the files no longer define.")
 @click.option("--prune-all", is_flag=True, help="Prune without asking, even if the files are empty or unrelated.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask before --prune deletes. Its other safeguards still apply.")
 @single_option(
     "--set",
     "set_name",
@@ -67,7 +68,7 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 @click.option(
     "--schema", is_flag=True, is_eager=True, expose_value=False, callback=_print_schema, help="Print the JSON Schema."
 )
-def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, **flags: Any) -> int:
+def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: bool, **flags: Any) -> int:
     """Create and update the permanent instances, route rules, primaries, failover policies and keys that files define.
 
     All files are validated first: if one has an error, nothing changes. The files of one apply form a set, and the
@@ -108,7 +109,8 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, **flags:
                 f"files were applied as the set {name!r}, like any others in a place of that name"
             )
     objects = Objects(**files.definitions)  # type: ignore[arg-type]
-    return Run(files, ApplyRequest(set=name, objects=objects, by=by or user_name(), **flags)).execute()
+    request = ApplyRequest(set=name, objects=objects, by=by or user_name(), **flags)
+    return Run(files, request, skips_question=yes).execute()
 
 
 def _default_name(path: Path) -> str:

@@ -1,7 +1,8 @@
 """Recognizes a ``--prune`` whose files may be incomplete, and asks a person before it deletes.
 
-Such a prune may just as well be intended, so a script only gets the warnings. A job may have a pseudo-terminal, so
-only an answer shows that there is a person, and the question has a timeout.
+Such a prune may just as well be intended, so a script only gets the warnings. In a terminal, silence may be a person
+who is still reading, or a job with a pseudo-terminal. So the question has a timeout, after which the prune fails,
+unless the variable ``CI`` says that this is a job.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from artemis.api.service.text import counted
 PATHS_SHOWN_MAX = 10
 DELETIONS_SHOWN_MAX = 50
 OBJECTION_S = 8.0
-"""How long a prune waits for an objection before it continues."""
+"""How long a prune in CI waits for an objection before it continues."""
 CONFIRMATION_S = 120.0
-"""How long a mass deletion waits for its confirmation before it fails."""
+"""How long a prune outside CI waits for its confirmation before it fails."""
 
 
 def prune_warnings(files: FileSet, plan: ApplyResult) -> list[str]:
@@ -60,37 +61,40 @@ def _is_mass_deletion(plan: ApplyResult) -> bool:
 def confirm_prune(set_name: str, plan: ApplyResult, warnings: Sequence[str]) -> None:
     """Show the deletions, and raise ``CommandError`` for any answer but the name of the set.
 
-    Without an answer the prune continues, unless it is a mass deletion outside CI.
+    Without an answer, the prune continues only in CI.
     """
     deletions = [change for change in plan.changes if change.action == "delete"]
     lines = list(report.change_lines(deletions[:DELETIONS_SHOWN_MAX]))
     if len(deletions) > DELETIONS_SHOWN_MAX:
         lines.append(f"and {len(deletions) - DELETIONS_SHOWN_MAX} more")
     lines += [printable(f"warning: {warning}") for warning in warnings]
-    is_ci = os.environ.get("CI", "").lower() not in ("", "0", "false")
-    needs_answer = _is_mass_deletion(plan) and not is_ci
-    if not needs_answer:
-        lines.append(f"The prune continues in {OBJECTION_S:g} s. Press Enter to cancel it.")
-    lines.append(f"Type {set_name} to continue: ")
+    click.echo("\n".join(lines), err=True)
 
-    answer = _ask("\n".join(lines), CONFIRMATION_S if needs_answer else OBJECTION_S)
+    question = f"Type {set_name} to continue: "
+    is_ci = os.environ.get("CI", "").lower() not in ("", "0", "false")
+    if is_ci:
+        notice = f"The prune continues in {OBJECTION_S:g} s. Press Enter to cancel it."
+        # The timeout deletes here, so it must not cut off an objection that is being typed.
+        answer = _ask(f"{notice}\n{question}", OBJECTION_S, waits_while_typing=True)
+    else:
+        answer = _ask(question, CONFIRMATION_S, waits_while_typing=False)
     if answer is None:
         click.echo(err=True)
-        if needs_answer:
-            message = "not confirmed; nothing was changed. In a job, set CI=true or use --prune-all"
+        if not is_ci:
+            message = "not confirmed; nothing was changed. In a job, set CI=true or use --yes"
             raise CommandError(message, EXIT_USAGE, "not-confirmed")
     elif answer.strip() != set_name:
         raise CommandError("not confirmed; nothing was changed", EXIT_USAGE, "not-confirmed")
 
 
-def _ask(question: str, timeout_s: float) -> str | None:
+def _ask(question: str, timeout_s: float, *, waits_while_typing: bool) -> str | None:
     """Return the line that is typed, or None if nobody answers. Ctrl-C and Ctrl-D are empty answers."""
     was_readable = _wait_for_input(0)
     if was_readable and _is_in_background():
         return None  # that input is not for us, and hides any answer
     try:
         click.echo(question, nl=False, err=True)
-        if not _wait_for_input(timeout_s) and not _is_typing():
+        if not _wait_for_input(timeout_s) and not (waits_while_typing and _is_typing()):
             return None
         line: str = sys.stdin.readline()
     except (KeyboardInterrupt, UnicodeError):

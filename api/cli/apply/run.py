@@ -68,9 +68,10 @@ def cluster_error(exc: ArtemisError) -> CommandError:
 class Run:
     """One execution of ``artemis apply``."""
 
-    def __init__(self, files: FileSet, request: ApplyRequest) -> None:
+    def __init__(self, files: FileSet, request: ApplyRequest, *, skips_question: bool) -> None:
         self._files = files
         self._request = request
+        self._skips_question = skips_question
         self._done: list[Change] = []
         self._revision: int | None = None
         self._key_deletions: list[KeyDeletion] = []
@@ -107,7 +108,8 @@ class Run:
     def _review_deletions(self, plan: ApplyResult) -> None:
         """Warn before a doubtful prune, or ask if there is a terminal."""
         self._prune_warnings = prune_warnings(self._files, plan)
-        if self._prune_warnings and not self._request.dry_run and traffic_changes.is_interactive():
+        may_ask = not self._skips_question and not self._request.dry_run
+        if self._prune_warnings and may_ask and traffic_changes.is_interactive():
             confirm_prune(self._request.set, plan, self._prune_warnings)
         else:
             for warning in self._prune_warnings:

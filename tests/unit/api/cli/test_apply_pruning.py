@@ -5,9 +5,11 @@ from __future__ import annotations
 import io
 import json
 import os
+import select
 import shutil
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -140,28 +142,101 @@ def answer_in_terminal(monkeypatch, text):
     monkeypatch.setattr(pruning, "_wait_for_input", lambda timeout_s: timeout_s > 0)
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("ci", ["", "true"])
-@pytest.mark.parametrize("typed", [b"", b"\x04"], ids=["silent", "ended"])
-def test_without_an_answer_only_a_mass_deletion_outside_ci_fails(site, monkeypatch, mishap, ci, typed):
-    command, _, deletions = mishap
-    monkeypatch.setenv("CI", ci)
+@pytest.fixture
+def keyboard(monkeypatch):
+    """The input of a pseudo-terminal outside CI, in which a question times out at once."""
+    monkeypatch.delenv("CI", raising=False)
     monkeypatch.setattr(changes, "is_interactive", lambda: True)
     monkeypatch.setattr(pruning, "OBJECTION_S", 0)
     monkeypatch.setattr(pruning, "CONFIRMATION_S", 0)
     master, slave = os.openpty()
     with open(master, "wb", buffering=0) as keyboard, open(slave) as terminal:
-        keyboard.write(typed)
         monkeypatch.setattr("sys.stdin", terminal)
-        if deletions > 1 and not ci:
-            assert "--prune-all" in site.refused(command)
-        else:
-            site.run(command)
-            assert len(site.keys()) == 9 - deletions
+        yield keyboard
+
+
+def type_ahead(keyboard, typed):
+    keyboard.write(typed)
+    until(lambda: pruning._wait_for_input(0))
 
 
 @pytest.mark.sample(2)
-def test_a_prune_waits_for_the_end_of_an_answer_that_has_begun(site, monkeypatch, mishap):
+def test_silence_does_not_confirm_a_prune(site, monkeypatch, mishap, keyboard):
+    command, warning, _ = mishap
+    write(TEAM, "new.json", keys=keys("new"))  # not created either
+    for ci in "", "0", "False":
+        monkeypatch.setenv("CI", ci)
+        printed = site.refused(command)
+        assert warning in printed
+        assert printed.count("Type team to continue") == 1
+        assert "set CI=true or use --yes" in printed
+        assert "--prune-all" not in printed
+        assert "continues" not in printed
+    assert json.loads(site.refused(f"{command} --json").splitlines()[-1])["code"] == "not-confirmed"
+
+
+@pytest.mark.sample(1)
+def test_an_ended_input_or_an_unfinished_answer_does_not_confirm_a_prune(site, mishap, keyboard):
+    type_ahead(keyboard, b"\x04")
+    assert "--yes" in site.refused(mishap[0])
+    keyboard.write(b"team")
+    until(lambda: select.select([keyboard], [], [], 0)[0], "the terminal has echoed the answer")
+    assert "--yes" in site.refused(mishap[0])
+
+
+@pytest.mark.sample(1)
+def test_a_prune_in_the_background_does_not_take_the_input_of_others(site, monkeypatch, mishap, keyboard):
+    command, warning, _ = mishap
+    monkeypatch.setattr(pruning, "_is_in_background", lambda: True)
+    type_ahead(keyboard, b"team\n")
+    printed = site.refused(command)
+    assert warning in printed
+    assert "--yes" in printed
+
+
+@pytest.mark.sample(1)
+def test_ctrl_c_cancels_a_prune(site, monkeypatch, mishap, keyboard):
+    monkeypatch.setattr(pruning, "_wait_for_input", Mock(side_effect=[False, KeyboardInterrupt]))
+    assert "not confirmed" in site.refused(mishap[0])
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("has_ended", [False, True], ids=["silent", "ended"])
+def test_in_ci_a_prune_continues_without_an_answer(site, monkeypatch, mishap, keyboard, has_ended):
+    command, warning, deletions = mishap
+    monkeypatch.setenv("CI", "true")
+    if has_ended:
+        type_ahead(keyboard, b"\x04")
+    assert warning in site.run(command)
+    assert len(site.keys()) == 9 - deletions
+
+
+@pytest.mark.sample(1)
+def test_yes_skips_the_question_but_not_the_warning(site, mishap, keyboard):
+    command, warning, deletions = mishap
+    for options in "--dry-run", "--dry-run --yes":
+        assert "to continue" not in site.run(f"{command} {options}", code=1)
+    site.run(command.replace("--prune", "-y"))
+    assert len(site.keys()) == 9
+    printed = site.run(f"{command} --yes")
+    assert printed.count(warning) == 1
+    assert "to continue" not in printed
+    assert len(site.keys()) == 9 - deletions
+
+
+def test_yes_does_not_prune_with_empty_or_unrelated_files(site, keyboard):
+    write(TEAM, keys=keys("team/a", "team/b"))
+    site.run("apply -f team")
+    Path("empty").mkdir()
+    assert "has no TOML, YAML or JSON file" in site.refused("apply -f empty --set team --prune --yes")
+    write(Path("other"), keys=keys("other/a"))
+    assert "nothing related" in site.refused("apply -f other --set team --prune --yes")
+    (TEAM / "blank.yaml").touch()
+    assert "may have lost its content" in site.refused("apply -f team --set team --prune --yes")
+
+
+@pytest.mark.sample(2)
+def test_in_ci_a_prune_waits_for_the_end_of_an_answer_that_has_begun(site, monkeypatch, mishap):
     is_typing = pruning._is_typing
 
     def press_enter_after_the_timeout():
