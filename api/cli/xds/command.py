@@ -55,7 +55,7 @@ def _target(text: str) -> str:
     "caller_id",
     type=not_blank,
     metavar="NAME",
-    help="The application's name in artemis listeners. It also fixes the order of the members. [default: host name]",
+    help="The application's name in artemis listeners. It also decides the order of the members. [default: host name]",
 )
 @click.option("--retries", type=click.IntRange(0, RETRIES_MAX), help="Retries of a call that fails with UNAVAILABLE.")
 @click.option("--call-timeout", type=seconds, metavar="TIME", help="Timeout of each call or stream, with its retries.")
@@ -83,8 +83,8 @@ def xds_bootstrap(
 ) -> None:
     """Print a bootstrap file with all members that have xds_listen. Applications find it in GRPC_XDS_BOOTSTRAP.
 
-    Callers prefer the first member, so each file has another order. The command says if a running channel needs
-    --address to leave a member that is down.
+    Callers prefer the first member, so the order depends on --id or the host name. The command says if a running
+    channel needs --address to leave a member that is down.
 
     With xDS, gRPC ignores the application's own service config. State its retries and timeouts here.
 
@@ -110,6 +110,7 @@ def xds_bootstrap(
     if config := _service_config(service_config, retries, call_timeout):
         metadata[SERVICE_CONFIG_KEY] = config
 
+    caller_id = caller_id or socket.gethostname()
     members = xds_members(order_by=caller_id)
     for url, settings in members.items():
         if metadata and "xds_tls_listen" not in settings:  # the setting is as old as the metadata
@@ -117,7 +118,7 @@ def xds_bootstrap(
     caller = Caller(
         language, ca_file, cert_file, key_file, has_token=bool(caller_token_file or jwt_file), jwt_file=jwt_file
     )
-    node: dict[str, Any] = {"id": caller_id or socket.gethostname(), "locality": {}}  # Node requires a locality
+    node: dict[str, Any] = {"id": caller_id, "locality": {}}  # Node requires a locality
     if metadata:
         node["metadata"] = metadata
     bootstrap = {"xds_servers": xds_servers(members, caller, address), "node": node}

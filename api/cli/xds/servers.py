@@ -163,10 +163,11 @@ def _address_list_scheme(entries: list[Entry]) -> str | None:
     return f"ipv{versions.pop()}" if len(versions) == 1 else None
 
 
-def xds_members(order_by: str | None) -> dict[Url, Settings]:
+def xds_members(order_by: str) -> dict[Url, Settings]:
     """Return the settings of each member that serves xDS, by its URL.
 
-    The order is random, or a function of ``order_by``. Members that do not respond come last.
+    The order is a function of ``order_by``, so that callers spread over the members and each gets the same file again.
+    Members that do not respond come last, because some libraries try only the first.
     """
     import httpx
 

@@ -2,7 +2,10 @@
 
 import codecs
 import json
+import socket
 from collections import Counter
+from functools import partial
+from itertools import permutations
 from types import SimpleNamespace
 
 import httpx
@@ -38,16 +41,21 @@ def bootstrap(monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "token").write_bytes(codecs.BOM_UTF8 + b"secret\r\n")
 
-    def run(options="", settings=OPEN, hosts=IPV4):
+    def run(options="", settings=OPEN, hosts=IPV4, down=None):
+        def respond(request):
+            if request.url.host == down:
+                raise httpx.ConnectError("connection refused")
+            return httpx.Response(200, json={"properties": settings})
+
         members = [{"node_id": host, "url": f"http://{host}:8080"} for host in hosts]
-        transport = httpx.MockTransport(lambda _: httpx.Response(200, json={"properties": settings}))
+        transport = httpx.MockTransport(respond)
         monkeypatch.setattr(servers, "read", lambda _: {"members": members})
         monkeypatch.setattr(servers, "http", lambda: httpx.Client(transport=transport))
         code = tools.main(["xds-bootstrap", *options.split()])
         output = capsys.readouterr()
         file = json.loads(output.out or "{}")
         uris = [each["server_uri"] for each in file.get("xds_servers", ())]
-        return SimpleNamespace(code=code, file=file, uris=uris, stderr=output.err)
+        return SimpleNamespace(code=code, file=file, uris=uris, stdout=output.out, stderr=output.err)
 
     return run
 
@@ -80,12 +88,36 @@ def test_a_caller_that_cannot_use_a_list_is_told_what_to_use(bootstrap, case):
     assert "Use --address" in done.stderr
 
 
+@pytest.mark.parametrize("options", ["", "--language go --retries 2 --caller-token-file token"])
+def test_a_host_gets_the_same_file_each_time(bootstrap, options):
+    """Members may report each other in any order."""
+    (file,) = {bootstrap(options, hosts=hosts).stdout for hosts in permutations(IPV4)}
+    assert file == bootstrap(f"{options} --id {socket.gethostname()}").stdout
+
+
 @pytest.mark.slow
-def test_files_spread_over_the_members_and_an_id_fixes_their_order(bootstrap):
-    assert len({bootstrap().uris[1] for _ in range(60)}) == 3
-    firsts = Counter(bootstrap(f"--id app-{number}").uris[1] for number in range(60))
-    assert min(firsts[f"{host}:8502"] for host in IPV4) >= 10
-    assert len({tuple(bootstrap("--id app").uris) for _ in range(10)}) == 1
+@pytest.mark.parametrize("pattern", ["web-{}", "ip-10-0-{}-17.ec2.internal"])
+def test_hosts_spread_evenly_over_the_members(bootstrap, monkeypatch, pattern):
+    firsts = Counter()
+    for number in range(240):
+        monkeypatch.setattr(socket, "gethostname", partial(pattern.format, number))
+        firsts[bootstrap().uris[1]] += 1
+    assert all(60 <= firsts[f"{host}:8502"] <= 100 for host in IPV4), firsts
+
+
+@pytest.mark.parametrize(("caller_id", "order"), [("a", [3, 1, 2]), ("billing", [1, 2, 3]), ("web-1", [2, 3, 1])])
+def test_an_id_gives_the_order_of_0_6_0_on_any_host(bootstrap, caller_id, order):
+    """Another order would change the deployed files, and restart their callers."""
+    assert bootstrap(f"--id {caller_id} --language go").uris == [f"10.0.0.{number}:8502" for number in order]
+
+
+def test_a_member_that_does_not_respond_comes_last_until_it_is_back(bootstrap):
+    before = bootstrap("--language go")
+    first, *others = before.uris
+    during = bootstrap("--language go", down=first.removesuffix(":8502"))
+    assert during.uris == [*others, first]
+    assert "cannot be read" in during.stderr
+    assert bootstrap("--language go").stdout == before.stdout
 
 
 @pytest.mark.parametrize(
