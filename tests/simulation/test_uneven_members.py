@@ -1,5 +1,6 @@
 """Members that are slow in different ways: scripted cases that the generated runs rarely or never draw."""
 
+from functools import partial
 from itertools import combinations
 from random import Random
 
@@ -8,11 +9,21 @@ import pytest
 from artemis import formats
 from artemis.api.load.verdict import OverloadDetector, Pressure
 from artemis.consensus.members import ConfigChange
+from artemis.errors import Unavailable
 from artemis.evidence import Renewal
 from tests.simulation.harness.clients import FOREVER_MS, elements_of, key, register
 from tests.simulation.harness.conditions import Conditions
 from tests.simulation.harness.directed import engine_of, followers_of, leader_of, quick_cluster, write
-from tests.simulation.harness.progress import RenewingClient, await_leader, lack_of_progress, send_requests, timed_write
+from tests.simulation.harness.progress import (
+    DEFAULT_TIMEOUT_MS,
+    EXTENSION_MS_MAX,
+    RenewingClient,
+    await_leader,
+    lack_of_progress,
+    propose,
+    send_requests,
+    timed_write,
+)
 
 
 def move_away(cluster, names, seconds, jitter=0.0):
@@ -140,14 +151,31 @@ def test_a_short_lease_survives_the_start_and_the_end_of_a_slow_period(seconds):
     assert elements_of(engine_of(cluster, "n1").state.registry, "renewed") == {"a"}
 
 
-def test_a_minority_with_slow_disks_refuses_writes_on_time():
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("peers", ["paused", "cut off"])
+@pytest.mark.parametrize("sync_seconds", [1.0, 0.0])
+def test_a_minority_with_slow_disks_refuses_writes_on_time(sync_seconds, peers, role):
+    """Linearizable reads too, and with fast disks: the extension that slow disks cause ends with the quorum."""
     cluster = quick_cluster("minority")
-    Conditions(disks=dict.fromkeys(cluster.members, 1.0)).apply(cluster)
+    Conditions(disks=dict.fromkeys(cluster.members, sync_seconds)).apply(cluster)
     send_requests(cluster, 2)
-    leader, started = leader_of(cluster), cluster.world.now
-    for name in followers_of(cluster):
-        cluster.pause(name)
-    assert timed_write(cluster, leader, register("s", ("a",), FOREVER_MS)) == float("inf")
+    alone = leader_of(cluster) if role == "leader" else followers_of(cluster)[0]
+    engine = engine_of(cluster, alone)
+    assert bool(engine.pace.allowance) == bool(sync_seconds)
+    for name in cluster.members:
+        if name != alone and peers == "paused":
+            cluster.pause(name)
+        elif name != alone:
+            cluster.network.cut(name, alone)
+            cluster.network.cut(alone, name)
+
+    started, results = cluster.world.now, []
+    propose(cluster, alone, register("s", ("a",), FOREVER_MS), results.append)
+    read = partial(engine.reads.barrier, DEFAULT_TIMEOUT_MS, results.append, extension_ms_max=EXTENSION_MS_MAX)
+    cluster.machines[alone].process.run(read)
+    assert cluster.world.run_until_true(lambda: len(results) == 2, within=35)
+    assert all(isinstance(result, Unavailable) for result in results), results
     assert cluster.world.now - started < 1.9
 
 
