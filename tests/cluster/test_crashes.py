@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
 
 import pytest
 
@@ -17,8 +16,6 @@ from tests.cluster.calls import Calls, attempt, calls_on, in_parallel, succeeded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 
-REFUSAL_S = 2.0 + 0.5
-"""A node without a majority answers within 2 s; the rest is for this process on a busy machine."""
 NODES = ("n1", "n2", "n3")
 
 
@@ -98,7 +95,7 @@ async def test_an_instance_that_is_out_of_traffic_stays_out_after_kill_9_of_all_
 async def test_c11_without_a_majority_nothing_is_acknowledged(
     calls: Calls, cluster: Cluster, service: str, role: str
 ) -> None:
-    """Two nodes stop; the third answers in time, says whether the write may still happen, and keeps to it."""
+    """Two nodes stop; the third refuses, says whether the write may still happen, and keeps to it."""
     leader = cluster.leader()
     alone = leader if role == "leader" else next(node for node in NODES if node != leader)
     succeeded(await calls.register(alone, service, ["before"]))
@@ -106,12 +103,12 @@ async def test_c11_without_a_majority_nothing_is_acknowledged(
         if node != alone:
             cluster.pause(node)
 
-    started = time.monotonic()
+    # A node that kept waiting would exceed the timeout of `calls`. The promised two seconds are checked in virtual
+    # time, by test_a_minority_with_slow_disks_refuses_writes_on_time.
     writes = [f"w{number}" for number in range(5)]
     *answers, read = await asyncio.gather(
         *(calls.register(alone, service, [one]) for one in writes), calls.lookup(alone, service)
     )
-    assert time.monotonic() - started < REFUSAL_S
     assert evidence_of(read).code == "service-unavailable"
     refused: set[str] = set()
     for one, answer in zip(writes, answers, strict=True):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -37,9 +36,9 @@ def test_applications_go_on_without_any_node_and_after_it(cluster: Cluster, serv
         cluster.kill(*cluster.running())
         until(lambda: view.stale)
         with client_of(cluster, tmp_path) as restarted:
-            began = time.monotonic()
+            # It must return while all nodes are down. How soon is checked in virtual time, by
+            # test_following_in_an_outage_takes_one_budget_and_a_stale_read.
             again = restarted.follow(service)
-            assert time.monotonic() - began < 6.0
             for known in (view, again):
                 assert {known.pick().instance_id for _ in range(2)} == {"a", "b"}
                 assert known.stale

@@ -14,7 +14,6 @@ import orjson
 import pytest
 
 from jepsen_lite.cluster import Cluster
-from jepsen_lite.lease_report import LATE_S
 from jepsen_lite.registry import Consistency, instance_ids, outcome_of
 from jepsen_lite.tails import Outages
 from jepsen_lite.waiting import eventually_async
@@ -26,6 +25,11 @@ libfaketime = pytest.importorskip("libfaketime", reason="wall clocks are set wit
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 TTL_S = 2.0
+LIVING_TTL_S = 5.0
+"""Outlasts a stall of this process, which sends the heartbeats."""
+LATE_S = 5.0
+"""Wide, because slow commits delay expiry without counting as outages. ``tests/simulation/test_lease_tails.py`` checks
+the promised bound in virtual time."""
 HOUR_S = 3600.0
 
 
@@ -150,7 +154,7 @@ async def test_c17_c18_a_silent_instance_ends_in_time_everywhere_at_one_revision
         assert refused.failed, f"{node} renewed an instance that has ended"
         for reader in NODES:
             assert await calls.ids(reader, service) == set()
-    succeeded(await calls.register("n3", service, ["i"], ttl_ms=int(TTL_S * 1000)))
+    succeeded(await calls.register("n3", service, ["i"]))
     for node in NODES:
         succeeded(await calls.heartbeat(node, service, ["i"]))
 
@@ -163,7 +167,7 @@ async def test_c31_steps_of_wall_clocks_end_no_lease_and_prolong_none(
     leader = cluster.leader()
     follower, third = (node for node in NODES if node != leader)
     for ahead, behind in ((leader, follower), (follower, leader)):
-        living = Living(cluster, f"{service}-{ahead}", NODES, TTL_S)
+        living = Living(cluster, f"{service}-{ahead}", NODES, LIVING_TTL_S)
         await living.register(calls)
         async with living.beating():
             await calls.ids(leader, service)
@@ -172,7 +176,7 @@ async def test_c31_steps_of_wall_clocks_end_no_lease_and_prolong_none(
             await until_offset(calls, ahead, HOUR_S)
             await until_offset(calls, behind, -HOUR_S)
             # It waits for the silent one's end too: leases that never end would keep the living ones as well.
-            await living.outlive(calls, NODES, 1.5 * TTL_S)
+            await living.outlive(calls, NODES, 1.5 * LIVING_TTL_S)
     cluster.kill(leader)
     cluster.restart(leader)
     await asyncio.to_thread(cluster.wait_ready)

@@ -13,8 +13,10 @@ from tests.cluster.calls import NODES, Calls, calls_on, checked, revision, succe
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 
-HOLD_S = 8.0
-TTL_S = 1.0
+HOLD_S = 12.0
+"""Covers a change of leader and one more TTL."""
+TTL_S = 4.0
+"""Outlasts a stall of this process between the registration and the first heartbeat."""
 STAMP_ERROR_S = 0.2
 SIZE = 60
 HEADER = "x-artemis-protection"
@@ -89,7 +91,7 @@ async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(c
         assert await calls.ids(survivors[0], "mass") == set()
         return time.monotonic() - registered_at
 
-    took = await eventually_async(gone, "what is silent ends")
+    took = await eventually_async(gone, "what is silent ends", 60)
     assert took >= TTL_S + HOLD_S + STAMP_ERROR_S - 0.05
     cluster.wait_ready()
 

@@ -175,8 +175,7 @@ async def test_pings_are_answered_while_heartbeats_wait_and_too_many_are_told_so
     async with serving(node) as site, site.open(HEARTBEAT) as talk:
         for _ in range(java_heartbeat.WAITING_MAX + 2):
             await talk.say(beat("i1"))
-            async with asyncio.timeout(1.0):
-                await (await talk.connection.ping())
+            await (await talk.connection.ping())  # a pong that waited for a heartbeat would never come
         # One is being answered, as many as may are waiting, and one is too many.
         assert code_of(await talk.hear()) == "rate-limited"
         node.released.set()

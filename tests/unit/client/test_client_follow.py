@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from artemis.client import (
@@ -20,8 +21,12 @@ from artemis.client import (
     Instance,
     InvalidInput,
     NoInstance,
+    RetryPolicy,
 )
+from artemis.client.discovery.calls import STALE_BUDGET_S
+from artemis.client.runtime.base import Environment
 from jepsen_lite.waiting import until
+from tests.support.fake_cluster import NODES
 from tests.support.polling import DEADLINE_S, FEED, POLICY, Awaiting, Blocking, PollingCluster, ids
 from tests.support.socket_cluster import serving
 
@@ -200,6 +205,25 @@ def test_a_process_that_starts_in_an_outage_has_the_last_known_instances(
     cluster._unregister(("orders", "a"))
     cluster.up()
     second.until(lambda: ids(after) == {"b"})
+
+
+def test_following_in_an_outage_takes_one_budget_and_a_stale_read(cluster: PollingCluster) -> None:
+    now = 0.0
+
+    async def wait(event: threading.Event, timeout_s: float | None) -> None:
+        nonlocal now
+        if threading.current_thread() is caller:
+            now += timeout_s or 0.0
+        else:
+            event.wait(timeout_s)
+
+    caller = threading.current_thread()
+    cluster.down()
+    policy = RetryPolicy(attempts_max=1_000)  # so that only the budget ends a call
+    runtime = Environment(clock=lambda: now, wait=wait, seed=7)
+    with ArtemisClient(NODES, transport=httpx.MockTransport(cluster.handle), policy=policy, runtime=runtime) as client:
+        assert client.follow("orders").stale
+        assert policy.budget_s / 2 < now <= policy.budget_s + STALE_BUDGET_S
 
 
 def test_only_what_a_majority_confirmed_is_kept(new_app: NewApp, cluster: PollingCluster, tmp_path: Path) -> None:

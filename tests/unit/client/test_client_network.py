@@ -28,7 +28,8 @@ from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.forks import holds_in_child
 
 ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
-BRIEF = RetryPolicy(budget_s=2.0, attempts_max=2, connect_timeout_s=0.25, read_timeout_s=0.1, backoff_base_s=0.01)
+BRIEF = RetryPolicy(budget_s=10.0, attempts_max=2, connect_timeout_s=0.25, read_timeout_s=0.1, backoff_base_s=0.01)
+"""The timeouts of the attempts end a call. The budget leaves room for a second attempt after a stall."""
 DEADLINE_S = 10.0
 
 Manner = Literal["refuses", "hangs up", "hangs", "trickles"]
