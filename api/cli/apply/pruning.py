@@ -1,8 +1,7 @@
 """Recognizes a ``--prune`` whose files may be incomplete, and asks a person before it deletes.
 
 Such a prune may just as well be intended, so a script only gets the warnings. In a terminal, silence may be a person
-who is still reading, or a job with a pseudo-terminal. So the question has a timeout, after which the prune fails,
-unless the variable ``CI`` says that this is a job.
+who is still reading, or a job with a pseudo-terminal. So the question has a timeout, after which the prune fails.
 """
 
 from __future__ import annotations
@@ -23,10 +22,8 @@ from artemis.api.service.text import counted
 
 PATHS_SHOWN_MAX = 10
 DELETIONS_SHOWN_MAX = 50
-OBJECTION_S = 8.0
-"""How long a prune in CI waits for an objection before it continues."""
 CONFIRMATION_S = 120.0
-"""How long a prune outside CI waits for its confirmation before it fails."""
+"""How long a prune waits for its confirmation before it fails."""
 
 
 def prune_warnings(files: FileSet, plan: ApplyResult) -> list[str]:
@@ -58,11 +55,13 @@ def _is_mass_deletion(plan: ApplyResult) -> bool:
     return deleted > 1 and 2 * deleted >= _existing(plan)
 
 
-def confirm_prune(set_name: str, plan: ApplyResult, warnings: Sequence[str]) -> None:
-    """Show the deletions, and raise ``CommandError`` for any answer but the name of the set.
+def is_ci_job() -> bool:
+    """Whether the environment says that nobody answers questions, even if there is a terminal."""
+    return os.environ.get("CI", "").lower() not in ("", "0", "false")
 
-    Without an answer, the prune continues only in CI.
-    """
+
+def confirm_prune(set_name: str, plan: ApplyResult, warnings: Sequence[str]) -> None:
+    """Show the deletions, and raise ``CommandError`` unless the answer is the name of the set."""
     deletions = [change for change in plan.changes if change.action == "delete"]
     lines = list(report.change_lines(deletions[:DELETIONS_SHOWN_MAX]))
     if len(deletions) > DELETIONS_SHOWN_MAX:
@@ -70,31 +69,23 @@ def confirm_prune(set_name: str, plan: ApplyResult, warnings: Sequence[str]) -> 
     lines += [printable(f"warning: {warning}") for warning in warnings]
     click.echo("\n".join(lines), err=True)
 
-    question = f"Type {set_name} to continue: "
-    is_ci = os.environ.get("CI", "").lower() not in ("", "0", "false")
-    if is_ci:
-        notice = f"The prune continues in {OBJECTION_S:g} s. Press Enter to cancel it."
-        # The timeout deletes here, so it must not cut off an objection that is being typed.
-        answer = _ask(f"{notice}\n{question}", OBJECTION_S, waits_while_typing=True)
-    else:
-        answer = _ask(question, CONFIRMATION_S, waits_while_typing=False)
+    answer = _ask(f"Type {set_name} to continue: ")
     if answer is None:
         click.echo(err=True)
-        if not is_ci:
-            message = "not confirmed; nothing was changed. In a job, set CI=true or use --yes"
-            raise CommandError(message, EXIT_USAGE, "not-confirmed")
-    elif answer.strip() != set_name:
+        message = "not confirmed; nothing was changed. In a job, set CI=true or use --yes"
+        raise CommandError(message, EXIT_USAGE, "not-confirmed")
+    if answer.strip() != set_name:
         raise CommandError("not confirmed; nothing was changed", EXIT_USAGE, "not-confirmed")
 
 
-def _ask(question: str, timeout_s: float, *, waits_while_typing: bool) -> str | None:
+def _ask(question: str) -> str | None:
     """Return the line that is typed, or None if nobody answers. Ctrl-C and Ctrl-D are empty answers."""
     was_readable = _wait_for_input(0)
     if was_readable and _is_in_background():
         return None  # that input is not for us, and hides any answer
     try:
         click.echo(question, nl=False, err=True)
-        if not _wait_for_input(timeout_s) and not (waits_while_typing and _is_typing()):
+        if not _wait_for_input(CONFIRMATION_S):
             return None
         line: str = sys.stdin.readline()
     except (KeyboardInterrupt, UnicodeError):
@@ -107,23 +98,6 @@ def _wait_for_input(timeout_s: float) -> bool:
     if sys.platform == "win32":  # ``select`` cannot wait for a console, so the read waits instead
         return timeout_s > 0
     return bool(select.select([sys.stdin], [], [], timeout_s)[0])
-
-
-def _is_typing() -> bool:
-    """Whether somebody has begun a line, which a terminal shows to a program only outside its canonical mode."""
-    import termios
-    import tty
-
-    if _is_in_background():
-        return False
-    with suppress(termios.error):
-        saved = termios.tcgetattr(sys.stdin)
-        try:
-            tty.setcbreak(sys.stdin, termios.TCSANOW)
-            return _wait_for_input(0)
-        finally:
-            termios.tcsetattr(sys.stdin, termios.TCSANOW, saved)
-    return False
 
 
 def _is_in_background() -> bool:

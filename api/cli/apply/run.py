@@ -15,7 +15,7 @@ from artemis.api.cli import api_client
 from artemis.api.cli import changes as traffic_changes
 from artemis.api.cli.apply import report
 from artemis.api.cli.apply.files import FileError, FileSet
-from artemis.api.cli.apply.pruning import confirm_prune, prune_warnings
+from artemis.api.cli.apply.pruning import confirm_prune, is_ci_job, prune_warnings
 from artemis.api.cli.commands.kv_versions import hint_undo
 from artemis.api.cli.options import options
 from artemis.api.cli.output import (
@@ -108,7 +108,7 @@ class Run:
     def _review_deletions(self, plan: ApplyResult) -> None:
         """Warn before a doubtful prune, or ask if there is a terminal."""
         self._prune_warnings = prune_warnings(self._files, plan)
-        may_ask = not self._skips_question and not self._request.dry_run
+        may_ask = not (self._skips_question or self._request.dry_run or is_ci_job())
         if self._prune_warnings and may_ask and traffic_changes.is_interactive():
             confirm_prune(self._request.set, plan, self._prune_warnings)
         else:

@@ -1,4 +1,5 @@
 # An operator declines a prune whose files look incomplete.
+unset CI
 mkdir files
 echo "# Nothing yet." > files/later.yaml
 echo "keys: [{key: $NAME/a, value: a}, {key: $NAME/b, value: b}]" > files/keys.yaml

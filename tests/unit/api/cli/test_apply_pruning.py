@@ -137,6 +137,7 @@ def mishap(request, site):
 
 
 def answer_in_terminal(monkeypatch, text):
+    monkeypatch.delenv("CI", raising=False)
     monkeypatch.setattr(changes, "is_interactive", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
     monkeypatch.setattr(pruning, "_wait_for_input", lambda timeout_s: timeout_s > 0)
@@ -147,7 +148,6 @@ def keyboard(monkeypatch):
     """The input of a pseudo-terminal outside CI, in which a question times out at once."""
     monkeypatch.delenv("CI", raising=False)
     monkeypatch.setattr(changes, "is_interactive", lambda: True)
-    monkeypatch.setattr(pruning, "OBJECTION_S", 0)
     monkeypatch.setattr(pruning, "CONFIRMATION_S", 0)
     master, slave = os.openpty()
     with open(master, "wb", buffering=0) as keyboard, open(slave) as terminal:
@@ -171,7 +171,6 @@ def test_silence_does_not_confirm_a_prune(site, monkeypatch, mishap, keyboard):
         assert printed.count("Type team to continue") == 1
         assert "set CI=true or use --yes" in printed
         assert "--prune-all" not in printed
-        assert "continues" not in printed
     assert json.loads(site.refused(f"{command} --json").splitlines()[-1])["code"] == "not-confirmed"
 
 
@@ -201,13 +200,11 @@ def test_ctrl_c_cancels_a_prune(site, monkeypatch, mishap, keyboard):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("has_ended", [False, True], ids=["silent", "ended"])
-def test_in_ci_a_prune_continues_without_an_answer(site, monkeypatch, mishap, keyboard, has_ended):
+def test_a_ci_job_with_a_terminal_gets_the_warning_and_no_question(site, monkeypatch, mishap, keyboard):
     command, warning, deletions = mishap
     monkeypatch.setenv("CI", "true")
-    if has_ended:
-        type_ahead(keyboard, b"\x04")
-    assert warning in site.run(command)
+    printed = site.run(command)
+    assert (printed.count(warning), "to continue" in printed) == (1, False)
     assert len(site.keys()) == 9 - deletions
 
 
@@ -233,26 +230,6 @@ def test_yes_does_not_prune_with_empty_or_unrelated_files(site, keyboard):
     assert "nothing related" in site.refused("apply -f other --set team --prune --yes")
     (TEAM / "blank.yaml").touch()
     assert "may have lost its content" in site.refused("apply -f team --set team --prune --yes")
-
-
-@pytest.mark.sample(2)
-def test_in_ci_a_prune_waits_for_the_end_of_an_answer_that_has_begun(site, monkeypatch, mishap):
-    is_typing = pruning._is_typing
-
-    def press_enter_after_the_timeout():
-        until(is_typing)
-        keyboard.write(b"\n")
-        return True
-
-    monkeypatch.setenv("CI", "true")
-    monkeypatch.setattr(changes, "is_interactive", lambda: True)
-    monkeypatch.setattr(pruning, "OBJECTION_S", 0)
-    monkeypatch.setattr(pruning, "_is_typing", press_enter_after_the_timeout)
-    master, slave = os.openpty()
-    with open(master, "wb", buffering=0) as keyboard, open(slave) as terminal:
-        keyboard.write(b"no")
-        monkeypatch.setattr("sys.stdin", terminal)
-        assert "not confirmed" in site.refused(mishap[0])
 
 
 @pytest.mark.sample(2)
