@@ -247,7 +247,7 @@ class _Connection(HTTPConnection):
 
 
 class _Body(urllib3.HTTPResponse):
-    """A response that tells its call how its body has ended. requests reads every body through ``stream``."""
+    """A response that tells its call how its body has ended. requests itself reads through ``stream``."""
 
     service_call: ServiceCall
     _is_reading = False
@@ -263,6 +263,22 @@ class _Body(urllib3.HTTPResponse):
             self.service_call.interrupted(exc, is_transport_error=isinstance(exc, urllib3.exceptions.HTTPError))
             raise
         self.service_call.completed()
+
+    def read(self, *arguments: Any, **options: Any) -> bytes:
+        """Observe a caller that reads ``response.raw``."""
+        if self._is_reading:
+            return super().read(*arguments, **options)
+        self._is_reading = True
+        try:
+            data = super().read(*arguments, **options)
+        except BaseException as exc:
+            self.service_call.interrupted(exc, is_transport_error=isinstance(exc, urllib3.exceptions.HTTPError))
+            raise
+        finally:
+            self._is_reading = False
+        if self.isclosed():
+            self.service_call.completed()
+        return data
 
     def close(self) -> None:
         if not self._is_reading:  # urllib3 itself closes a truncated response, before it raises the error

@@ -33,6 +33,7 @@ from artemis.client.adapters.targets import MISDIRECTED, MISDIRECTED_HEADER, TAR
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.discovery.balancer import Strategy, check_strategy
 from artemis.client.discovery.outliers import (
+    EJECTION_SCORE,
     ERROR_STATUS_SCORE,
     UNFINISHED_SCORE,
     Address,
@@ -274,6 +275,12 @@ class ServiceCall:
             return False
         if status in self._options.error_statuses:
             self._end_with_error(ERROR_STATUS_SCORE)
+        elif self._is_trial and (health := self._health):
+            # The caller may never finish the body, so no further trial follows this one.
+            health.trial_s = 0.0
+            if health.score < EJECTION_SCORE:  # otherwise bodies may be what fails, so other calls still wait briefly
+                self._is_trial = False
+                self._service.failures.end_trial(health, is_conclusive=True)
         self._response_headers = headers
         return True
 
@@ -296,8 +303,9 @@ class ServiceCall:
 
     def abandoned(self) -> None:
         """Record that the caller has ended the attempt for its own reasons."""
-        if self._health is not None:
-            self._end_attempt(is_conclusive=self._response_headers is not None)
+        self._end_attempt(is_conclusive=self._response_headers is not None)
+
+    __del__ = abandoned  # a response that is dropped unread would otherwise stay in flight for ever
 
     def _end_attempt(self, *, is_conclusive: bool = True) -> AddressHealth | None:
         """Return the record of the attempt's address, or None if the attempt has already ended."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import gc
 import io
 import pickle
+import shutil
 import socket
 import ssl
 import subprocess
@@ -535,6 +537,87 @@ def test_least_requests_avoids_an_instance_until_its_call_has_ended(new_caller, 
         released.set()
     assert meanwhile == {a.authority, b.authority} - {slow.result().text}
     assert Counter(caller.get().text for _ in range(4)) == {a.authority: 2, b.authority: 2}
+
+
+def open_stream(caller):
+    """Send a GET, and return the library's own response as soon as its head has arrived."""
+    session = caller.session
+    if hasattr(session, "build_request"):
+        return caller.run(session.send(session.build_request("GET", "http://orders/"), stream=True))
+    if caller.is_async:
+        return caller.run(session.get("http://orders/").__aenter__())
+    return session.get("http://orders/", stream=True)
+
+
+def health_of(caller, server):
+    return caller.run(caller.client.follow("orders")).failures.by_address[server.url]
+
+
+def close_all(caller, responses):
+    async def close(response):
+        await response.aclose() if hasattr(response, "aclose") else response.close()
+
+    for response in responses:
+        caller.run(close(response)) if caller.is_async else response.close()
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("fault", ["connection", "status"])
+def test_an_ejection_ends_although_no_body_is_ever_finished(caller, instance, frozen_backoff, stack, fault):
+    def calls_to_a(count):
+        a.received.clear()
+        responses.extend(open_stream(caller) for _ in range(count))
+        return len(a.received)
+
+    def let_time_pass():
+        health_of(caller, a).avoid_until = 0.0
+
+    a, b = instance("a"), instance("b")
+    responses = []
+    stack.callback(close_all, caller, responses)
+    a.respond = disconnect if fault == "connection" else lambda request: (503, {}, b"")
+    for _ in range(12):
+        caller.get()
+    a.respond = b.respond = lambda request: (200, PARTIAL, b"part")
+    assert calls_to_a(2) == 0
+    let_time_pass()
+    if fault == "status":  # other calls wait for the body of the trial, but only once
+        assert calls_to_a(4) == 1
+        let_time_pass()
+    assert calls_to_a(10) == 5
+
+
+@only("requests")
+@pytest.mark.parametrize(
+    "consume",
+    [lambda raw: raw.read(), lambda raw: shutil.copyfileobj(raw, io.BytesIO())],
+    ids=["whole", "copy"],
+)
+def test_a_raw_body_of_requests_counts_like_any_other(caller, instance, consume):
+    a = instance()
+    a.respond = FAULTS["truncates"](a)
+    with pytest.raises(urllib3.exceptions.ProtocolError):
+        consume(open_stream(caller).raw)
+    health = health_of(caller, a)
+    assert health.score == 2
+    a.respond = lambda request: (200, {}, b"whole")
+    responses = [open_stream(caller) for _ in range(8)]
+    for response in responses:
+        consume(response.raw)
+    assert (health.score, health.calls) == (0, set())
+
+
+@only("httpx", "requests")
+def test_a_dropped_response_is_no_longer_in_flight(caller, instance):
+    a = instance()
+    response = open_stream(caller)
+    health = health_of(caller, a)
+    assert len(health.calls) == 1
+    if hasattr(response, "raw"):
+        response.raw.read1()
+    del response
+    gc.collect()
+    assert health.calls == set()
 
 
 # Reused addresses
