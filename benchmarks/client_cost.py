@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
 import aiohttp
 import click
@@ -240,7 +241,8 @@ def measure_worker(kind: str, node: str, idle_s: float, bytecode: Path) -> Worke
 
 def register(client: ArtemisClient, urls: Sequence[str]) -> None:
     # As the server adapters register them, so that each call carries the target header.
-    called = [with_target(Instance(service_id="orders", instance_id=url, url=url)) for url in urls]
+    listeners = [(url.hostname, url.port) for url in map(urlsplit, urls)]
+    called = [with_target(Instance(service_id="orders", instance_id=url, url=url), listeners) for url in urls]
     followed = [
         Instance(service_id=service, instance_id=str(number), url=f"http://127.0.0.1:{9000 + number}/")
         for service in FOLLOWED

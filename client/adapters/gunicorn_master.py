@@ -140,7 +140,8 @@ class _Master:
 
     def _configure(self, hook: Hook, address: Address) -> None:
         """Decide what to register as soon as a worker serves. Raises ``InvalidInput``, and then changes nothing."""
-        self._instance = with_target(hook.instance(self._client, address, is_tls=self._arbiter.cfg.is_ssl))
+        instance = hook.instance(self._client, address, is_tls=self._arbiter.cfg.is_ssl)
+        self._instance = with_target(instance, [address, *(each.getsockname() for each in self._arbiter.LISTENERS)])
         self._hook = hook
         self._address = address
         self._port = hook.port(self._instance, address)
@@ -246,7 +247,8 @@ class _Master:
 
     def _update_listing(self) -> bool:
         """List the instance if and only if it serves. Return False while waiting for a worker or the registry."""
-        if not self._arbiter.num_workers:  # after SIGWINCH
+        cannot_import = bool(self._links) and all(link.cannot_import for link in self._links.values())
+        if not self._arbiter.num_workers or cannot_import:  # after SIGWINCH, or under --reload
             self._has_served = False
             self._warn_at = math.inf
             self._leave()

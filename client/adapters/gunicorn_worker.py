@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from artemis.client.adapters.targets import AsgiGuard, WsgiGuard, accept_calls_to
+from artemis.client.adapters.targets import TARGET_KEY, AsgiGuard, WsgiGuard, accept_calls_to
 from artemis.client.adapters.uvicorn_server import UvicornServer, guard_loaded_application
 from artemis.model import Instance
 
@@ -43,8 +43,8 @@ class SharedFlag:
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, 1)
 
-    def set(self) -> None:
-        self._memory[0] = 1
+    def set(self, value: bool = True) -> None:
+        self._memory[0] = value
 
     def __bool__(self) -> bool:
         return bool(self._memory[0])
@@ -56,6 +56,7 @@ class WorkerLink:
     def __init__(self, worker: Any, instance: Instance) -> None:
         self.instance = instance
         self.serves = SharedFlag()
+        self.cannot_import = SharedFlag()
         self.asks_to_exit = SharedFlag()
         self.is_dismissed = SharedFlag()
         self._worker = worker
@@ -84,24 +85,42 @@ class WorkerLink:
 
     def post_worker_init(self) -> None:
         """Run in the worker when it has loaded the application."""
-        _prepare_django(self.instance)
-        self._guard_application()
         worker = self._worker
+        # Under --reload, Gunicorn replaces an application that has a syntax error with a page that shows the error.
+        application = worker.asgi if self._kind == "asgi" else worker.wsgi
+        is_error_page = worker.cfg.reload and getattr(application, "__module__", "").startswith("gunicorn.")
+        self.cannot_import.set(is_error_page or not self._prepare_application())
+        self._guard_application()
         notify = worker.notify
 
         # Every class of worker sends its first heartbeat from its main loop, which is after an ASGI lifespan's start.
         def heartbeat() -> None:
             notify()
-            if not self.serves:
+            if self.cannot_import and not is_error_page:  # the reloader does not watch a module that has failed
+                self.cannot_import.set(not self._prepare_application())
+            if not self.serves and not self.cannot_import:
                 if self._kind == "uvicorn" and (server := UvicornServer.find()):
                     server.postpone_exit(self._may_exit)
                 self.serves.set()
 
         worker.notify = heartbeat
 
+    def _prepare_application(self) -> bool:
+        """Return whether the application can serve. Without --reload, an error ends the server instead."""
+        try:
+            _prepare_django(self.instance)
+        except Exception:
+            if not self._worker.cfg.reload:
+                raise
+            if not self.cannot_import:
+                self._worker.log.exception("Unlisted from Artemis until Django's URLconf can be imported")
+            return False
+        return True
+
     def _guard_application(self) -> None:
         worker = self._worker
-        accept_calls_to(self.instance)
+        if TARGET_KEY in (self.instance.metadata or {}):
+            accept_calls_to(self.instance)
         if self._kind == "wsgi":
             worker.wsgi = WsgiGuard(worker.wsgi)
         elif self._kind == "asgi":
@@ -117,17 +136,16 @@ class WorkerLink:
 
 
 def _prepare_django(instance: Instance) -> None:
-    """Import Django's views, which would otherwise fail only at the first request, and let it accept calls by name."""
+    """Let Django accept calls by name, and import its views, which would otherwise fail only at the first request."""
     django_conf = sys.modules.get("django.conf")
     if django_conf is None or not django_conf.settings.configured:
         return
     settings = django_conf.settings
-    urls = getattr(settings, "ROOT_URLCONF", None)
-    if isinstance(urls, str):
-        import_module(urls)
     # Callers send the registered address as ``Host``.
     host = urlsplit(instance.url or "").hostname or ""
     allowed = list(settings.ALLOWED_HOSTS)
     if settings.DEBUG and not allowed:
         allowed = [".localhost", "127.0.0.1", "[::1]"]  # what Django makes of an empty list then
-    settings.ALLOWED_HOSTS = [*allowed, f"[{host}]" if ":" in host else host]
+    settings.ALLOWED_HOSTS = list(dict.fromkeys([*allowed, f"[{host}]" if ":" in host else host]))
+    if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
+        import_module(urls)

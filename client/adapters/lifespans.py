@@ -41,10 +41,8 @@ class ApplicationRun:
         accept_calls_to(listing.instance)
         if self._server is not None:
             self._server.guard_application()
-            listing.instance = with_target(listing.instance)
             if self._gets_signals:
                 self._server.postpone_exit(self._may_exit)
-                self._server.postpone_application_handler()
         self._listing_task = asyncio.create_task(self._keep_listed())
 
     async def _keep_listed(self) -> None:
@@ -57,6 +55,8 @@ class ApplicationRun:
         if server is None and self._gets_signals:
             text = "%r is not drained when it stops, because its server is not uvicorn; use `artemis run` instead"
             logger.warning(text, self._listing.instance.instance_id)
+        if server is not None:  # its sockets were unknown until now
+            self._listing.instance = await asyncio.to_thread(with_target, self._listing.instance, server.listeners())
 
         warn_at = time.monotonic() + WARN_AFTER_S
         while True:
@@ -133,8 +133,6 @@ class ApplicationRun:
         self._listing_task.cancel()
         if self._draining is not None:
             self._draining.cancel()
-        if self._server is not None:
-            self._server.restore_application_handler()
         try:
             if not has_failed and await self._is_replaced():
                 await self._listing.hand_over()

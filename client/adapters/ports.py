@@ -102,6 +102,17 @@ class Port:
         return True
 
 
+def owns_url(instance: Instance, listeners: Sequence[Address]) -> bool:
+    """Whether the URL of ``instance`` leads to one of ``listeners`` without a proxy. This may resolve a host name."""
+    url = urlsplit(instance.url or "")
+    number = url.port or (443 if url.scheme == "https" else 80)
+    with suppress(OSError, UnicodeError):
+        if bound := {address[0] for address in listeners if isinstance(address, tuple) and address[1] == number}:
+            ips = {str(address[0]) for *_, address in socket.getaddrinfo(url.hostname, number)}
+            return any(map(is_local_ip, ips)) if bound & {"0.0.0.0", "::"} else bool(bound & ips)
+    return False
+
+
 def is_local_ip(host: str) -> bool:
     """Whether ``host`` is an IP address of this machine."""
     try:

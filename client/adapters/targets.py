@@ -6,15 +6,18 @@ its application runs.
 
 Only adapters publish a target, because only they know that an instance lives no longer than its server. Any other
 registration of the address may be a second name of the server, so calls to it carry no header. The address in the
-target tells a server when a gateway has forwarded a header that was meant for the gateway.
+target tells a server when a gateway has forwarded a header that was meant for the gateway. A server behind a
+proxy neither publishes nor checks targets, because the proxy may send one call to several services.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 from urllib.parse import quote, urlsplit
 
+from artemis.client.adapters.ports import owns_url
+from artemis.client.adapters.serving import Address
 from artemis.model import Instance, canonical
 
 TARGET_KEY = "artemis-target"
@@ -39,8 +42,11 @@ _served: dict[str, set[str]] = {}
 """The services of this process by address. Each adapter adds one, and all their guards accept all of them."""
 
 
-def with_target(instance: Instance) -> Instance:
-    """Return ``instance`` with its target in the metadata."""
+def with_target(instance: Instance, listeners: Sequence[Address]) -> Instance:
+    """Return ``instance`` with its target in the metadata. If a proxy has its address, stop checking that instead."""
+    if not owns_url(instance, listeners):
+        _served.pop(_target_of(instance)[1], None)
+        return instance
     return instance.replace(metadata={**(instance.metadata or {}), TARGET_KEY: " ".join(_target_of(instance))})
 
 

@@ -1,8 +1,8 @@
 """Everything that the adapters know about uvicorn's ``Server``.
 
 uvicorn closes its port first and ends the lifespan last, and has no hook in between. But its main loop asks
-``Server.on_tick`` ten times a second whether to shut down, so an adapter can postpone that. uvicorn's signal
-handlers stay in place, which libraries such as sse-starlette depend on.
+``Server.on_tick`` ten times a second whether to shut down, so an adapter can postpone that. The handler of
+SIGTERM is postponed too, because libraries such as sse-starlette end their responses as soon as it has run.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from types import MethodType
 from typing import Any
 
 from artemis.client.adapters.serving import Address
@@ -24,7 +25,9 @@ class UvicornServer:
 
     def __init__(self, server: Any) -> None:
         self._server = server
-        self._application_handler: Any = None
+        self._on_tick = server.on_tick
+        self._conditions: list[Callable[[], bool]] = []  # one for each adapter, until the server may exit
+        self._handler: Any = None  # of SIGTERM: uvicorn's or the application's
         self._postponed_signals: list[int] = []
 
     @classmethod
@@ -37,7 +40,11 @@ class UvicornServer:
         servers = {each for each in (*callers, *_objects_in_tasks()) if isinstance(each, module.Server)}
         if len(servers) > 1:  # they share the event loop
             servers = {each for each in servers if id(getattr(each, "lifespan", each)) in map(id, callers)}
-        return cls(servers.pop()) if servers else None
+        if not servers:
+            return None
+        server = servers.pop()
+        shared = getattr(server.on_tick, "__self__", None)  # that of another adapter in this server
+        return shared if isinstance(shared, cls) else cls(server)
 
     @property
     def version(self) -> tuple[int, ...]:
@@ -66,38 +73,36 @@ class UvicornServer:
         guard_loaded_application(self._server.config)
 
     def postpone_exit(self, may_exit: Callable[[], bool]) -> None:
-        """Keep the server serving after it has been told to exit, until ``may_exit`` returns True."""
-        server = self._server
-        on_tick = server.on_tick
-
-        async def tick(counter: int) -> bool:
-            is_exiting = await on_tick(counter)
-            # Ask even if another adapter postpones the exit, so that their drains overlap.
-            if self.was_told_to_exit and not may_exit():
-                return False
-            if self._postponed_signals:
-                self._postponed_signals.clear()
-                self._application_handler(signal.SIGTERM, None)
-            return bool(is_exiting)
-
-        server.on_tick = tick
-
-    def postpone_application_handler(self) -> None:
-        """Extend ``postpone_exit`` to a SIGTERM handler that has replaced uvicorn's, and may end the process itself."""
-        handler = signal.getsignal(signal.SIGTERM)
+        """Keep the server serving, and its application unaware of SIGTERM, until ``may_exit`` returns True."""
+        self._conditions.append(may_exit)
+        if self._server.on_tick == self._tick:
+            return
+        self._server.on_tick = self._tick
+        handler = self._handler = signal.getsignal(signal.SIGTERM)
         owner = getattr(handler, "__self__", None)
         # Before version 0.29, uvicorn receives its signals through the event loop.
         is_of_loop = owner is asyncio.get_running_loop() or getattr(handler, "__module__", "") == "asyncio.unix_events"
-        if callable(handler) and owner is not self._server and not is_of_loop:
-            self._application_handler = handler
-            signal.signal(signal.SIGTERM, self._postpone_signal)
+        if callable(handler) and not is_of_loop:
+            # Bound to the server like uvicorn's own handler, because that is how sse-starlette finds the server.
+            signal.signal(signal.SIGTERM, MethodType(self._on_signal, self._server))
 
-    def _postpone_signal(self, number: int, frame: object) -> None:
-        self._postponed_signals.append(number)
+    def _on_signal(self, _server: object, number: int, frame: object) -> None:
+        if self._conditions:
+            self._postponed_signals.append(number)
+        else:
+            self._handler(number, frame)
 
-    def restore_application_handler(self) -> None:
-        if signal.getsignal(signal.SIGTERM) == self._postpone_signal:
-            signal.signal(signal.SIGTERM, self._application_handler)
+    async def _tick(self, counter: int) -> bool:
+        is_exiting = await self._on_tick(counter)
+        # Ask every adapter, so that their drains overlap.
+        if self.was_told_to_exit and False in [may_exit() for may_exit in self._conditions]:
+            return False
+        if is_exiting or self._postponed_signals:
+            self._conditions.clear()
+        if self._postponed_signals:
+            self._postponed_signals.clear()
+            self._handler(signal.SIGTERM, None)
+        return bool(is_exiting)
 
 
 def guard_loaded_application(config: Any) -> None:

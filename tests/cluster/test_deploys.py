@@ -18,7 +18,7 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance, ServiceTransport
 from artemis.client.adapters.targets import TARGET_HEADER
-from jepsen_lite.cluster import Cluster
+from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.deployments import DRAIN_S, Deployment, Kind, accepts
@@ -45,6 +45,19 @@ KINDS = {
 NGINX = """
 upstream servers {{ server unix:{directory}/new max_fails=0; server unix:{directory}/old max_fails=0 backup; }}
 server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://servers; }} }}
+"""
+SHARED_NGINX = """
+server {{
+    listen 127.0.0.1:{port};
+    location / {{ auth_request /check; proxy_pass http://127.0.0.1:{orders}; }}
+    location /login {{ proxy_pass http://127.0.0.1:{auth}/; }}
+    location /check {{
+        proxy_pass http://127.0.0.1:{auth}/;
+        proxy_method POST;
+        proxy_pass_request_body off;
+        proxy_set_header Content-Length 0;
+    }}
+}}
 """
 
 
@@ -112,6 +125,24 @@ def stop(site, send=os.kill):
         site.enter_context(httpx.stream("GET", f"{site.url}events", timeout=60, trust_env=False))
     terminate(site, server, send)
     expect(site, "1", "unlisted")
+
+
+def stop_while_streaming(site, send=os.kill):
+    """Streams of one second stay whole during the drain, of all the server's names. The control has no drain."""
+
+    def stream():
+        return httpx.get(f"{site.url}short-events", timeout=60, trust_env=False).text
+
+    site.variables["DRAIN_S"] = "8"
+    server = started(site, names=[site.service, f"{site.service}-alias"][: 1 if site.kind.has_hook else 2])
+    site.end_load()
+    site.enter_context(httpx.stream("GET", f"{site.url}events", timeout=60, trust_env=False))
+    assert "last" in stream()
+    send(server.process.pid, signal.SIGTERM)
+    if site.has_adapter:
+        until(lambda: site.listed() + list(site.client.lookup(f"{site.service}-alias").instances), equals=[])
+        assert ["last" in stream() for _ in range(2)] == [True, True]
+    server.process.wait(30)  # although the endless stream is open
 
 
 def stop_with_own_handler(site):
@@ -198,6 +229,27 @@ def switch_behind_nginx(site):
     terminate(site, new)
 
 
+def share_nginx(site):
+    """Two services register the port of one nginx, which asks the second to authorize each call to the first."""
+    directory = Path(site.enter_context(tempfile.TemporaryDirectory()))
+    ports = dict(zip(("orders", "auth"), free_ports(2), strict=True))
+    site.enter_context(running(directory, *nginx_command(directory, SHARED_NGINX.format(port=site.port, **ports))))
+    until(lambda: accepts(site.port))
+    auth = site.start(listen=ports["auth"], release="auth", names=[f"{site.service}-auth"])
+    until(lambda: accepts(ports["auth"]))
+    server = started(site, listen=ports["orders"])
+    site.end_load()
+    if site.has_adapter:
+        until(lambda: site.client.lookup(f"{site.service}-auth").instances)
+    with httpx.Client(transport=ServiceTransport(site.client), timeout=60) as http:
+        assert {http.post(f"http://{site.service}/login").text for _ in range(2)} == {"peer", "auth"}
+        if site.has_adapter:  # version 0.6.0 has published targets for a proxy's port
+            assert http.post(site.url, headers={TARGET_HEADER: f"{site.service} 127.0.0.1:{site.port}"}).text == "1"
+    for each in server, auth:
+        each.process.terminate()
+        each.process.wait(60)
+
+
 def listen_elsewhere(site):
     """The new release registers the port of the old one."""
     old = started(site)
@@ -236,9 +288,12 @@ def reuse_address(site):
 HOOKS = [name for name, kind in KINDS.items() if kind.has_hook]
 GUNICORNS = [*HOOKS, "gunicorn-lifespan"]
 SUPERVISED = [*GUNICORNS, "uvicorn-workers", "uvicorn-0.35-workers"]
+STREAMING = ["uvicorn", "uvicorn-workers", "uvicorn-0.35-workers", "gunicorn-lifespan", "gunicorn-uvicorn"]
 SEQUENCES = {
     "stop": (stop, KINDS, ["uvicorn-workers", "uvicorn-0.28"]),
     "stop-all": (partial(stop, send=os.killpg), KINDS, ["gunicorn-gthread", "gunicorn-uvicorn", "uvicorn-workers"]),
+    "streams": (stop_while_streaming, STREAMING, ["uvicorn", "gunicorn-lifespan"]),
+    "streams-stop-all": (partial(stop_while_streaming, send=os.killpg), STREAMING, ["gunicorn-uvicorn"]),
     "own-handler": (stop_with_own_handler, ["uvicorn", "uvicorn-workers", "gunicorn-lifespan"], ["uvicorn"]),
     "interrupt": (interrupt, KINDS, ["uvicorn"]),
     "reload": (reload, SUPERVISED, ["gunicorn-21", "uvicorn-0.35-workers"]),
@@ -248,6 +303,7 @@ SEQUENCES = {
     "failed-upgrade-and-stop": (partial(upgrade, release="broken"), HOOKS, ["gunicorn"]),
     "failed-upgrade": (fail_upgrade, GUNICORNS, ["gunicorn"]),
     "nginx": (switch_behind_nginx, KINDS, ["gunicorn"]),
+    "shared-nginx": (share_nginx, KINDS, ["gunicorn", "uvicorn"]),
     "wrong-port": (listen_elsewhere, KINDS, ["gunicorn", "uvicorn"]),
     "reused-address": (reuse_address, KINDS, ["gunicorn", "gunicorn-asgi", "gunicorn-uvicorn", "uvicorn-0.29-workers"]),
 }

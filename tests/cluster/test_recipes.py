@@ -220,6 +220,47 @@ def test_django_whose_views_fail_to_import_is_never_listed(site, options):
     assert site.changes_since(revision) == []
 
 
+@pytest.mark.parametrize(
+    ("has_hook", "name", "typo"),
+    [
+        (True, "urls.py", "urlpatterns = [pth()]"),
+        (False, "urls.py", "urlpatterns = [pth()]"),
+        (True, "urls.py", "urlpatterns = ["),
+        (True, "application.py", "app = ["),
+    ],
+)
+def test_under_reload_gunicorn_survives_a_typo_and_is_listed_only_without_it(site, has_hook, name, typo):
+    def save(name, text):
+        (site.directory / name).write_text(text)
+
+    def status():
+        assert master.poll() is None
+        # The reloader sees only a change after its first look at a file.
+        os.utime(site.directory / name)
+        with suppress(httpx.TransportError):
+            return httpx.get(f"http://127.0.0.1:{site.port}/", headers=host, timeout=60, trust_env=False).status_code
+
+    host = {"host": "shop.example"}
+    sources = {
+        "application.py": DJANGO.replace("ROOT_URLCONF=__name__", "ROOT_URLCONF='urls'"),
+        "urls.py": "from application import urlpatterns",
+    }
+    site.variables["PYTHONDONTWRITEBYTECODE"] = "1"  # a cache could hide an edit within the same second
+    revision = site.client.lookup(site.service).revision
+    save("urls.py", typo if name == "urls.py" else sources["urls.py"])
+    first = typo if name == "application.py" else sources["application.py"]
+    options = ["--reload"] if has_hook else ["--reload", "--config=/dev/null", f"--bind=127.0.0.1:{site.port}"]
+    with site.gunicorn(first, *options, arguments="ttl_ms=600_000") as master:
+        until(status, equals=500)
+        with pytest.raises(subprocess.TimeoutExpired):
+            master.wait(1.5)  # time to list it wrongly
+        assert site.changes_since(revision) == []
+        for text, expected in (sources[name], 200), (typo, 500), (sources[name], 200):
+            save(name, text)
+            until(status, equals=expected)
+            until(lambda: len(site.listed()), equals=int(has_hook and expected == 200))
+
+
 def test_a_reload_that_fails_to_import_unlists_the_server(site):
     with site.gunicorn(FLASK, arguments="ttl_ms=600_000") as master:
         site.until_listed()

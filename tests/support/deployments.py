@@ -65,6 +65,13 @@ async def events(request):
         await asyncio.Event().wait()
     return EventSourceResponse(endless())
 
+async def short_events(request):
+    async def two():
+        yield "first"
+        await asyncio.sleep(1)
+        yield "last"
+    return EventSourceResponse(two())
+
 @contextlib.asynccontextmanager
 async def lifespan(app):
     if os.environ.get("OWN_HANDLER"):
@@ -76,7 +83,8 @@ async def lifespan(app):
         open(f"started-{{os.getpid()}}", "w").close()
         yield
 
-app = Starlette(routes=[Route("/", index, methods=["POST"]), Route("/events", events)], lifespan=lifespan)
+routes = [Route("/", index, methods=["POST"]), Route("/events", events), Route("/short-events", short_events)]
+app = Starlette(routes=routes, lifespan=lifespan)
 """
 
 

@@ -23,6 +23,7 @@ from starlette.testclient import TestClient
 from artemis.client import AsyncArtemisClient, ClientClosed, Instance, InvalidInput, asgi
 from artemis.client.adapters.claims import Claim
 from artemis.client.adapters.listings import EXITED, SharedListing, WorkerListing
+from artemis.client.adapters.ports import owns_url
 from artemis.client.adapters.serving import ServerOptions, remove_if_last
 from artemis.client.asgi import lifespan
 from artemis.client.testing import registry
@@ -234,6 +235,23 @@ def test_a_promise_that_cannot_be_kept_is_a_warning_at_start(caplog, handlers) -
         port = listener.getsockname()[1]
         asyncio.run(serve(asgi.register("orders", port, client=memory.async_client(), ip="127.0.0.1")))
     assert ("on_event" in caplog.text) == bool(handlers)
+
+
+@pytest.mark.parametrize(
+    ("url", "listener", "is_owned"),
+    [
+        ("http://127.0.0.1:8000/", ("127.0.0.1", 8000), True),
+        ("http://127.0.0.1:8000/", ("0.0.0.0", 8000), True),
+        ("http://127.0.0.1:8000/", ("::", 8000, 0, 0), True),
+        ("https://localhost/", ("127.0.0.1", 443), True),
+        ("http://127.0.0.1/", ("127.0.0.1", 8000), False),
+        ("http://127.0.0.1:8000/", ("127.0.0.2", 8000), False),
+        ("http://192.0.2.1:8000/", ("0.0.0.0", 8000), False),
+        ("http://127.0.0.1:8000/", "/run/orders.sock", False),
+    ],
+)
+def test_a_server_owns_a_url_only_if_it_listens_at_its_host_and_port(url, listener, is_owned) -> None:
+    assert owns_url(Instance(service_id="orders", instance_id="1", url=url), [listener]) == is_owned
 
 
 def test_a_process_that_registers_during_a_removal_stays_listed() -> None:
