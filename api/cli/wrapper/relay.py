@@ -63,7 +63,9 @@ class SignalRelay:
         self.is_same_job = is_same_job
         self.ignored = [number for number in FORWARDED if signal.getsignal(number) == signal.SIG_IGN]
         """Signals that were ignored at the start, as under ``nohup``."""
-        restored = [] if is_same_job else ignored_by_ampersand(self.ignored, reads_terminal=os.isatty(0))
+        is_background = not is_same_job and is_after_ampersand(self.ignored, reads_terminal=os.isatty(0))
+        self._is_under_nohup = is_background and signal.SIGHUP in self.ignored
+        restored = (signal.SIGINT, signal.SIGQUIT) if is_background and not self._is_under_nohup else ()
         self.inherited = [number for number in self.ignored if number not in restored]
         """Ignored signals that the program ignores too."""
         self.children: WeakSet[subprocess.Popen[bytes]] = WeakSet()
@@ -124,6 +126,8 @@ class SignalRelay:
             time.sleep(MERGE_S)
             is_for_group = self._replace_witness(_start_witness()) == number
         self._queued.discard(number)
+        if number == signal.SIGINT and self._is_under_nohup and not is_for_group:
+            number = signal.SIGTERM  # ``kill -INT $!`` has to stop a program that ignores SIGINT
         return Received(number, is_for_group)
 
     def _receive_resize(self) -> Received:
@@ -190,15 +194,13 @@ class SignalRelay:
         return -witness.returncode if witness.returncode < 0 else None
 
 
-def ignored_by_ampersand(ignored: Collection[int], *, reads_terminal: bool) -> list[int]:
-    """Return the signals that are ignored only because a script has started this command with ``&``.
+def is_after_ampersand(ignored: Collection[int], *, reads_terminal: bool) -> bool:
+    """Whether a script has started this command with ``&``, with or without ``nohup``.
 
-    POSIX makes such a command ignore exactly SIGINT and SIGQUIT, and redirects its stdin. A program that
-    inherited that could not be stopped with ``kill -INT $!``. SIGHUP says nothing here, because ``nohup`` ignores it.
+    POSIX makes such a command ignore exactly SIGINT and SIGQUIT, and redirects its stdin. Its program inherits that
+    only under ``nohup``, where it is meant to survive Ctrl-C for the script.
     """
-    if set(ignored) - {signal.SIGHUP} == {signal.SIGINT, signal.SIGQUIT} and not reads_terminal:
-        return [signal.SIGINT, signal.SIGQUIT]
-    return []
+    return set(ignored) - {signal.SIGHUP} == {signal.SIGINT, signal.SIGQUIT} and not reads_terminal
 
 
 def _is_pending(pid: int, number: int) -> bool:

@@ -153,8 +153,44 @@ def test_sigwinch_is_forwarded(wrapper):
 def test_sigint_for_a_background_command_runs_the_cleanup_of_its_program(wrapper):
     code = "import time\ntry: open('ready', 'w'); time.sleep(100)\nfinally: print('clean')"
     program = shlex.join([sys.executable, "-c", code])
-    script = f"nohup {wrapper} {program} & {UNTIL_READY}; kill -INT $!; wait $!; echo $?"
+    script = f"{wrapper} {program} & {UNTIL_READY}; kill -INT $!; wait $!; echo $?"
     assert bash(script) == "clean\n130\n"
+
+
+@pytest.mark.parametrize("kind", ["lock", "run", "run --primary"])
+def test_under_nohup_sigint_for_a_background_command_acts_as_sigterm(wrapper):
+    program = "sh -c 'trap \"echo terminated; exit 5\" TERM; touch ready; for n in $(seq 600); do sleep 0.1; done'"
+    assert bash(f"nohup {wrapper} {program} & {UNTIL_READY}; kill -INT $!; wait $!; echo $?") == "terminated\n5\n"
+
+
+@pytest.mark.parametrize(
+    ("kind", "nohup", "exit_code"),
+    [
+        ("flock", "nohup", 7),
+        *[(kind, *case) for kind in ("lock", "run", "run --primary") for case in (("nohup", 7), ("", 130))],
+    ],
+)
+@pytest.mark.parametrize("key", ["\x03", "\x1c"], ids=["Ctrl-C", "Ctrl-backslash"])
+def test_only_under_nohup_a_background_command_survives_its_script(wrapper, tmp_path, nohup, exit_code, key):
+    (tmp_path / "program").write_text("echo $$ > pid; for n in $(seq 600); do test -e stop && exit 7; sleep 0.1; done")
+    background = f"{nohup} {wrapper} sh program > log 2>&1 &"
+    # The second wait outlasts the signal, which ends the first one and ``tail``.
+    script = f"ulimit -c 0; trap : INT QUIT; {background} tail -f program; echo tail ended; wait $!; echo code $?."
+    (tmp_path / "script").write_text(script)
+    with Terminal(tmp_path) as terminal:
+        terminal.type("bash script\n")
+        terminal.expect("sleep 0.1")
+        program = pid_in(tmp_path / "pid")
+        terminal.type(key)
+        terminal.expect("tail ended")
+        if nohup:
+            with pytest.raises(AssertionError):
+                until(lambda: not is_running(program), seconds=1)  # time for the wrapper to react wrongly
+            (tmp_path / "stop").touch()
+        elif key != "\x03":
+            exit_code = 128 + signal.SIGQUIT
+        terminal.expect("code ")
+        assert terminal.expect(".") == str(exit_code)
 
 
 @pytest.mark.parametrize("kind", ["flock", "lock --same-job", "run --same-job", "run --primary --same-job"])
