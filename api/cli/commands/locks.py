@@ -48,7 +48,8 @@ RETRY_S = 1.0
 @click.option(
     "--leftovers",
     type=flags.LEFTOVER_POLICIES,
-    help="What to do with the background jobs of COMMAND when it exits. [default: wait until idle for a minute]",
+    help="What to do with the background jobs of COMMAND when it exits. Only wait-all also waits for daemons."
+    " [default: wait until idle for a minute]",
 )
 @flags.SAME_JOB
 def lock(

@@ -82,10 +82,10 @@ class Candidate:
         ttl_s = self._ttl_ms / 1000
         with guard.GuardedProgram(self._command, lock, ttl_s, self._signals, with_marker=with_marker) as program:
             # No drain after SIGTERM: clients have nowhere to go until the successor starts, after this program.
-            while program.is_running:
+            while self._is_serving(program):
                 program.poll()
-                is_starting = registration is None and program.is_running and signal.SIGTERM not in program.received
-                if is_starting and readiness.is_ready():
+                is_starting = registration is None and signal.SIGTERM not in program.received
+                if is_starting and self._is_serving(program) and readiness.is_ready():
                     registration = self._register(self._instance.status)
             if program.has_leftovers:
                 self._hand_over(program, campaign)
@@ -101,6 +101,10 @@ class Candidate:
         # If this change arrived during the next term, it would end that term.
         self._register("starting").wait(STANDBY_S)
         return None
+
+    def _is_serving(self, program: guard.GuardedProgram) -> bool:
+        leftovers_serve = self._leftovers == "wait-all" and program.has_leftovers and program.ending_signal is None
+        return program.is_running or leftovers_serve
 
     def _hand_over(self, program: guard.GuardedProgram, campaign: Campaign) -> None:
         """Unlist the instance of a program that has exited, and keep the lock while its leftovers finish."""

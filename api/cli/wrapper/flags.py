@@ -4,7 +4,7 @@ from typing import Literal, get_args
 
 import click
 
-LeftoverPolicy = Literal["stop", "wait", "leave"]
+LeftoverPolicy = Literal["stop", "wait", "wait-all", "leave"]
 LEFTOVER_POLICIES = click.Choice(get_args(LeftoverPolicy))
 SAME_JOB = click.option(
     "--same-job",

@@ -41,12 +41,13 @@ def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
         _wait(program, limit_s=IDLE_S_MAX)
         if not program.has_leftovers or program.ending_signal is not None:
             return
-    program.spare_daemons()
+    if policy != "wait-all":
+        program.spare_daemons()
     if policy == "leave":
         program.spare_all()
     elif policy == "stop":
         _wait(program, limit_s=DETACH_S)
-    elif policy == "wait":
+    elif policy in ("wait", "wait-all"):
         _wait(program)
     else:
         _wait(program, idle_s_max=IDLE_S_MAX)
@@ -56,6 +57,8 @@ def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
 def after_primary(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
     """Like ``after_lock``, for ``artemis run --primary``. Daemons are not spared, since they may be serving."""
     program.kill_within(HANDOVER_KILL_S)
+    if policy == "wait-all" and program.ending_signal is not None:  # they have served until this signal
+        program.exit_code = program.exit_code or 128 + program.ending_signal
     if _was_interrupted(program) or (policy is None and program.exit_code != 0):
         _settle(program)
         return

@@ -346,6 +346,49 @@ def test_a_primary_is_unlisted_and_keeps_its_lock_while_leftovers_finish(start, 
 
 
 @slow
+@pytest.mark.parametrize(("end", "exit_code"), [("finish", 3), ("terminate", 143), ("revoke", 75)])
+def test_wait_all_holds_the_lock_for_a_daemon(start, client, service, tmp_path, end, exit_code):
+    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.IDLE_S_MAX = 0.1"
+    wrapper = start("lock", service, "--leftovers", "wait-all", "--", "sh", "-c", f"{DAEMON}; exit 3", setup=setup)
+    daemon = pid_in(tmp_path / "pid")
+    until(lambda: "is held for sleep" in errors(tmp_path))
+    assert (is_taken(client, service), is_running(daemon)) == (True, True)
+    if end == "revoke":
+        revoke(client, service)
+    else:
+        os.kill(daemon if end == "finish" else wrapper.pid, signal.SIGTERM)
+    assert (wrapper.wait(60), is_running(daemon), is_taken(client, service)) == (exit_code, False, False)
+
+
+@slow
+@pytest.mark.parametrize("end", ["finish", "terminate", "revoke"])
+@pytest.mark.parametrize("detach", ["", "setsid"])
+def test_with_wait_all_a_primary_serves_for_as_long_as_its_worker(start, client, service, tmp_path, end, detach):
+    def listed():
+        return [each["status"] for each in client.request("/api/instances", {"service": service}).content["instances"]]
+
+    (port,) = free_ports(1)
+    # It opens its port only after the script has exited.
+    worker = f"echo $$ > pid; while test -e /proc/$0; do sleep 0.02; done; exec $1 -m http.server -b {HOST} {port}"
+    script = "sh", "-c", f'{detach} sh -c "$0" $$ "$1" &', worker, sys.executable
+    options = "--primary", "--leftovers", "wait-all", "--ip", HOST, "--port", port
+    wrapper = start("run", service, *options, "--", *script, setup=SHORT_HANDOVER)
+    first = pid_in(tmp_path / "pid")
+    until(listed, equals=["up"])
+    with pytest.raises(subprocess.TimeoutExpired):
+        wrapper.wait(4)  # longer than the handover
+    assert (listed(), is_running(first)) == (["up"], True)
+    if end == "revoke":  # it competes again, like a primary whose program runs
+        revoke(client, f"primary/{service}")
+        until(lambda: pid_in(tmp_path / "pid") != first and listed() == ["up"])
+        assert not is_running(first)
+    last = pid_in(tmp_path / "pid")
+    os.kill(last if end == "finish" else wrapper.pid, signal.SIGTERM)
+    assert (wrapper.wait(60), is_running(last)) == (0 if end == "finish" else 143, False)
+    until(listed, equals=[])
+
+
+@slow
 def test_a_primary_does_not_wait_for_a_daemon_that_has_closed_its_descriptors(start, client, service, tmp_path):
     launcher = (
         "import subprocess as s; print(s.Popen(['sleep', '300'], start_new_session=True).pid, file=open('pid', 'w'))"
