@@ -41,8 +41,8 @@ from artemis.api.cli.wrapper import flags
 @click.option(
     "--leftovers",
     type=flags.LEFTOVER_POLICIES,
-    help="With --primary: what to do with the other processes of COMMAND when it exits. A wait ends within a minute."
-    " [default: wait if COMMAND succeeded]",
+    help="With --primary: what to do with the other processes of COMMAND when it exits. A wait ends within a minute;"
+    " wait-all stays the primary until all have ended. [default: wait if COMMAND succeeded]",
 )
 @flags.SAME_JOB
 def run(
@@ -96,7 +96,8 @@ def run(
             if primary:
                 code = Candidate(command, signals, client, Instance(**fields), ttl_ms, checks, leftovers).run()
             else:
+                readiness = Readiness(Instance(**fields), command)
                 child = programs.start(command, signals)
                 process = RegisteredProcess(child, signals, client, Instance(**fields), ttl_ms, drain, checks)
-                code = process.wait(Readiness(Instance(**fields), command))
+                code = process.wait(readiness)
         return signals.finish(code)

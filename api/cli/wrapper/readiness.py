@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice, takewhile
 
 from artemis.client import Instance
+from artemis.client.adapters.claims import Claim
 from artemis.client.adapters.serving import AcceptProbe
 
 
 class Readiness:
-    """Tells when a program is ready for calls: when its port is open, or at once if it has none."""
+    """Tells when a program is ready for calls: when its port is open, or at once if it has none.
+
+    Create it before the program starts. A socket that listens by then is a proxy's, systemd's or a predecessor's. It
+    counts only while it stays open, and not if its owner is draining.
+    """
 
     def __init__(self, instance: Instance, command: Sequence[str]) -> None:
         self._instance = instance
@@ -19,10 +26,14 @@ class Readiness:
         # Other programs may never close an empty connection, which is how the probe notices a worker.
         self._is_gunicorn = any(os.path.basename(word) == "gunicorn" for word in command)
         self._probe: AcceptProbe | None = None
+        self._foreign = set(_listening_sockets(instance.port))
+        self._draining = Claim(("draining", instance.port))
 
     def is_ready(self) -> bool:
         if not self._instance.port:
             return True
+        if self._is_foreign() and self._draining.has_other_holder():
+            return False
         if self._probe is None:
             address = self._open_address()
             if address is None:
@@ -32,6 +43,21 @@ class Readiness:
             self._probe = AcceptProbe(address)
         return self._probe.was_accepted()
 
+    def has_closed(self) -> bool:
+        """Whether the port was open because of a foreign socket, and no longer is."""
+        if not self._foreign or not self._foreign.isdisjoint(_listening_sockets(self._instance.port)):
+            return False
+        self._foreign.clear()
+        return self._open_address() is None
+
+    def announce_drain(self) -> None:
+        """Tell a successor that the open port is about to close, unless it is a proxy's or systemd's."""
+        if not self._is_foreign():
+            self._draining.hold()
+
+    def _is_foreign(self) -> bool:
+        return bool(self._foreign) and self._foreign == set(_listening_sockets(self._instance.port))
+
     def _open_address(self) -> tuple[str | None, int] | None:
         for host in dict.fromkeys(("127.0.0.1", "::1", self._instance.ip)):
             try:
@@ -40,3 +66,12 @@ class Readiness:
                 continue
             return host, self._instance.port
         return None
+
+
+def _listening_sockets(port: int | None) -> Iterator[str]:
+    """Yield the inode of each socket that listens on ``port``, without connecting to it. Only Linux shows them."""
+    for path in ("/proc/net/tcp", "/proc/net/tcp6"):
+        # Listeners (state 0A) come first. A small buffer spares the kernel the walk through all connections.
+        with suppress(OSError), open(path, "rb", buffering=256) as table:
+            rows = takewhile(lambda row: row[3] == b"0A", map(bytes.split, islice(table, 1, None)))
+            yield from (row[9].decode() for row in rows if int(row[1][-4:], 16) == port)

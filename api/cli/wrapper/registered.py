@@ -6,6 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from artemis.api.cli.output import hint
@@ -41,16 +42,22 @@ class RegisteredProcess:
                 self._registration = self._client.register(
                     self._instance, self._ttl_ms, checks=self._checks, wait=False
                 )
+            elif self._registration is not None and self._terminate_at is None and readiness.has_closed():
+                hint(f"artemis: unlisted, because the process that had port {self._instance.port} open has closed it")
+                with suppress(ArtemisError):  # it then expires
+                    self._registration.unregister()
+                self._registration = None
             if (received := self._next_signal()) is not None and not self._signals.ignores(received):
-                self._forward(received)
+                self._forward(received, readiness)
             if self._terminate_at is not None and time.monotonic() >= self._terminate_at:
                 self._child.terminate()
                 self._terminate_at = float("inf")
         return programs.shell_code(code)
 
-    def _forward(self, received: Received) -> None:
+    def _forward(self, received: Received, readiness: Readiness) -> None:
         child_has_it = received.has_reached(self._child.pid)
         if received.number == signal.SIGTERM and self._registration is not None and self._terminate_at is None:
+            readiness.announce_drain()
             self._drain(self._registration)
             if child_has_it:
                 if self._drain_s:
@@ -72,5 +79,6 @@ class RegisteredProcess:
         self._terminate_at = time.monotonic() + self._drain_s
         try:
             registration.unregister()
+            self._terminate_at = time.monotonic() + self._drain_s  # clients could not notice before now
         except ArtemisError as exc:
             hint(f"artemis: stopping, although it could not be unregistered: {exc}")
