@@ -191,6 +191,7 @@ BROAD_EXCEPTS = {
     "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
     "api/load/queue.py:metered": "passes everything on to the coroutine that it wraps, as yield from does",
     "api/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
+    "client/adapters/gunicorn_worker.py:_prepare_application": "a URLconf may raise anything, and --reload survives it",
     "client/discovery/followed.py:_read": "a user's transport may raise anything, and the background watch tries again",
     "client/runtime/base.py:attempt": "a user's transport or callback may raise anything, and no task may end for it",
     "consensus/storage/disk.py:run": "the border of the disk thread: the engine's thread gets the exception",
