@@ -89,7 +89,7 @@ def _reachable_ip(bound_ip: str, machine_ip: str | None) -> str | None:
 
 def _listening_address(arbiter: Any, port: int | None) -> Address:
     """Return the address that Gunicorn listens on. Of several, prefer the one with ``port``, and then any TCP one."""
-    addresses = [listener.getsockname() for listener in arbiter.LISTENERS]
+    addresses: list[Address] = [listener.getsockname() for listener in arbiter.LISTENERS]
     if not addresses:  # with reuse_port, only the workers listen
         for address in arbiter.cfg.address:
             if isinstance(address, tuple):
@@ -99,8 +99,7 @@ def _listening_address(arbiter: Any, port: int | None) -> Address:
                 addresses.append(address)
     with_port = [address for address in addresses if isinstance(address, tuple)]
     matching = [address for address in with_port if address[1] == port]
-    chosen: Address = (matching or with_port or addresses)[0]
-    return chosen
+    return (matching or with_port or addresses)[0]
 
 
 def _socket_claim(arbiter: Any, address: Address) -> Claim:

@@ -43,10 +43,10 @@ class Supervisor:
     def _shared_sockets(self) -> set[str]:
         """Return the names of the sockets that this worker has from its parent. Empty if the parent's are hidden."""
         try:
-            own = _sockets(os.getpid())
+            own = sockets_of(os.getpid())
             if self._is_gunicorn:  # a reload may close any other socket, such as that of the log
                 own = {descriptor: own.get(descriptor, "") for descriptor, _ in listening_sockets()}
-            return set(own.values()).intersection(_sockets(self._pid).values())
+            return set(own.values()).intersection(sockets_of(self._pid).values())
         except OSError:
             return set()
 
@@ -64,7 +64,7 @@ class Supervisor:
         if not self._shared:
             return None
         try:
-            return not self._shared.issubset(_sockets(self._pid).values())
+            return not self._shared.issubset(sockets_of(self._pid).values())
         except OSError:
             return None
 
@@ -79,7 +79,7 @@ class Supervisor:
     def _is_starting(self, pid: int) -> bool:
         with suppress(OSError):
             # Only a child with the server's socket can be a worker, or the new master after SIGUSR2.
-            if self._shared and self._shared.isdisjoint(_sockets(pid).values()):
+            if self._shared and self._shared.isdisjoint(sockets_of(pid).values()):
                 return False
         return os.path.exists(f"/proc/{pid}") and not _started(pid).has_other_holder()
 
@@ -95,7 +95,7 @@ def _children(pid: int) -> set[int]:
         return set()
 
 
-def _sockets(pid: int) -> dict[int, str]:
+def sockets_of(pid: int) -> dict[int, str]:
     """Return the name of each socket of a process, by descriptor. Raises ``OSError``."""
     found = {}
     for path in Path(f"/proc/{pid}/fd").iterdir():

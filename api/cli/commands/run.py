@@ -96,7 +96,7 @@ def run(
             if primary:
                 code = Candidate(command, signals, client, Instance(**fields), ttl_ms, checks, leftovers).run()
             else:
-                readiness = Readiness(Instance(**fields), command)
+                readiness = Readiness(Instance(**fields), command)  # before the program can open its port
                 child = programs.start(command, signals)
                 process = RegisteredProcess(child, signals, client, Instance(**fields), ttl_ms, drain, checks)
                 code = process.wait(readiness)

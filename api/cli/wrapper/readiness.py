@@ -8,17 +8,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
 
+from artemis.api.cli.wrapper.watchdog import ProcessTree
 from artemis.client import Instance
 from artemis.client.adapters.claims import Claim
 from artemis.client.adapters.serving import AcceptProbe
+from artemis.client.adapters.supervisor import sockets_of
 
 
 class Readiness:
-    """Tells when a program is ready for calls: when its port is open, or at once if it has none.
-
-    Create it before the program starts. A socket that listens by then is a proxy's, systemd's or a predecessor's. It
-    counts only while it stays open, and not if its owner is draining.
-    """
+    """Tells when a program is ready for calls: when its port is open, or at once if it has none."""
 
     def __init__(self, instance: Instance, command: Sequence[str]) -> None:
         self._instance = instance
@@ -26,13 +24,14 @@ class Readiness:
         # Other programs may never close an empty connection, which is how the probe notices a worker.
         self._is_gunicorn = any(os.path.basename(word) == "gunicorn" for word in command)
         self._probe: AcceptProbe | None = None
+        # The program has not started yet, so these are a proxy's, systemd's or a predecessor's.
         self._foreign = set(_listening_sockets(instance.port))
         self._draining = Claim(("draining", instance.port))
 
     def is_ready(self) -> bool:
         if not self._instance.port:
             return True
-        if self._is_foreign() and self._draining.has_other_holder():
+        if self._draining.has_other_holder() and self._foreign.issuperset(_listening_sockets(self._instance.port)):
             return False
         if self._probe is None:
             address = self._open_address()
@@ -51,12 +50,12 @@ class Readiness:
         return self._open_address() is None
 
     def announce_drain(self) -> None:
-        """Tell a successor that the open port is about to close, unless it is a proxy's or systemd's."""
-        if not self._is_foreign():
-            self._draining.hold()
-
-    def _is_foreign(self) -> bool:
-        return bool(self._foreign) and self._foreign == set(_listening_sockets(self._instance.port))
+        """Tell a successor that the port is about to close, if the program has opened it, and not a proxy."""
+        opened = set(_listening_sockets(self._instance.port)) - self._foreign
+        for process in ProcessTree(os.getpid(), is_subreaper=False).scan() if opened else ():
+            with suppress(OSError):
+                if opened.intersection(sockets_of(process.pid).values()):
+                    self._draining.hold()
 
     def _open_address(self) -> tuple[str | None, int] | None:
         for host in dict.fromkeys(("127.0.0.1", "::1", self._instance.ip)):
@@ -69,9 +68,9 @@ class Readiness:
 
 
 def _listening_sockets(port: int | None) -> Iterator[str]:
-    """Yield the inode of each socket that listens on ``port``, without connecting to it. Only Linux shows them."""
+    """Yield the name of each socket that listens on ``port``, without connecting to it. Only Linux shows them."""
     for path in ("/proc/net/tcp", "/proc/net/tcp6"):
         # Listeners (state 0A) come first. A small buffer spares the kernel the walk through all connections.
         with suppress(OSError), open(path, "rb", buffering=256) as table:
             rows = takewhile(lambda row: row[3] == b"0A", map(bytes.split, islice(table, 1, None)))
-            yield from (row[9].decode() for row in rows if int(row[1][-4:], 16) == port)
+            yield from (f"socket:[{int(row[9])}]" for row in rows if int(row[1][-4:], 16) == port)

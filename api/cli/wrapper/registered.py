@@ -45,7 +45,9 @@ class RegisteredProcess:
             elif self._registration is not None and self._terminate_at is None and readiness.has_closed():
                 hint(f"artemis: unlisted, because the process that had port {self._instance.port} open has closed it")
                 with suppress(ArtemisError):  # it then expires
-                    self._registration.unregister()
+                    self._registration.unregister()  # this leaves it listed if a predecessor has renewed it too
+                    body = {"instances": [self._registration.instance.to_dict()]}
+                    self._client.request("/api/registry/unregister.json", body=body)
                 self._registration = None
             if (received := self._next_signal()) is not None and not self._signals.ignores(received):
                 self._forward(received, readiness)

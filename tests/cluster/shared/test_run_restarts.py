@@ -53,10 +53,10 @@ def port():
 def run(client, service, port, tmp_path):
     """Starts the program under ``artemis run``, as the instance ``name``."""
 
-    def start(name, *, listens, drain="10m", artemis=(ARTEMIS,)):
+    def start(name, *, listens, instance=None, drain="10m", artemis=(ARTEMIS,)):
         if listens:
             (tmp_path / f"{name}.listen").touch()
-        options = [f"--instance={name}", f"--ip={HOST}", f"--port={port}", f"--drain={drain}", "--ttl=10m"]
+        options = [f"--instance={instance or name}", f"--ip={HOST}", f"--port={port}", f"--drain={drain}", "--ttl=10m"]
         command = [*artemis, "run", service, *options, "--", sys.executable, "-c", PROGRAM, name, str(port)]
         wrapper = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, cwd=tmp_path))
         stack.callback(end, wrapper)
@@ -116,6 +116,29 @@ def test_a_port_that_another_process_closes_is_unlisted_until_the_program_opens_
     until(listed, equals=[])
     (tmp_path / "a.listen").touch()
     until(listed, equals=["a"])
+
+
+def test_an_instance_that_the_predecessor_has_shared_is_unlisted_when_its_port_closes(run, client, service, listed):
+    def epoch():
+        return client.request("/api/instances", {"service": service}).content["instances"][0]["lease_epoch"]
+
+    old = run("old", listens=True, instance="a", drain="0s")
+    until(listed, equals=["a"])
+    first = epoch()
+    run("new", listens=False, instance="a")
+    until(lambda: epoch() != first)
+    end(old)
+    until(listed, equals=[])
+
+
+def test_a_proxy_that_starts_after_the_program_does_not_delay_its_successor(run, listed, port):
+    old = run("old", listens=False)
+    with socket.create_server((HOST, port)):
+        until(listed, equals=["old"])
+        old.terminate()
+        until(listed, equals=[])
+        run("new", listens=False)
+        until(listed, equals=["new"])
 
 
 def test_a_program_that_closes_its_own_port_stays_listed(run, listed, port, tmp_path):
