@@ -18,7 +18,7 @@ import pytest
 
 from artemis.client import ArtemisClient, Instance, ServiceTransport
 from artemis.client.adapters.targets import TARGET_HEADER
-from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.deployments import DRAIN_S, Deployment, Kind, accepts
@@ -232,7 +232,7 @@ def switch_behind_nginx(site):
 def share_nginx(site):
     """Two services register the port of one nginx, which asks the second to authorize each call to the first."""
     directory = Path(site.enter_context(tempfile.TemporaryDirectory()))
-    ports = dict(zip(("orders", "auth"), free_ports(2), strict=True))
+    ports = {"orders": site.other_port, "auth": site.third_port}
     site.enter_context(running(directory, *nginx_command(directory, SHARED_NGINX.format(port=site.port, **ports))))
     until(lambda: accepts(site.port))
     auth = site.start(listen=ports["auth"], release="auth", names=[f"{site.service}-auth"])

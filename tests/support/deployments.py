@@ -166,7 +166,7 @@ class Deployment(ExitStack):
         self.client = client
         self.service = service
         self.has_adapter = has_adapter
-        self.port, self.other_port = free_ports(2)
+        self.port, self.other_port, self.third_port = free_ports(3)
         self.url = f"http://127.0.0.1:{self.port}/"
         self.servers = []
         self.succeeded = []
