@@ -124,3 +124,5 @@ PINGS: Final = 9
 """Members send ``Ping``, ``Pong`` and ``Chosen``. Older versions close a connection that carries one of them."""
 QUERIES: Final = 9
 """Members send ``Query`` and ``QueryReply``. Older versions close a connection that carries one of them."""
+
+# Format 10, written by version 0.7.0

@@ -157,7 +157,7 @@ def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     assert (restored.instance_count, restored.clock_ms) == (1, 5_000)
 
 
-@pytest.mark.parametrize("number", [5, 6, 7, 8])
+@pytest.mark.parametrize("number", [5, 6, 7, 8, 9])
 def test_a_released_log_gives_the_digest_and_snapshot_that_its_release_gave(number: int) -> None:
     golden, registry = stored(), filled(number)
     assert registry.state_digest().to_bytes(8) == golden["log", number, "digest"]
