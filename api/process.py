@@ -186,6 +186,7 @@ def _node_config(
             promotion_ms=None if config.read_replica else Timing().promotion_ms,
         ),
         cluster_settings=cluster_settings(config),
+        upgrade_hold=config.held_format,
     )
 
 

@@ -32,6 +32,7 @@ from artemis.leases.part import SetProtection
 from artemis.management.edits import SetRetention
 from artemis.model import Member
 from artemis.nodes.model import SetMemberMeta
+from artemis.upgrade_hold import too_late
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +65,7 @@ class Reloader:
         self._app = app
         self._workers = workers
         self.deployment.job_findings.append(self._findings)
+        self._warn_of_late_hold()
         self._attached.set()
 
     async def reload(self) -> ReloadResult:
@@ -94,7 +96,14 @@ class Reloader:
             logger.info("applied changed settings: %s", ", ".join(result.changed))
         if result.waiting:
             logger.warning("these changed settings need a restart: %s", ", ".join(result.waiting))
-        return result
+        return result._replace(warning=self._warn_of_late_hold())
+
+    def _warn_of_late_hold(self) -> str | None:
+        """Log and return a warning if this node's data is newer than its ``upgrade_hold``."""
+        warning = too_late(self._live.config.held_format, self._node.status().stored_format)
+        if warning is not None:
+            logger.warning(warning)
+        return warning
 
     def on_hangup(self) -> None:
         """Request a reload. Signals that arrive before it begins share it."""
@@ -188,6 +197,8 @@ class Reloader:
             self.link_tls.mode = config.tls.members
         if "secret_file" in changed or "tls_members" in changed:
             self._node.reconnect(self._live.secrets)
+        if "upgrade_hold" in changed:
+            self._node.set_upgrade_hold(config.held_format)
         previous = cluster_settings(before)
         self._node.announce_later(
             member_info(config), [each for each in cluster_settings(config) if each not in previous]

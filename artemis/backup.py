@@ -27,9 +27,9 @@ import msgspec
 
 from artemis import snapshot
 from artemis.byte_source import ByteSource
-from artemis.commands import LOG_FORMAT
 from artemis.errors import DataDamaged
 from artemis.registry import RESTORE_GAP, FrozenState, Registry
+from artemis.upgrade_hold import capped_format
 
 MAGIC = b"ARTEMISB"
 """Followed by one byte with the format."""
@@ -165,9 +165,13 @@ def digest(registry: Registry) -> str:
     return blake2b(_encoder.encode(kept), digest_size=8).hexdigest()
 
 
-def initial_state(backup: Backup) -> InitialState:
-    """The state with which all members of a new cluster start. Consumes ``backup``."""
-    backup.registry.start_new_cluster(LOG_FORMAT, backup.label.at_ms)
+def initial_state(backup: Backup, hold: int | None = None) -> InitialState:
+    """The state with which all members of a new cluster start. Consumes ``backup``.
+
+    ``hold``: the log format of the members' upgrade hold.
+    """
+    log_format = capped_format(hold, backup.registry.log_format)
+    backup.registry.start_new_cluster(log_format, backup.label.at_ms)
     state = backup.registry.freeze()
     # Versions restore differently, so the format is part of the term: their members do not bootstrap together.
-    return InitialState(state, JUMP + (int.from_bytes(backup.checksum[:4]) + LOG_FORMAT) % JUMP)
+    return InitialState(state, JUMP + (int.from_bytes(backup.checksum[:4]) + log_format) % JUMP)

@@ -186,9 +186,9 @@ groups:
         annotations:
           summary: "{{ $labels.member }} has the finding {{ $labels.code }}; see artemis status"
           runbook_url: docs/troubleshooting.md#members
-      # The other warnings have rules of their own above, except for "insecure", which follows from the settings.
+      # The other warnings have rules of their own above, except for "insecure" and "upgrade-held", which follow from the settings.
       - alert: ArtemisMemberWarning
-        expr: max by (job, code, member) (artemis_finding{code=~"cpu-headroom|issuer-keys|membership|secret"})
+        expr: max by (job, code, member) (artemis_finding{code=~"clock-skew|cpu-headroom|issuer-keys|membership|secret|upgrade-hold-late"})
         for: 1m
         annotations:
           summary: "{{ $labels.member }} has the warning {{ $labels.code }}; see artemis status"

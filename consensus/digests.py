@@ -9,8 +9,9 @@ Each member computes a digest of its state there and sends it to the others. The
 - Digests differ and no quorum agrees, because a member is down. After ``MISMATCH_GRACE_SECONDS`` the members that
   differ stop serving requests. They stay in the cluster, so that the missing member can break the tie when it returns.
 
-With its digest, each member sends the newest log format that it can read (``artemis.commands.LOG_FORMAT``). Members
-with different formats do not compare digests, and the leader switches to a format once all members can read it.
+With its digest, each member announces a log format: the newest that it can read, or that of its upgrade hold
+(``artemis.upgrade_hold``). The leader switches to a format once all members announce it. Two members compare digests if
+they read the same formats, or announce the same one. So a held member is also compared with the release that it names.
 
 Digests double as health reports. A member sends one every few seconds even when idle, and only once its log is on disk.
 So a silent member is down or cannot write, and one that reports an old index is lagging.
@@ -33,10 +34,11 @@ from artemis.catalog.services import digest_of
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.environment import Clock
-from artemis.consensus.messages import MemberLoad, Message, Slowness, StateDigest
+from artemis.consensus.messages import MemberLoad, Message, Slowness, StateDigest, UpgradeHold
 from artemis.consensus.settings import Limits
 from artemis.model import Record
 from artemis.registry import Registry
+from artemis.upgrade_hold import capped_format
 
 log = logging.getLogger("artemis.consensus")
 
@@ -82,6 +84,8 @@ class StateDigests:
     """Returns the value for ``StateDigest.load``."""
     own_slowness: Callable[[], Slowness | None] = lambda: None
     """Returns the value for ``StateDigest.slowness``."""
+    hold: int | None = None
+    """The log format of this node's upgrade hold. Change it with ``set_hold``."""
     _digests: dict[int, dict[str, int]] = field(default_factory=dict)
     """entry index -> member -> digest, the newest ``CHECKPOINTS_KEPT`` of them"""
     _checkpoint: int = 0
@@ -118,11 +122,38 @@ class StateDigests:
         self._voters = voters
         self._quorum = len(voters) // 2 + 1
 
+    def set_hold(self, hold: int | None) -> None:
+        """Change this node's upgrade hold, and tell the leader before it can switch formats."""
+        self.hold = hold
+        self.report()
+
+    def holds(self) -> dict[str, int]:
+        """Return the log format of each upgrade hold, of this node and of its connected peers."""
+        holds = {} if self.hold is None else {self.node_id: self.hold}
+        for peer in self.peers:
+            report = self.last_report(peer)
+            if report is not None and report.hold is not None:
+                holds[peer] = report.hold.format
+        return holds
+
+    @property
+    def format_cap(self) -> int:
+        """The newest log format that this version and all known upgrade holds allow."""
+        log_format = self.state.registry.log_format
+        if log_format == LOG_FORMAT:
+            return log_format  # the usual case, and responses need this for their status
+        return capped_format(min(self.holds().values(), default=None), log_format)
+
+    @property
+    def announced_format(self) -> int:
+        """The newest log format that this node allows the leader to use."""
+        return capped_format(self.hold, self.state.registry.log_format)
+
     @property
     def common_format(self) -> int:
-        """The newest log format that all members can read; 0 until every member has reported."""
+        """The newest log format that all members allow; 0 until every member has reported."""
         heard = self._last_reports
-        return min([LOG_FORMAT, *[heard[peer][1].format if peer in heard else 0 for peer in self.peers]])
+        return min([self.announced_format, *[heard[peer][1].format if peer in heard else 0 for peer in self.peers]])
 
     def serves(self, peer: str) -> bool | None:
         """Whether the state of ``peer`` is correct and current; None if it has not reported recently."""
@@ -139,7 +170,7 @@ class StateDigests:
     def supports(self, peer: str, log_format: int) -> bool:
         """Whether a connected peer is known to read ``log_format``, and thus the messages that came with it."""
         report = self.last_report(peer)
-        return report is not None and report.format >= log_format
+        return report is not None and report.readable_format >= log_format
 
     def peer_loads(self) -> dict[str, MemberLoad | None]:
         """Return the last reported load of each peer that serves, with ``serving_ms`` brought up to date."""
@@ -198,15 +229,21 @@ class StateDigests:
             # Memory corruption does not change the digest, so alter it, per node: quarantined nodes must not agree.
             digest ^= crc32(self.node_id.encode())
         self._record(registry.applied_index, self.node_id, digest)
-        unheard = tuple([peer for peer in self.peers if self.serves(peer) is None])
         return StateDigest(
-            registry.applied_index, digest, LOG_FORMAT, self.reached(), self.own_load(), self.own_slowness(), unheard
+            index=registry.applied_index,
+            digest=digest,
+            format=self.announced_format,
+            reached=self.reached(),
+            load=self.own_load(),
+            slowness=self.own_slowness(),
+            unheard=tuple([peer for peer in self.peers if self.serves(peer) is None]),
+            hold=None if self.hold is None else UpgradeHold(self.hold, LOG_FORMAT),
         )
 
     def on_report(self, peer: str, message: StateDigest) -> None:
         """Compare a digest of ``peer``."""
         self._last_reports[peer] = self.clock(), message
-        if message.format == LOG_FORMAT:
+        if message.readable_format == LOG_FORMAT or message.format == self.announced_format:
             self._record(message.index, peer, message.digest)
 
     def _record(self, index: int, member: str, digest: int) -> None:

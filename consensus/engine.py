@@ -72,10 +72,12 @@ class Engine:
         limits: Limits,
         on_fatal: Callable[[str], None],
         policy: StartPolicy = StartPolicy(),  # noqa: B008 (immutable)
+        upgrade_hold: int | None = None,
     ) -> None:
         """Recover from ``env.disk``. Raises ``DataDamaged``, ``InvalidInput`` or ``OSError`` with an operator message.
 
         ``on_fatal`` receives the reason when the node stops itself; the process should then exit.
+        ``upgrade_hold`` is the log format beyond which this node keeps the cluster from advancing.
         """
         timing.validate()
         limits.validate()
@@ -98,7 +100,7 @@ class Engine:
 
         # Components are built bottom up. One that needs a later component gets a lambda, which looks it up when called.
         self._build_raft(members, stamp_base)
-        self._build_state_machine(request_base)
+        self._build_state_machine(request_base, upgrade_hold)
         self._build_membership(members, policy, request_base)
         self._build_recovery(store)
         self._build_entry_points()
@@ -149,7 +151,7 @@ class Engine:
         self.pace = Pace(self.core, clock)
         self.timer.allowance = lambda: self.pace.allowance
 
-    def _build_state_machine(self, request_base: int) -> None:
+    def _build_state_machine(self, request_base: int, upgrade_hold: int | None) -> None:
         """Build the write path, the read path, and the components that apply and verify entries."""
         self.proposals = Proposals(
             core=self.core,
@@ -161,6 +163,7 @@ class Engine:
             rng=self._env.rng,
             pace=self.pace,
             refuse_if_stopped=self._refuse_if_stopped,
+            upgrade_holds=lambda: self.digests.holds(),
         )
         self.reads = Reads(
             core=self.core,
@@ -173,7 +176,7 @@ class Engine:
             refuse_if_stopped=self._refuse_if_stopped,
         )
         self.reachability = Reachability(self.core, self.outbox, self._env.transport, self._clock)
-        self.digests = StateDigests(
+        self.digests: StateDigests = StateDigests(
             node_id=self.node_id,
             peers=self.core.peers(),
             state=self.state,
@@ -183,11 +186,13 @@ class Engine:
             on_quarantined=self._on_quarantined,
             reached=self.reachability.reached,
             own_slowness=lambda: self.response_times.slowness(),
+            hold=upgrade_hold,
         )
         self.response_times: ResponseTimes = ResponseTimes(
             node_id=self.node_id,
             outbox=self.outbox,
             clock=self._clock,
+            wall_ms=self._env.wall_ms,
             timer=self.timer,
             durability=self.durability,
             digests=self.digests,
@@ -349,6 +354,11 @@ class Engine:
         self._stop("this node is stopping")
         self.rollback_detector.close()
         self.journal.close()
+
+    def set_upgrade_hold(self, hold: int | None) -> None:
+        """Change the upgrade hold of the running node. Removing the cluster's last one finalizes the upgrade."""
+        self._guarded(self.digests.set_hold, hold)
+        self.timer.wake()
 
     def fail(self, reason: str) -> None:
         """Stop because continuing could corrupt or lose data. The process is expected to exit."""

@@ -216,14 +216,20 @@ class Slowness(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     slack_ms: int = 0
 
 
+class UpgradeHold(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The log format that a member's ``upgrade_hold`` names, and the one that the member would announce without it."""
+
+    format: int
+    readable_format: int
+
+
 class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """A digest of the sender's state after entry ``index``, and the newest log format that it supports
-    (``digests``)."""
+    """A digest of the sender's state after entry ``index``, and the log formats that it supports (``digests``)."""
 
     index: int
     digest: int
     format: int
-    """Digests are compared only between members with the same format. Version 0.1.0 sends 1."""
+    """The newest format that the leader may use. An upgrade hold lowers it. Version 0.1.0 sends 1."""
     reached: dict[str, str] = {}
     """The IP address at which the sender reaches each member (``reachability``). Older versions skip this field."""
     load: MemberLoad | None = None
@@ -232,6 +238,13 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """Versions up to 0.4.0 neither send nor read this field."""
     unheard: tuple[str, ...] = ()
     """The members that the sender has not heard recently. Versions up to 0.4.0 neither send nor read this field."""
+    hold: UpgradeHold | None = None
+    """Versions up to 0.6.0 neither send nor read this field."""
+
+    @property
+    def readable_format(self) -> int:
+        """The newest format that the sender's version reads, which also determines the messages that it knows."""
+        return self.format if self.hold is None else self.hold.readable_format
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=21):
@@ -314,6 +327,8 @@ class Pong(msgspec.Struct, frozen=True, array_like=True, tag=32):
 
     stamp: int
     measurements: Measurements
+    wall_ms: int | None = None
+    """The sender's wall clock. Version 0.6.0 neither sends nor reads this field."""
 
 
 class Chosen(msgspec.Struct, frozen=True, array_like=True, tag=33):

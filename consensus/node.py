@@ -229,6 +229,8 @@ class NodeConfig:
     limits: Limits = field(default_factory=Limits)
     cluster_settings: tuple[ClusterSetting, ...] = ()
     """Settings that all members must share."""
+    upgrade_hold: int | None = None
+    """The log format beyond which this node keeps the cluster from advancing."""
 
 
 class Node(RegistryNode):
@@ -295,6 +297,7 @@ class Node(RegistryNode):
                 limits=config.limits,
                 on_fatal=on_fatal,
                 policy=config.policy,
+                upgrade_hold=config.upgrade_hold,
             )
             # After the recovery, which yields the credentials: a foreign node must not keep this one from starting.
             await transport.refuse_second_process()
@@ -336,6 +339,10 @@ class Node(RegistryNode):
     def peer_loads(self) -> dict[str, MemberLoad | None]:
         """Return the load of each other member that serves; None for a version that does not report it."""
         return self._engine.digests.peer_loads()
+
+    def set_upgrade_hold(self, hold: int | None) -> None:
+        """Replace ``NodeConfig.upgrade_hold``."""
+        self._engine.set_upgrade_hold(hold)
 
     def reconnect(self, secrets: Sequence[bytes]) -> None:
         """Reconnect to the other members, using these secrets and the current TLS settings."""

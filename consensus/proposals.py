@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from artemis import formats
+from artemis import formats, upgrade_hold
 from artemis.auth.actor import Actor
 from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
@@ -342,6 +342,8 @@ class Proposals:
     pace: Pace
     refuse_if_stopped: Callable[[], None]
     """Raises ``Unavailable`` if this node must not serve requests."""
+    upgrade_holds: Callable[[], dict[str, int]]
+    """Returns the log format of each member's upgrade hold."""
 
     def __post_init__(self) -> None:
         self.batcher = ProposalBatcher(self.limits)
@@ -373,6 +375,8 @@ class Proposals:
         called.
         """
         self.refuse_if_stopped()
+        if self.state.registry.log_format < LOG_FORMAT:
+            upgrade_hold.require_format(command.required_format(), self.state.registry.log_format, self.upgrade_holds())
         deadline = self.timer.deadline(timeout_ms, extension_ms_max)
 
         def propose_later() -> None:

@@ -160,6 +160,7 @@ class Readiness:
             allowance_ms=int(self.pace.allowance * 1000),
             distance_ms=int(self.pace.distance * 1000),
             cluster_id=self.bootstrap.identities.cluster_id.hex(),
+            format_cap=self.digests.format_cap,
         )
 
     def _describe(self) -> NodeStatus:
@@ -187,6 +188,8 @@ class Readiness:
             slow_disk=_has_slow_disk(slowness),
             short_of_cpu=slowness.slack_ms > 0,
             slow_links=tuple(_slow_links(estimate)),
+            upgrade_holds=digests.holds(),
+            stored_format=max(self.state.registry.log_format, core.journal.segment_version),
         )
 
     def _describe_peer(self, peer: str, slowness: Measurements | None) -> PeerStatus:
@@ -201,6 +204,7 @@ class Readiness:
             short_of_cpu=slowness is not None and slowness.slack_ms > 0,
             unheard=() if report is None else report.unheard,
             refuses_clients=report is not None and report.load is not None and not report.load.serving_ms,
+            clock_offset=self.response_times.clock_offset(peer),
         )
 
     def _foreign_members(self) -> list[str]:

@@ -2,6 +2,7 @@
 
 Every member pings every other about once per second. Pings and pongs carry the sender's own measurements, so each
 member knows every disk and every link, including those between followers, which only the next election will use.
+Pongs also carry the sender's wall clock, so that members notice when their clocks differ.
 
 Versions up to 0.5.0 do not know pings. Their disks and stalls are taken from their digests, and their links count as
 fast.
@@ -10,6 +11,7 @@ fast.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import ceil
 from statistics import median_low
@@ -19,6 +21,7 @@ from artemis.consensus.digests import SERVING_SECONDS, StateDigests
 from artemis.consensus.durability import TYPICAL_SAMPLES, Durability, Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.messages import Measurements, Ping, Pong, Slowness, StateDigest
+from artemis.consensus.status import ClockOffset
 from artemis.consensus.timer import Timer
 
 PING_SECONDS = 1.0
@@ -45,6 +48,8 @@ class _Peer:
     """The measurements are known to be newer than this."""
     pong_at: float = float("-inf")
     round_trips_ms: deque[int] = field(default_factory=_samples)
+    wall_ms: int | None = None
+    """The peer's wall clock at some time between ``measured_after`` and ``pong_at``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +107,7 @@ class ResponseTimes:
     node_id: str
     outbox: Outbox
     clock: Clock
+    wall_ms: Callable[[], int]
     timer: Timer
     durability: Durability
     digests: StateDigests
@@ -143,6 +149,21 @@ class ResponseTimes:
             unresponsive=tuple([name for name in self.digests.peers if name not in peers]),
         )
 
+    def clock_offset(self, name: str) -> ClockOffset | None:
+        """Return how far a peer's wall clock is ahead of this node's, or None if that is unknown.
+
+        A pause or a slow link widens the interval, and so is not mistaken for a wrong clock.
+        """
+        peer = self._peers.get(name)
+        now = self.clock()
+        if peer is None or peer.wall_ms is None or now >= peer.responsive_until:
+            return None
+        difference_ms = peer.wall_ms - self.wall_ms()
+        return ClockOffset(
+            least_ms=difference_ms + int((now - peer.pong_at) * 1000),
+            most_ms=difference_ms + ceil((now - peer.measured_after) * 1000),
+        )
+
     def slowness(self) -> Slowness:
         """Return the part of ``own`` that version 0.5.0 reads from digests."""
         own = self.own()
@@ -168,7 +189,7 @@ class ResponseTimes:
     def on_ping(self, name: str, ping: Ping) -> None:
         self._record(name, ping.measurements, SILENT_SECONDS)
         if self.durability.healthy:
-            self.outbox.send(name, Pong(ping.stamp, self.own()))
+            self.outbox.send(name, Pong(ping.stamp, self.own(), self.wall_ms()))
 
     def on_pong(self, name: str, pong: Pong) -> None:
         now = self.clock()
@@ -182,10 +203,11 @@ class ResponseTimes:
         peer.round_trips_ms.append(int((now - sent_at) * 1000))
         peer.pong_at = now
         peer.measured_after = sent_at
+        peer.wall_ms = pong.wall_ms
 
     def on_report(self, name: str, report: StateDigest) -> None:
         """Take the measurements from the digest of a member that does not know pings, or has sent none yet."""
-        is_older = report.format < formats.PINGS
+        is_older = report.readable_format < formats.PINGS
         if is_older or name not in self._peers:
             slowness = report.slowness or Slowness()
             measurements = Measurements(

@@ -8,6 +8,8 @@ from typing import Literal
 
 import msgspec
 
+from artemis.commands import LOG_FORMAT
+
 UNKNOWN_US = 2**53
 """Stands for an unknown staleness, in microseconds. Exactly representable as a JSON number."""
 
@@ -24,6 +26,13 @@ REMOVED = "it was removed from the cluster"
 """The stop reason of a node that is no longer a member."""
 
 Role = Literal["leader", "follower", "candidate"]
+
+
+class ClockOffset(msgspec.Struct, frozen=True):
+    """Bounds on how far a member's wall clock is ahead of this node's. Negative if it is behind."""
+
+    least_ms: int
+    most_ms: int
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
@@ -45,6 +54,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """The members from which the peer had heard nothing for several seconds, by its last report."""
     refuses_clients: bool = False
     """True if the peer's last report says that it cannot serve clients."""
+    clock_offset: ClockOffset | None = None
+    """None if the peer does not respond, or runs a version up to 0.6.0."""
 
 
 class SlowLink(msgspec.Struct, frozen=True):
@@ -96,6 +107,8 @@ class ServingStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The part of ``apply_lag_ms`` that slow links explain."""
     cluster_id: str = ""
     """The cluster id in hexadecimal. Empty until the cluster has one."""
+    format_cap: int = LOG_FORMAT
+    """The newest log format that the cluster may use. An upgrade hold lowers it."""
 
 
 class NodeStatus(ServingStatus, frozen=True):
@@ -133,6 +146,10 @@ class NodeStatus(ServingStatus, frozen=True):
     """True if the event loop has stalled repeatedly in the last 5 s, so that election timeouts are longer."""
     slow_links: tuple[SlowLink, ...] = ()
     """The links between any two responsive members whose round trip takes 250 ms or more."""
+    upgrade_holds: dict[str, int] = {}
+    """The log format that ``upgrade_hold`` names, for this node and each connected peer with that setting."""
+    stored_format: int = 0
+    """The log format that a version must read to open this node's data. Uncommitted entries count too."""
 
 
 DURATION_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)

@@ -7,6 +7,7 @@ Rules that involve several settings are in ``config/rules.py``.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Literal
@@ -22,6 +23,7 @@ from artemis.coordination.model import CoordinationQuota
 from artemis.key_versions import KeyVersionSettings
 from artemis.leases.protection import ProtectionSettings
 from artemis.management.model import LogBounds
+from artemis.upgrade_hold import RELEASE_FORMATS
 
 SERVICE_ID_CHARACTERS_MAX = 1_024
 """Maximum length of a subscribed service id. Sessions store these ids, so their size must be bounded."""
@@ -51,6 +53,14 @@ Text = Annotated[
     str,
     _format(
         "TEXT", "up to 255 printable characters, without spaces at the ends", r"(?! )[^\x00-\x1f\x7f-\xa0]{0,255}(?<! )"
+    ),
+]
+EarlierVersion = Annotated[
+    str,
+    _format(
+        "VERSION",
+        f"the version from which you upgrade ({', '.join(RELEASE_FORMATS)}), or empty",
+        "|".join(["", *map(re.escape, RELEASE_FORMATS)]),
     ),
 ]
 HostPort = Annotated[Address, _format("HOST:PORT", "host:port, port 1 to 65535 (IPv6: [host]:port)")]
@@ -353,6 +363,11 @@ class Config(Struct, frozen=True, kw_only=True):
     auto_rejoin: Annotated[
         bool, "Rejoin as a learner if this node is empty and the cluster knows it with other data. Safe on all members."
     ] = False
+    upgrade_hold: Annotated[
+        EarlierVersion,
+        "Keep the cluster's data readable by this earlier version, so that an upgrade can be rolled back. Removing it"
+        " from all members finalizes the upgrade.",
+    ] = ""
     data_dir: Annotated[File, "Directory of the log and the snapshots."]
     cluster_name: Annotated[Name, "Name of the cluster. Members of other clusters are refused."] = "artemis"
     secret_file: Annotated[
@@ -415,3 +430,8 @@ class Config(Struct, frozen=True, kw_only=True):
 
     log_level: Annotated[Literal["debug", "info", "warning", "error"], "Minimum log level."] = "info"
     log_format: Annotated[Literal["text", "json"], "Log format. The log goes to stderr."] = "text"
+
+    @property
+    def held_format(self) -> int | None:
+        """The log format of the release that ``upgrade_hold`` names, or None without a hold."""
+        return RELEASE_FORMATS.get(self.upgrade_hold)

@@ -225,6 +225,8 @@ class ReloadResult(NamedTuple):
     """Whether a new certificate was installed."""
     error: str | None = None
     """Why the certificate files were rejected, if they were."""
+    warning: str | None = None
+    """Why a setting that is in effect does not achieve its purpose."""
 
 
 class LiveSettings:

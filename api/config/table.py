@@ -54,7 +54,7 @@ COMMON = {
     "Capacity": ("connections_max", "readers", "client_percent_exempt", "quota_instances", "quota_bytes"),
     "Operation": (
         *("backup_dir", "backup_every_s", "backup_keep", "probe_listen", "log_level", "log_format"),
-        *("bootstrap", "protection", "protection_hold_ms"),
+        *("bootstrap", "upgrade_hold", "protection", "protection_hold_ms"),
     ),
 }
 """The settings that the guides use, by heading. ``--help`` and the reference show them before the advanced ones."""
@@ -62,7 +62,7 @@ COMMON = {
 LIVE_GROUPS = ("Access", "Health checks", "Protection", "Quota", "Operation log", "Logs")
 LIVE = (
     *("secret_file", "insecure", "advertise", "allowed_origins", "allowed_hosts"),
-    *("tls_members", "tls_client_certificates"),
+    *("tls_members", "tls_client_certificates", "upgrade_hold"),
 )
 """Together with ``LIVE_GROUPS``, the settings that a reload can change."""
 

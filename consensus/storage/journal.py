@@ -288,6 +288,11 @@ class Journal:
         return sum([segment.size for segment in self._writer.state.segments])
 
     @property
+    def segment_version(self) -> int:
+        """The version of the newest segment, which is the newest log format ever written (``formats``)."""
+        return self._writer.state.version
+
+    @property
     def synced_index(self) -> int:
         """Index of the last entry that is durable, or 0."""
         last, low = self.last_index, min(self._pending_low, self._in_flight_low)

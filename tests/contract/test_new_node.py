@@ -1,6 +1,9 @@
 """A new node names a leader before it knows the log format of its cluster. Writes must wait until it does."""
 
+from unittest.mock import Mock
+
 import pytest
+from msgspec.structs import replace
 
 from artemis.api.service.writes import upgrade
 from artemis.commands import LOG_FORMAT
@@ -85,3 +88,16 @@ def test_a_member_that_stays_away_does_not_block_a_new_cluster(monkeypatch):
     cluster = LoopbackCluster("n1", "n2", log_format=2)
     cluster.members = initial_configuration(("n1", "n2", "n3"))
     assert Api(cluster["n1"], SETTINGS).post(ORDERS, {"instance": INSTANCE}).status_code == 204
+
+
+@pytest.mark.parametrize(
+    ("format_cap", "ready", "needs_barrier"), [(9, True, False), (9, False, True), (LOG_FORMAT, True, True)]
+)
+def test_a_held_format_costs_writes_no_read_barrier(monkeypatch, format_cap, ready, needs_barrier):
+    node = LoopbackCluster("n1", log_format=9)["n1"]
+    api = Api(node, SETTINGS)
+    status = replace(node.serving_status(), format_cap=format_cap, ready=ready)
+    monkeypatch.setattr(node, "serving_status", lambda: status)
+    monkeypatch.setattr(node, "barrier", Mock(wraps=node.barrier))
+    response = api.post(ORDERS, {"instance": INSTANCE})
+    assert (response.status_code, node.barrier.called) == (204, needs_barrier)

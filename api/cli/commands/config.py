@@ -11,7 +11,7 @@ import click
 from artemis.api.cli.api_client import connect, servers
 from artemis.api.cli.extras import require_extra, require_unix
 from artemis.api.cli.options import FILE, CliGroup, combine
-from artemis.api.cli.output import EXIT_USAGE, CommandError, printable, show, table, to_command_error
+from artemis.api.cli.output import EXIT_USAGE, CommandError, printable, show, table, to_command_error, warn
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
@@ -132,7 +132,10 @@ def reload() -> None:
 
 def _reload(url: str) -> Mapping[str, Any]:
     with connect([url], attempts=1) as client:  # a retry could reach a different node
-        return client.request("/api/status/reload", body={}).content
+        found = client.request("/api/status/reload", body={}).content
+    if warning := found.get("warning"):
+        warn(printable(f"{url}: {warning}"))
+    return found
 
 
 def _reload_lines(found: Mapping[str, Any]) -> list[str]:

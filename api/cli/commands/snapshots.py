@@ -140,10 +140,11 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
     from artemis.consensus.storage.disk import FileDisk
     from artemis.consensus.storage.restore import restore as write
     from artemis.errors import ArtemisError, InvalidInput
+    from artemis.upgrade_hold import too_late
 
     found, _ = read_backup(file, spool_dir=config.data_dir)
     digest = backup.digest(found.registry)
-    beginning = backup.initial_state(found)
+    beginning = backup.initial_state(found, config.held_format)
     del found
     gc.collect()  # reading back builds a second registry, and the machine may have room for only one
     try:
@@ -165,6 +166,10 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
         raise CommandError(f"data_dir = {config.data_dir}: {exc}", EXIT_USAGE) from exc
     if previous is not None:
         hint(f"The previous data is in {previous}.")
+    if warning := too_late(config.held_format, registry.log_format):
+        warn(warning)
+    elif config.upgrade_hold:
+        hint(f"Version {config.upgrade_hold} can open this data. Restore all members with the same upgrade_hold.")
     return {
         "data_dir": str(config.data_dir),
         "node_id": config.node_id,

@@ -104,8 +104,11 @@ class NodeRoutes:
             reloaded = await self._reload_node()
         except ConfigError as exc:
             raise bad_request(f"the settings are unchanged: {exc}") from exc
-        request.audit_fields = reloaded._asdict
-        return respond(self._deps.node, request, reloaded._asdict(), "stale")
+        fields = reloaded._asdict()
+        if reloaded.warning is None:
+            del fields["warning"]
+        request.audit_fields = fields.copy
+        return respond(self._deps.node, request, fields, "stale")
 
     async def _reload(self) -> ReloadResult:
         if self._deployment.reload is None:

@@ -212,6 +212,8 @@ class KeyVersionService:
         """A clause that says which versions this cluster retains."""
         registry = self._node.registry
         if registry.log_format < KeyVersions.since_format:
+            if self._node.serving_status().format_cap < KeyVersions.since_format:
+                return "versions are retained once upgrade_hold is removed from all members"
             return "versions are retained once all members run 0.6.0"
         if not registry.key_versions.is_enabled:
             return "versions are turned off (key_versions_bytes = 0)"

@@ -8,13 +8,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import permutations
 from math import ceil
 from typing import Literal
 
 import msgspec
 
+from artemis.api.service.access.jwts import CLOCK_SKEW_MS
 from artemis.api.service.text import counted
-from artemis.consensus.status import MemberList, NodeStatus
+from artemis.commands import LOG_FORMAT
+from artemis.consensus.status import ClockOffset, MemberList, NodeStatus
+from artemis.upgrade_hold import capped_format, release_of, too_late
 
 SYNC_MS_MAX = 2_000
 """A quorum that depends on a slower disk may fail to elect a leader or to commit in time."""
@@ -50,6 +54,8 @@ def member_findings(status: NodeStatus, members: MemberList) -> Iterator[HealthF
         yield HealthFinding("not-ready", "critical", reason, own)
     for warning in status.warnings:
         yield HealthFinding("membership", "warning", warning, own)
+    yield from upgrade_findings(status)
+    yield from clock_findings(status)
 
     voters = {member.node_id for member in members.members if member.votes}
 
@@ -87,6 +93,48 @@ def member_findings(status: NodeStatus, members: MemberList) -> Iterator[HealthF
             for other in sorted(heard.intersection(peer.unheard)):
                 text = f"it hears nothing from {other}, which is running: their link is broken"
                 yield HealthFinding("link-broken", severity(name, other), text, name)
+
+
+def upgrade_findings(status: NodeStatus) -> Iterator[HealthFinding]:
+    """Yield the rollback that the members' upgrade holds allow, and each hold that came too late."""
+    holds = status.upgrade_holds
+    for member, hold in sorted(holds.items()):
+        if warning := too_late(hold, status.stored_format):
+            yield HealthFinding("upgrade-hold-late", "warning", warning, member)
+    # A hold that is too late for its own release still keeps the format of a later one.
+    held_format = capped_format(min(holds.values(), default=None), status.stored_format)
+    if held_format < LOG_FORMAT:
+        text = (
+            f"the upgrade is held, so you can roll back to {release_of(held_format)}. To finalize it, remove"
+            f" upgrade_hold from {', '.join(sorted(holds))}, and reload or restart"
+        )
+        yield HealthFinding("upgrade-held", "warning", text)
+
+
+def clock_findings(status: NodeStatus) -> Iterator[HealthFinding]:
+    """Yield the members whose wall clocks differ from others by more than the verification of JWTs tolerates."""
+    offsets = {peer.node_id: peer.clock_offset for peer in status.peers if peer.clock_offset is not None}
+    offsets[status.node_id] = ClockOffset(0, 0)
+    # For each member, how far its clock is certainly ahead of each one from which it differs.
+    ahead_ms: dict[str, dict[str, int]] = {name: {} for name in sorted(offsets)}
+    for one, other in permutations(ahead_ms, 2):
+        difference_ms = offsets[one].least_ms - offsets[other].most_ms
+        if difference_ms > CLOCK_SKEW_MS:
+            ahead_ms[one][other] = difference_ms
+            ahead_ms[other][one] = -difference_ms
+
+    # Of two members that differ, name the one that differs from more members. In a tie, either may be wrong.
+    for member, differences in ahead_ms.items():
+        if not differences:
+            continue
+        other = min(differences, key=lambda name: (len(ahead_ms[name]), name))
+        if len(differences) >= len(ahead_ms[other]):
+            direction = "ahead of" if differences[other] > 0 else "behind"
+            text = (
+                f"its clock is {abs(differences[other]) / 1000:,.0f} s {direction} that of {other}, so they disagree on"
+                " when tokens and JWTs are valid; check the time synchronization"
+            )
+            yield HealthFinding("clock-skew", "warning", text, member)
 
 
 def certificate_findings(member: str, remaining_s: float) -> Iterator[HealthFinding]:

@@ -37,9 +37,9 @@ POLL_S = 0.01
 async def wait_for_log_format(node: ReplicatedRegistry, deadline: Deadline) -> None:
     """Return when ``registry.log_format`` is that of the cluster. Raises ``Unavailable`` (definite).
 
-    It costs nothing once the cluster uses the newest format, and a read barrier until then.
+    It costs nothing once the cluster uses the newest format or that of an upgrade hold, and a read barrier until then.
     """
-    if node.registry.log_format >= LOG_FORMAT:
+    if _is_format_settled(node):
         return
     await read_barrier(node, deadline)
     # A new cluster has a leader as soon as a quorum runs, but a format only when every member has reported its version.
@@ -50,10 +50,19 @@ async def wait_for_log_format(node: ReplicatedRegistry, deadline: Deadline) -> N
         await asyncio.sleep(POLL_S)
 
 
+def _is_format_settled(node: ReplicatedRegistry) -> bool:
+    """Whether the applied state has the newest log format that the cluster may use."""
+    if node.registry.log_format >= LOG_FORMAT:
+        return True
+    # A node that is catching up may still find that its hold came too late.
+    status = node.serving_status()
+    return status.ready and node.registry.log_format >= status.format_cap
+
+
 def _is_forming(node: ReplicatedRegistry) -> bool:
     """Whether nothing was written yet, and a member has still to announce itself, which it does after its report."""
     registry = node.registry
-    if registry.log_format >= LOG_FORMAT or registry.revision > 0:
+    if _is_format_settled(node) or registry.revision > 0:
         return False
     return any(member.node_id not in registry.members for member in node.members().members)
 

@@ -55,6 +55,8 @@ class Machine:
         """Whether the operator starts the node with ``rejoin``, confirming that its data is lost."""
         self.bootstrap = True
         self.auto_rejoin = False
+        self.upgrade_hold: int | None = None
+        self.wall_error_ms = 0
         self.is_foreign = False
         """Whether the node belongs to another cluster, which exempts it from the invariants."""
         self.stop_reason = ""
@@ -166,7 +168,7 @@ class Cluster:
     def _boot(self, machine: Machine, process: Process, rng: Random) -> None:
         assert machine.queues is not None
         # Wall clocks are skewed by up to an hour either way, and jump at each restart.
-        wall_error_ms = machine.rng.randint(-3_600_000, 3_600_000)
+        machine.wall_error_ms = machine.rng.randint(-3_600_000, 3_600_000)
         try:
             engine = (Engine if machine.is_foreign else self._engine_class)(
                 node_id=machine.name,
@@ -181,12 +183,13 @@ class Cluster:
                     snapshot_queue=machine.queues[1],
                     transport=SimTransport(self.network, process, machine.name),
                     addresses={peer: (peer, 1) for peer in machine.peers},
-                    wall_ms=lambda: WALL_MS + int(self.world.now * 1000) + wall_error_ms,
+                    wall_ms=lambda: WALL_MS + int(self.world.now * 1000) + machine.wall_error_ms,
                 ),
                 timing=self.settings.timing,
                 limits=self.settings.limits,
                 on_fatal=partial(self._fatal, machine, process),
                 policy=StartPolicy(bootstrap=machine.bootstrap, auto_rejoin=machine.auto_rejoin, rejoin=machine.rejoin),
+                upgrade_hold=machine.upgrade_hold,
             )
         except (DataDamaged, InvalidInput, OSError) as exc:
             if machine.may_fail and isinstance(exc, OSError):

@@ -41,6 +41,7 @@ from tests.simulation.mutants import (
     of_requests,
     of_slowness,
     of_stalls,
+    of_upgrades,
 )
 from tests.simulation.mutants.mutant import MUTANTS, Named, Seeds, Verdict, judge
 from tests.support.scheduling import workers_here
@@ -69,6 +70,7 @@ __all__ = [
     "of_requests",
     "of_slowness",
     "of_stalls",
+    "of_upgrades",
     "run",
 ]
 

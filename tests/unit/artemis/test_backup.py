@@ -18,6 +18,7 @@ from artemis.auth.tokens import PutToken, Token
 from artemis.backup import JUMP, Backup
 from artemis.catalog.commands import Renew
 from artemis.changes import Change, Compacted
+from artemis.commands import LOG_FORMAT
 from artemis.consensus.storage.restore import restore
 from artemis.errors import DataDamaged, InvalidInput
 from artemis.leases.protection import ProtectionSettings
@@ -25,6 +26,7 @@ from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.registry import Registry
 from tests.simulation.harness.disk import SimDisk
+from tests.support import snapshots
 from tests.support.backups import LABEL, busy, saved
 from tests.support.http import ADMIN, NOW_MS, Api
 from tests.support.loopback import LoopbackCluster
@@ -282,3 +284,15 @@ def test_a_restore_warns_that_deleted_tokens_come_back(has_token, tmp_path, caps
     (tmp_path / "backup").write_bytes(saved(replica.registry))
     assert tools.main(["snapshot", "restore", str(tmp_path / "backup"), f"--data-dir={tmp_path / 'data'}"]) == 0
     assert ("deleted or replaced after the backup is valid again" in capsys.readouterr().err) == has_token
+
+
+@pytest.mark.parametrize(
+    ("before", "hold", "restored"),
+    [(9, 9, 9), (8, 9, 9), (9, 8, 9), (9, None, LOG_FORMAT), (LOG_FORMAT, 9, LOG_FORMAT)],
+)
+def test_a_hold_caps_the_format_of_a_restore(before, hold, restored):
+    data = b"".join(backup.encode(LABEL, snapshots.busy(log_format=before).registry.freeze()))
+    held = backup.initial_state(backup.decode(data), hold)
+    assert snapshot.decode(b"".join(snapshot.encode(held.state))).log_format == restored
+    # The term keeps members with different formats from bootstrapping together.
+    assert (held.term == backup.initial_state(backup.decode(data)).term) == (restored == LOG_FORMAT)

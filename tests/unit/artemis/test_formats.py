@@ -177,6 +177,15 @@ def test_the_released_versions_ignore_the_addresses_and_the_load_in_a_report() -
     assert messages.decode(msgspec.msgpack.encode(Released(1, 2, 6))) == messages.StateDigest(1, 2, 6, {})
 
 
+@pytest.mark.parametrize(("kind", "added"), [(messages.StateDigest, "hold"), (messages.Pong, "wall_ms")])
+def test_version_0_6_0_exchanges_messages_without_their_newer_field(kind, added):
+    fields = [(each.name, each.type) for each in msgspec.structs.fields(kind) if each.name != added]
+    released = msgspec.defstruct("Released", fields, array_like=True, tag=kind.__struct_config__.tag)
+    as_released = msgspec.msgpack.decode(messages.encode(example(kind)), type=released)
+    expected = msgspec.structs.replace(example(kind), **{added: None})
+    assert messages.decode(msgspec.msgpack.encode(as_released)) == expected
+
+
 def test_the_released_versions_ignore_linger_ms() -> None:
     """The field was added without a new number of the link format, so both directions must work."""
 

@@ -234,3 +234,16 @@ def test_members_without_a_vote_do_not_decide_which_state_is_right() -> None:
     assert node.digests.quarantined is None
     node.hears("n2", told)
     assert node.digests.verified_index == told.index
+
+
+@pytest.mark.parametrize(("hold", "is_compared"), [(9, True), (None, False)])
+def test_only_a_held_member_is_compared_with_the_previous_release(hold, is_compared):
+    node = Node()
+    node.replica = Replica(log_format=9)
+    node.state.registry = node.replica.registry
+    node.digests.set_hold(hold)
+    report = node.checkpoint()
+    assert (report.format == 9) == is_compared, "the release compares only digests that announce its own format"
+    for peer in ("n2", "n3"):
+        node.hears(peer, report, same=False, format=9)
+    assert bool(node.quarantined) == is_compared

@@ -76,7 +76,7 @@ USERS_OF_THE_TEST_REGISTRY = {"client/adapters/process_registry.py", "client/pyt
 LAYERS = {
     DOMAIN: (
         "backup",
-        "snapshot",
+        "snapshot upgrade_hold",
         "registry evidence",
         "state commands",
         "transactions",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import os
 import re
 import stat
@@ -484,3 +485,11 @@ def test_a_secret_is_replaced_in_steps(tmp_path: Path) -> None:
         running.reload()
     (tmp_path / "old").write_text("another secret of all members")
     assert running.reload().changed == ["secret_file"]
+
+
+@pytest.mark.parametrize(
+    "value", ["9", "0.6", "0x6y0", "true", "0.3.0", importlib.metadata.version("artemis-registry")]
+)
+def test_a_hold_that_names_no_earlier_release_is_refused(value):
+    with pytest.raises(ConfigError, match=r"must be the version from which you upgrade \(0\.4\.0, .*0\.6\.0"):
+        load({"upgrade_hold": value}, {})

@@ -1,0 +1,56 @@
+"""Planted bugs in the upgrade hold, and in the comparison of the members' clocks."""
+
+from __future__ import annotations
+
+import pytest
+
+from artemis import backup
+from artemis.commands import LOG_FORMAT
+from artemis.consensus.digests import StateDigests
+from artemis.consensus.messages import StateDigest
+from artemis.consensus.response_times import ResponseTimes
+from artemis.consensus.status import ClockOffset
+from artemis.consensus.storage.journal import Journal
+from tests.simulation.mutants.mutant import Named, mutant
+
+HOLD = "simulation/test_upgrade_hold.py::test_"
+
+
+@mutant("P1", "digests.StateDigests.common_format", Named(HOLD + "a_single_node_obeys_its_own_hold"))
+def leader_ignores_its_own_hold(patch: pytest.MonkeyPatch) -> None:
+    common_format = StateDigests.common_format.fget
+    patch.setattr(StateDigests, "common_format", property(lambda it: common_format(it) if it.peers else LOG_FORMAT))
+
+
+@mutant(
+    "P8", "messages.StateDigest.readable_format", Named(HOLD + "a_held_cluster_finds_a_member_whose_state_has_diverged")
+)
+def held_members_are_not_compared(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StateDigest, "readable_format", property(lambda report: report.format))
+
+
+@mutant(
+    "P8", "journal.Journal.segment_version", Named(HOLD + "an_uncommitted_entry_in_the_new_format_makes_a_hold_late")
+)
+def promise_a_rollback_despite_newer_entries(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Journal, "segment_version", 0)
+
+
+@mutant("P1", "backup.initial_state", Named("unit/artemis/test_backup.py::test_a_hold_caps_the_format_of_a_restore"))
+def restore_ignores_the_hold(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(backup, "capped_format", lambda hold, current: LOG_FORMAT)
+
+
+@mutant(
+    "P8",
+    "response_times.ResponseTimes.clock_offset",
+    Named("simulation/test_clock_skew.py::test_pongs_that_have_waited_during_a_pause_show_no_skew"),
+)
+def take_a_late_pong_for_a_wrong_clock(patch: pytest.MonkeyPatch) -> None:
+    bounded = ResponseTimes.clock_offset
+
+    def exact(self: ResponseTimes, name: str) -> ClockOffset | None:
+        offset = bounded(self, name)
+        return offset and ClockOffset(offset.least_ms, offset.least_ms)
+
+    patch.setattr(ResponseTimes, "clock_offset", exact)
