@@ -23,6 +23,8 @@ x-settings: &settings
   ARTEMIS_RAFT_LISTEN: 0.0.0.0:9080
   # No secret: only containers of this project reach port 9080.
   ARTEMIS_INSECURE: "true"
+  # For an upgrade that can be rolled back: see docs/upgrading.md. Earlier versions ignore it while it is empty.
+  ARTEMIS_UPGRADE_HOLD: ${ARTEMIS_UPGRADE_HOLD:-}
 
 services:
   n1:

@@ -14,6 +14,9 @@ import httpx
 import pytest
 
 from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.protocols.admin.status import VERSION
+from artemis.commands import LOG_FORMAT
+from artemis.upgrade_hold import RELEASE_FORMATS
 from jepsen_lite.waiting import until
 from tests.kubernetes import kubelet as pods
 from tests.kubernetes.helm import helm, refusal, released_configs, succeeds
@@ -157,6 +160,50 @@ def test_upgrades_a_lost_volume_and_scaling_never_cost_the_quorum(plane, namespa
     succeeds(helm(namespace, "upgrade", {"replicas": 3, "confirmReplicas": 3}))
     kubelet.settle(3)
     writes.assert_all_are_voters_and_have_every_write(3)
+
+
+def test_the_manual_upgrades_with_a_hold_rolls_back_and_finalizes(plane, namespace, kubelet, tmp_path):
+    def assert_members_have(version, log_format):
+        kubelet.settle(3)
+        writes.assert_all_are_voters_and_have_every_write(3)
+
+        def observed():
+            reports = [writes.call("status/report", pod=pod) for pod in kubelet.containers]
+            return {(report.get("version"), report.get("log_format")) for report in reports}
+
+        until(observed, equals={(version, log_format)})
+
+    release = releases()[-1]
+    held_format = RELEASE_FORMATS[release.version]
+    kubelet.programs[f"artemis:{release.version}"] = release.install()
+    writes = Writes(kubelet)
+    chart = released_configs(release, tmp_path / "released") / "helm" / "artemis"
+    succeeds(helm(namespace, "install", {"admissionPolicy": {"enabled": True}}, chart=chart))
+    kubelet.settle(3)
+    kubelet.on_stopped = writes.write
+
+    follow_the_manual(kubelet, "Upgrading")
+    assert_members_have(VERSION, held_format)
+    assert "To keep the hold, add --set" in refusal(helm(namespace, "upgrade", {"settings": {"log_level": "error"}}))
+    old_image = {"image": {"tag": release.version}}
+    assert "use helm rollback" in refusal(helm(namespace, "upgrade", old_image, "--reuse-values"))
+    follow_the_manual(kubelet, "Rolling back")
+    assert_members_have(release.version, held_format)
+
+    follow_the_manual(kubelet, "Upgrading")
+    assert_members_have(VERSION, held_format)
+    follow_the_manual(kubelet, "Finalizing")
+    assert_members_have(VERSION, LOG_FORMAT)
+
+    # A rollback that comes too late stops at its first pod, and another one undoes it.
+    def exit_codes():
+        kubelet.step()
+        return {name: each.process.exit_code for name, each in kubelet.containers.items()}
+
+    succeeds(plane.run("helm", "rollback", "artemis", "1", f"--namespace={namespace}"))
+    until(exit_codes, equals={"artemis-0": None, "artemis-1": None, "artemis-2": 1})
+    follow_the_manual(kubelet, "Rolling back")
+    assert_members_have(VERSION, LOG_FORMAT)
 
 
 @pytest.mark.repetition

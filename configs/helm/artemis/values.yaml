@@ -103,6 +103,7 @@ xds:
   withoutTls: false
 
 # Further settings of docs/reference/settings.md, such as {region: eu, consul: true}.
+# upgrade_hold names the version to which `helm rollback` can return; "" finalizes the upgrade.
 settings: {}
 
 # Requires the Prometheus Operator. Covers the members and the sync.

@@ -46,14 +46,19 @@ def assert_they_find_each_other(members: list[Config], hosts: list[str]) -> None
         assert config.data_dir.is_relative_to("/data")
 
 
-def test_the_members_of_the_compose_file_find_each_other() -> None:
+@pytest.mark.parametrize("hold", ["", "0.6.0"])
+def test_the_members_of_the_compose_file_find_each_other(hold) -> None:
     (project,) = documents("compose.yml")
     services = project["services"]
+    for service in services.values():
+        variables = service["environment"].items()
+        service["environment"] = {name: value.replace("${ARTEMIS_UPGRADE_HOLD:-}", hold) for name, value in variables}
     members = [load({}, {**image_environment(), **service["environment"]}) for service in services.values()]
     assert_they_find_each_other(members, list(services))
     for config, (name, service) in zip(members, services.items(), strict=True):
         assert service["ports"] == [f"127.0.0.1:{config.advertise.address.port}:{config.listen.port}"]
         assert service["volumes"] == [f"{name}:/data"]
+        assert config.upgrade_hold == hold
 
 
 @pytest.mark.parametrize("name", ["services.yaml", "members.yaml"])

@@ -41,6 +41,16 @@ compares the values with the StatefulSet and its pods. `helm template` and `helm
 {{- end -}}
 {{- end -}}
 
+{{/* Removing the hold cannot be undone, so it must not follow from a values file that merely lacks it. */}}
+{{- define "artemis.checkHold" -}}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace .Values.name -}}
+{{- if and $live (not .Values.sync.externalServers) (not (hasKey .Values.settings "upgrade_hold")) -}}
+  {{- with get (include "artemis.envOf" $live.spec.template | fromJson) "ARTEMIS_UPGRADE_HOLD" -}}
+    {{- fail (printf "the members have upgrade_hold = %s, and these values lack it. To keep the hold, add --set settings.upgrade_hold=%s. To finalize the upgrade, which cannot be undone, add --set settings.upgrade_hold=\"\". To return to %s, use helm rollback" . . .) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* The variables of a member's pod or pod template, as JSON. */}}
 {{- define "artemis.envOf" -}}
 {{- $env := dict -}}

@@ -69,6 +69,8 @@ spec:
         - {name: ARTEMIS_TOKEN_FILE, value: /data/node/admin-token}
         {{- end }}
         {{- $settings := deepCopy .Values.settings }}
+        {{- /* Left out if empty, so that deleting the line after the upgrade restarts no pod. */}}
+        {{- if not $settings.upgrade_hold }}{{ $_ := unset $settings "upgrade_hold" }}{{ end }}
         {{- if eq .Values.ipFamily "IPv6" }}
           {{- $_ := set $settings "listen" "[::]:8080" }}
           {{- $_ := set $settings "probe_listen" "[::]:8081" }}

@@ -14,6 +14,11 @@
     {{- fail (printf "settings.%s: the chart manages this setting; see the value %s" $key (get $owners $key)) -}}
   {{- end -}}
 {{- end -}}
+{{- with .Values.settings.upgrade_hold -}}
+  {{- if hasSuffix (printf ":%s" .) (include "artemis.image" $) -}}
+    {{- fail (printf "settings.upgrade_hold must name an earlier version than that of the image, which is %s too. To upgrade, change image.tag. To return to %s, use helm rollback" . .) -}}
+  {{- end -}}
+{{- end -}}
 {{- if and (or .Values.xds.withoutClientCertificates .Values.xds.withoutTls) (not (and .Values.xds.enabled .Values.tls.existingSecret)) -}}
   {{- fail "xds.withoutClientCertificates and xds.withoutTls require xds.enabled and tls.existingSecret" -}}
 {{- end -}}

@@ -1,6 +1,7 @@
 {{- include "artemis.fillDefaults" . -}}
 {{- include "artemis.checkValues" . -}}
 {{- include "artemis.checkQuorum" . -}}
+{{- include "artemis.checkHold" . -}}
 {{- if not .Values.sync.externalServers -}}
 {{- $name := .Values.name -}}
 {{- $pod := include "artemis.memberPod" . -}}
