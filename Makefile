@@ -114,10 +114,12 @@ test-interpreter:  ## the part of make test that depends most on the version of 
 test-repeats: $(INSTALLED)  ## before a release: further seeds and variants, benchmarks, the middle releases, and all of make test on the newest Python
 	$(PYTEST) --tier=repeats $(ARGS)
 	@$(BIN)/python -m tools.upgrade --middle
+	$(PYTEST) -n 0 tests/releases/check_round_trip.py -m repetition
 	$(MAKE) test PYTHON=python3.15 VENV=.venv-3.15
 
-upgrade-test: $(INSTALLED)  ## a rolling upgrade from the oldest and the newest release (tools/releases.txt) under load
+upgrade-test: $(INSTALLED)  ## rolling upgrades from the oldest and the newest release (tools/releases.txt), and a rollback, under load
 	@$(BIN)/python -m tools.upgrade
+	$(PYTEST) -n 0 tests/releases/check_round_trip.py -m "not repetition"
 
 secure-test: $(INSTALLED)  ## an open cluster gets TLS and tokens, and then new certificates, under load
 	@$(BIN)/python -m tools.secure $(ARGS)

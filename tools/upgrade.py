@@ -4,6 +4,7 @@
 
 Three members of the release are replaced one by one. The first one goes back and forth, since an upgrade can be
 rolled back until the last member runs the new version. Applications keep their leases and look each other up meanwhile.
+``tests/releases/check_round_trip.py`` tests the upgrade with a hold.
 """
 
 from __future__ import annotations

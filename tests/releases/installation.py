@@ -70,6 +70,12 @@ class Installation:
     def has_command(self, name):
         return f"command artemis {name}" in self.declared
 
+    def replay(self, data_dir, node_id):
+        """Apply the log of a stopped member to its snapshot, and describe the states (``replay.py``)."""
+        done = self.run("python", Path(__file__).with_name("replay.py"), data_dir, node_id)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
     @contextlib.contextmanager
     def node(self, directory, ports, *flags, without=None):
         """Run a single-node cluster on the data in ``directory / "n1"``, and kill it at the end."""

@@ -1,7 +1,8 @@
 """Makes a node store every kind of change that it knows, once in a snapshot and once in the log after it.
 
-A release that lacks a route responds with 404, and that change is left out. Add new kinds of change here. Where an
-earlier release would ignore a field instead, ask ``Installation`` whether it has the feature.
+A release that lacks a route responds with 404, and that change is left out, like one that an upgrade hold refuses. Add
+new kinds of change here. Where an earlier release would ignore a field instead, ask ``Installation`` whether it has the
+feature.
 """
 
 import re
@@ -59,7 +60,7 @@ class Writer:
     def send(self, method, path, body=None, *, variant="", expect_success=True, **options):
         response = self.node.http.request(method, path, json=body, **options)
         self.responses[f"{method} {path} {variant}".strip()] = response
-        if response.status_code == 404:
+        if response.status_code == 404 or "upgrade_hold" in response.text:
             return None
         assert succeeded(response) == expect_success, f"{method} {path}: {response.status_code} {response.text[:500]}"
         return response
