@@ -3,12 +3,14 @@
 Protection and overload keep an instance listed although it is probably dead. That costs callers a retry, whereas a lock
 of the dead stops all who wait for it. So coordination sees what would be true without the hold: a held lease has
 expired, and a held check has failed. But a held instance may be alive after all. So it keeps or gets a lock or the
-role of primary for as long as no live one waits for it.
+role of primary until a successor passes a liveness test which it failed. A fault that blocks all probes then deposes
+nobody for a standby that they cannot reach either. A dead holder of a lock loses it with its session in any case.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Literal
 
 from artemis import formats
 from artemis.catalog.alarms import node_name_of
@@ -19,6 +21,11 @@ from artemis.leases.overload import Overload
 from artemis.model import CheckStatus, InstanceKey, Record
 from artemis.nodes.part import Nodes
 from artemis.part import State
+
+LivenessTest = Literal["lease", "probe", "ttl", "node-probe", "node-ttl"]
+"""How an instance shows that it is alive: by its lease, or by a probed or TTL check of itself or of its node."""
+
+LEASE_ONLY = frozenset[LivenessTest](["lease"])
 
 
 def counts_as_failed(status: CheckStatus, state: State) -> bool:
@@ -37,6 +44,12 @@ def find_unexpired(key: InstanceKey, state: State) -> Record | None:
     return None if record.lease_id in catalog.leases.table.held.until_ms_by_id else record
 
 
+def has_live_lease(key: InstanceKey, state: State) -> bool:
+    """Whether an instance has a lease that is not held."""
+    record = find_unexpired(key, state)
+    return record is not None and not record.permanent
+
+
 def has_held_check(record: Record, state: State) -> bool:
     """Whether a check of an instance is held, or one of its node that applies to it."""
     if state.log_format < formats.LOCKS_NEVER_HELD:
@@ -46,9 +59,41 @@ def has_held_check(record: Record, state: State) -> bool:
         return True
     if not census.held.count(NODES):  # saves decoding the instance
         return False
+    return any(status.verdict == "held" for status in _node_statuses(record, state))
+
+
+def failed_tests(key: InstanceKey, state: State) -> frozenset[LivenessTest]:
+    """The tests that a held instance has failed. A successor has to pass one of them."""
+    record = find_unexpired(key, state)
+    if record is None or state.log_format < formats.SUCCESSOR_PASSES_TEST:
+        return LEASE_ONLY  # the weakest test: every instance that is not held passes it
+    return frozenset([test for test, status in _checks(record, state) if status.verdict == "held"])
+
+
+def passed_tests(key: InstanceKey, state: State) -> frozenset[LivenessTest]:
+    """The tests that an instance passes. Its checks count only if none of them is starting, failing or held."""
+    record = find_unexpired(key, state)
+    if record is None:
+        return frozenset()
+    if record.failing or has_held_check(record, state):
+        return LEASE_ONLY
+    return LEASE_ONLY.union([test for test, _ in _checks(record, state)])
+
+
+def _checks(record: Record, state: State) -> list[tuple[LivenessTest, CheckStatus]]:
+    found: list[tuple[LivenessTest, CheckStatus]] = []
+    for status in () if record.health is None else record.health.checks:
+        found.append(("ttl" if status.type == "ttl" else "probe", status))
+    for status in _node_statuses(record, state):
+        found.append(("node-ttl" if status.type == "ttl" else "node-probe", status))
+    return found
+
+
+def _node_statuses(record: Record, state: State) -> list[CheckStatus]:
+    """The statuses of the checks that members run for the node of an instance, and that apply to the instance."""
     node = state.part(Nodes).get(node_name_of(record.instance))
     checks = [] if node is None else node.checks_for(record.service_id)
-    return any(check.status is not None and check.status.verdict == "held" for check in checks)
+    return [check.status for check in checks if check.status is not None]
 
 
 def changed_instances(state: State) -> list[InstanceKey]:
@@ -62,7 +107,9 @@ def changed_instances(state: State) -> list[InstanceKey]:
 
 
 def changed_services(service_ids: Collection[str], state: State) -> list[str]:
-    """Return the ``service_ids`` with ``changed_instances``, sorted, or all of them in the first entry of format 9."""
-    if not service_ids or state.enters_format(formats.LOCKS_NEVER_HELD):
+    """Return the ``service_ids`` with ``changed_instances``, sorted, or all of them when a format changes the rule."""
+    if not service_ids:
+        return []
+    if state.enters_format(formats.LOCKS_NEVER_HELD) or state.enters_format(formats.SUCCESSOR_PASSES_TEST):
         return sorted(service_ids)
     return sorted({key.service_id for key in changed_instances(state) if key.service_id in service_ids})

@@ -9,7 +9,7 @@ entry is not granted the lock, and one whose renewal is in that entry keeps its 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from operator import attrgetter
@@ -311,14 +311,30 @@ class Locks(Part):
     def _make_room_for_live_waiters(self, lock: Lock, state: State) -> None:
         """Revoke holders that rely on a hold. They may be alive, so only as many go as better waiters need a place."""
         staying = [claim for claim in lock.holders.values() if not claim.revoked]
-        doubtful = [claim for claim in staying if self.relies_on_hold(claim, state)]
+        # Grouped by their failed tests, so that a large semaphore does not compare each waiter with each holder.
+        doubtful: dict[frozenset[holds.LivenessTest], deque[Claim]] = {}
+        for claim in staying:
+            if claim.instance is not None and self.relies_on_hold(claim, state):
+                doubtful.setdefault(holds.failed_tests(claim.instance, state), deque()).append(claim)
         if not doubtful:
             return
+
+        waiters = [claim for claim in self.eligible_waiters(lock, state) if not self.relies_on_hold(claim, state)]
         free = lock.limit - len(staying)
-        without_place = list(islice(self.eligible_waiters(lock, state), free, free + len(doubtful)))
-        for holder, waiter in zip(doubtful, without_place, strict=False):
-            if not self.relies_on_hold(waiter, state):
-                self.revoke(holder, "unavailable", state)
+        successors = waiters[:free]
+        for waiter in waiters[free:]:
+            # A waiter without an instance renews its session, but has no checks.
+            passed = holds.LEASE_ONLY if waiter.instance is None else holds.passed_tests(waiter.instance, state)
+            for failed, holders in doubtful.items():
+                if holders and failed & passed:
+                    self.revoke(holders.popleft(), "unavailable", state)
+                    successors.append(waiter)
+                    break
+
+        # The places must not go to earlier waiters for which no holder would have yielded.
+        if successors != waiters[: len(successors)]:
+            for waiter in reversed(successors):
+                self.move_to_front(waiter)
 
     def _serve_waiters(self, lock: Lock, state: State) -> bool:
         """Grant the free places of a lock in order. Returns False if the next waiter has to be decided later."""

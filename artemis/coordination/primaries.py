@@ -3,7 +3,7 @@
 With the kind ``lock``, it is the instance of the holder of the service's lock, while the tenure is not revoked and the
 instance is available. That election exists while the lock has claims. With the kind ``cluster``, the state chooses the
 longest-registered available instance, and keeps it while it is available. An instance that protection holds is probably
-dead, so it is the primary only while all available ones are held.
+dead, so it is the primary only while no available one passes a test which it failed (``holds``).
 
 Elections are reviewed at the end of every entry that changed their service, its held instances, or their lock. The
 former primary loses the tag at an earlier revision than the next one gains it.
@@ -97,8 +97,26 @@ class Primaries(Part):
             return False
         if state.log_format < formats.HELD_PRIMARY_REPLACED or not self._is_held(self._catalog.find_own(key), state):
             return True
-        best = next(self._available(key.service_id, state))
-        return self._is_held(self._catalog.find_own(best), state)
+        return self._successor_of_held(key, state) is None
+
+    def _successor_of_held(self, key: InstanceKey, state: State) -> InstanceKey | None:
+        """The instance to which a held but available primary has to yield, or None."""
+        find = self._catalog.find_own
+        if state.log_format < formats.SUCCESSOR_PASSES_TEST:
+            best = next(self._available(key.service_id, state))
+            return None if self._is_held(find(best), state) else best
+
+        failed = holds.failed_tests(key, state)
+        primary = find(key)
+        # A permanent primary has neither a lease nor a session, so its TTL check has to tell that it is dead.
+        yields_to_any = primary is not None and primary.permanent and bool(failed & {"ttl", "node-ttl"})
+        for candidate in self._available(key.service_id, state):
+            if not self._is_held(find(candidate), state):
+                if yields_to_any or failed & holds.passed_tests(candidate, state):
+                    return candidate
+            elif "lease" in failed and holds.has_live_lease(candidate, state):
+                return candidate
+        return None
 
     def _is_available(self, key: InstanceKey | None) -> bool:
         record = None if key is None else self._catalog.find_own(key)
@@ -200,7 +218,7 @@ class Primaries(Part):
         election = self.elections.get(service_id)
         if election is not None and election.kind == "cluster":
             if not self._may_be_chosen(election.primary, state):
-                self._choose(service_id, next(self._available(service_id, state), None), state)
+                self._choose(service_id, self._next_primary(service_id, election.primary, state), state)
             return
         lock = self._locks.by_name.get(primary_lock(service_id))
         if lock is None:
@@ -211,6 +229,15 @@ class Primaries(Part):
             self._change(service_id, Election("lock"), state)
         else:
             self._change(service_id, Election("lock", holder.instance, holder.token, holder.since_at_ms), state)
+
+    def _next_primary(self, service_id: str, former: InstanceKey | None, state: State) -> InstanceKey | None:
+        """The instance that the cluster chooses in place of a primary that is missing, unavailable or has to yield."""
+        if former is not None and self._is_available(former):
+            return self._successor_of_held(former, state)
+        first = next(self._available(service_id, state), None)
+        if first is None or self._may_be_chosen(first, state):
+            return first
+        return self._successor_of_held(first, state)
 
     def _choose(self, service_id: str, primary: InstanceKey | None, state: State) -> None:
         self._change(service_id, Election("cluster"), state)

@@ -8,6 +8,7 @@ import signal
 import socket
 import sys
 import threading
+from pathlib import Path
 
 import dns.message
 import dns.query
@@ -17,6 +18,8 @@ import trustme
 
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.namespaces import NETWORK, NamespaceCluster, obstacle
+from jepsen_lite.process import NodeProcess
+from jepsen_lite.reaper import Reaper
 from jepsen_lite.registry import REGISTER, SERVICE, instance, service_body
 from jepsen_lite.waiting import eventually, until
 from tests.cluster.calls import checked
@@ -255,3 +258,53 @@ def test_a_consul_lock_is_released_although_protection_holds_the_check_of_its_ho
             server.shutdown()  # its socket stays open
             until(lambda: not holder())
             assert "holder" in api.lookup("n3", "db")[0]
+
+
+def test_a_primary_stays_while_all_probes_are_blocked_and_is_replaced_when_it_dies(tmp_path):
+    with contextlib.ExitStack() as stack:
+        api = stack.enter_context(api_of(Cluster(tmp_path / "cluster", arguments=[f"--check-networks={HOST}"])))
+        dead = stack.enter_context(socket.create_server((HOST, 0)))
+        reaper = stack.enter_context(contextlib.closing(Reaper()))
+        health = tmp_path / "health"
+        health.touch()
+
+        def start(name, port):
+            command = [str(Path(sys.executable).with_name("artemis")), "run", "db", "--primary", f"--instance={name}"]
+            command += [f"--url=http://{HOST}:{port}/", "--ttl=10s", "--check=http=/health", "--check-interval=1s"]
+            command += ["--", sys.executable, "-m", "http.server", "-b", HOST, "-d", str(tmp_path), str(port)]
+            environment = {"ARTEMIS_SERVERS": api.cluster.addresses["n1"].url}
+            wrapper = NodeProcess(name, command, tmp_path / f"{name}.log", environment)
+            stack.callback(wrapper.reap)
+            stack.callback(wrapper.strike)
+            wrapper.start(reaper)
+            return wrapper
+
+        def election():
+            return api.request("n1", "GET", "/api/primaries").json()["primaries"][0]
+
+        def checks(verdict):
+            return api.metric(f'artemis_checks{{verdict="{verdict}"}}', ["n1"])
+
+        first_port, second_port = free_ports(2)
+        primary = start("a", first_port)
+        until(lambda: api.lookup("n1", "db")[0], equals={"a"})
+        start("b", second_port)
+        until(lambda: election()["candidates"] == ["b"] and election().get("instance_id") == "a")
+        before = election()
+
+        # The others use up the allowance of protection. They are several services, so that it covers the registry.
+        for number in range(61):
+            check = {"type": "http", "url": "/", "initial": "passing", "timeoutMs": 300}
+            api.register(f"other-{number}", ["i"], HOST, dead.getsockname()[1], **check)
+        until(lambda: checks("passing") == 1 and checks("held"))
+        os.mkfifo(tmp_path / "pipe")  # opening it blocks, so the probes of both programs time out
+        (tmp_path / "pipe").replace(health)
+        until(lambda: checks("passing") == 0)
+        assert election() == before
+        assert api.lookup("n1", "db")[0] == {"a"}
+
+        primary.strike()
+        until(lambda: "elected with the token" in (tmp_path / "b.log").read_text(), seconds=60)
+        health.unlink()
+        health.touch()
+        until(lambda: api.lookup("n1", "db")[0], equals={"b"})

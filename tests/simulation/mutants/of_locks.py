@@ -14,6 +14,7 @@ from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant, rewrit
 
 MODEL = Named("property/test_coordination_model.py::test_long_runs_reach_every_situation")
 HOLDS = Named("unit/artemis/test_locks_under_protection.py::test_a_holder_loses_everything_as_when_it_dies_alone")
+SUCCESSORS = "unit/artemis/test_successors_of_held_holders.py::"
 KEEPS = Named(
     "unit/artemis/test_locks_under_protection.py::test_a_held_holder_keeps_its_lock_and_role_until_a_waiter_can_take_over"
 )
@@ -77,7 +78,22 @@ def keep_a_session_whose_probed_check_is_held(patch):
 
 @mutant("Q3", "locks.Locks._make_room_for_live_waiters", KEEPS)
 def revoke_a_held_holder_although_nobody_can_take_over(patch):
-    rewrite(patch, Locks._make_room_for_live_waiters, "not self.relies_on_hold(waiter, state)", "True")
+    rewrite(patch, Locks._make_room_for_live_waiters, "not self.relies_on_hold(claim, state)", "True")
+    rewrite(patch, holds.passed_tests, "return frozenset()", "return LEASE_ONLY")
+
+
+@mutant("Q3", "holds.failed_tests", Named(SUCCESSORS + "test_a_primary_stays_until_its_standby_passes"))
+def depose_a_held_holder_for_a_standby_that_fails_too(patch):
+    patch.setattr(holds, "failed_tests", lambda key, state: holds.LEASE_ONLY)
+
+
+@mutant(
+    "Q3",
+    "locks.Locks._make_room_for_live_waiters",
+    Named(SUCCESSORS + "test_places_go_only_to_waiters_that_pass_the_failed_test"),
+)
+def give_the_place_of_a_held_holder_to_an_earlier_waiter(patch):
+    rewrite(patch, Locks._make_room_for_live_waiters, "self.move_to_front(waiter)", "pass")
 
 
 @mutant("Q3", "holds.changed_instances", HOLDS)

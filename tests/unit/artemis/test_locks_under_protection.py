@@ -171,9 +171,9 @@ def test_a_service_whose_instances_are_all_held_has_a_primary(kind, first):
     assert fleet.registry.primaries.elections["orders"].primary is not None
 
 
-@pytest.mark.parametrize("kind", ["lease", "http"])
-def test_each_live_waiter_revokes_one_held_holder_of_a_semaphore(kind):
-    fleet = Fleet(kind)
+@pytest.mark.parametrize(("kind", "log_format"), [("lease", 10), ("http", 9)])
+def test_each_live_waiter_revokes_one_held_holder_of_a_semaphore(kind, log_format):
+    fleet = Fleet(kind, log_format=log_format)
     for who in HOLDER, SUCCESSOR:
         fleet.propose(Acquire("pool", who.instance_id, limit=2, instance=who.key))
     fleet.run(1, OTHERS)
