@@ -107,9 +107,13 @@ class BackupSchedule:
         self._now_ms = now_ms
         # Members may share the directory, so each manages only the files with its own prefix.
         self._prefix = f"{cluster}-{node.status().node_id}-"
-        files = self._files()
-        self._last_saved_s = files[-1].stat().st_mtime if files else 0.0
+        self._written: list[Path] = []
+        """The remaining backups of this process, oldest first."""
         self._started_s = now_ms() / 1000
+        # A file from the future says nothing about when the next backup is due.
+        times_s = [file.stat().st_mtime for file in self._files()]
+        plausible_s = [each for each in times_s if each < self._started_s + self.interval_s]
+        self._last_saved_s = plausible_s[-1] if plausible_s else 0.0
 
     @property
     def age_s(self) -> float:
@@ -123,7 +127,8 @@ class BackupSchedule:
     async def run(self) -> None:
         """Write a backup whenever one is due, until cancelled."""
         while True:
-            if self._last_saved_s and self.age_s < self.interval_s:
+            # After the clock was set back, waiting for it to catch up could suspend backups for months.
+            if self._last_saved_s and abs(self._now_ms() / 1000 - self._last_saved_s) < self.interval_s:
                 await asyncio.sleep(self.interval_s - self.age_s)
             elif not self._node.status().ready:
                 await asyncio.sleep(READY_POLL_SECONDS)
@@ -152,9 +157,15 @@ class BackupSchedule:
         for leftover in self._directory.glob(f"{self._prefix}*.tmp"):  # from a process that was killed
             leftover.unlink()
         write(path, pieces, verify)
+        self._written = [*(each for each in self._written if each != path), path]
         for old in self._files()[: -self._keep]:
             old.unlink()
+        self._written = self._written[-self._keep :]
 
     def _files(self) -> list[Path]:
-        """Return this member's backups, oldest first."""
-        return sorted(self._directory.glob(f"{self._prefix}????????T??????Z.backup"))
+        """Return this member's backups, oldest first.
+
+        A name has the time of a clock that may have been wrong, so names order only the files of earlier processes.
+        """
+        found = set(self._directory.glob(f"{self._prefix}????????T??????Z.backup"))
+        return sorted(found.difference(self._written)) + [path for path in self._written if path in found]

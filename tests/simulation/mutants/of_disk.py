@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from artemis import snapshot
+from artemis.api.jobs.backups import BackupSchedule
 from artemis.consensus import rollback_detection
 from artemis.consensus.bootstrap import Bootstrap
 from artemis.consensus.durability import Durability, Outbox
@@ -371,3 +372,13 @@ def number_starts_without_chance(patch: pytest.MonkeyPatch) -> None:
 @mutant("I", "core.RaftCore.founding", Named(ADMISSION + "other_settings_do_not_change_the_members"))
 def let_settings_name_the_members(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftCore, "founding", property(lambda self: initial_configuration(self._founders)))
+
+
+@mutant(
+    "P1",
+    "backups.BackupSchedule._files",
+    Named("unit/artemis/test_backup.py::test_the_latest_backups_are_kept_whatever_the_clock_said"),
+)
+def prune_backups_by_the_time_in_their_names(patch: pytest.MonkeyPatch) -> None:
+    guarded = BackupSchedule._files
+    patch.setattr(BackupSchedule, "_files", lambda self: sorted(guarded(self)))

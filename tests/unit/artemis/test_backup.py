@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import random
 from hashlib import blake2b
 from pathlib import Path
@@ -206,6 +207,36 @@ def test_the_newest_backups_are_kept(tmp_path: Path) -> None:
     assert kept == other
     assert first.stat().st_mode & 0o777 == 0o600
     assert backup.decode(second.read_bytes()).label.at_ms == scene.now_ms
+
+
+@pytest.mark.parametrize("step_days", [-30, 30])
+def test_the_latest_backups_are_kept_whatever_the_clock_said(tmp_path: Path, step_days: int) -> None:
+    scene = Scene(tmp_path, keep=2)
+    saved_at_ms = []
+    for later_s in 0, 60, step_days * 86_400, 60 - step_days * 86_400, 60, 60:
+        assert scene.save(later_s)
+        saved_at_ms.append(scene.now_ms)
+        assert {backup.decode(file.read_bytes()).label.at_ms for file in tmp_path.iterdir()} == set(saved_at_ms[-2:])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_backup_from_the_future_delays_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
+) -> None:
+    async def sleep(seconds: float) -> None:
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    scene = Scene(tmp_path)
+    assert scene.save(30 * 86_400)
+    for now_ms in NOW_MS, NOW_MS + 60_000:  # a backup is due only the first time
+        for file in tmp_path.iterdir():
+            at_s = backup.decode(file.read_bytes()).label.at_ms / 1000
+            os.utime(file, (at_s, at_s))
+        scene.now_ms = now_ms
+        with pytest.raises(asyncio.CancelledError):
+            asyncio.run((scene.restarted() if restarts else scene.schedule).run())
+        assert len(list(tmp_path.iterdir())) == 2
 
 
 def test_a_backup_that_fails_is_counted_and_its_age_grows(tmp_path: Path) -> None:
