@@ -129,3 +129,5 @@ QUERIES: Final = 9
 
 SUCCESSOR_PASSES_TEST: Final = 10
 """A held holder or primary yields only to a successor that passes a test which it failed (``coordination.holds``)."""
+RETENTION_ON_LEASE_CLOCK: Final = 10
+"""Versions of keys and losses age on the lease clock, not on the wall clock. Snapshots store their lease times."""

@@ -17,6 +17,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from artemis import formats
 from artemis.attribution import actor_size
 from artemis.auth.actor import Actor
 from artemis.keys.gaps import Gaps
@@ -210,7 +211,7 @@ class KeyVersions(Part):
             return
         is_entry_full = len(writes) > _SMALL_WRITE_KEYS and self._entry_versions + len(writes) > ENTRY_VERSIONS_MAX
         if len(writes) > UNDO_KEYS_MAX or is_entry_full:
-            self._note_too_large(change)
+            self._note_too_large(change, state)
             return
         self._entry_versions += len(writes)
 
@@ -235,22 +236,20 @@ class KeyVersions(Part):
         for version in versions.values():
             total += version.size
         if not table.has_room(account, total, budget):
-            self._note_too_large(change)
+            self._note_too_large(change, state)
             return
-        write = Write(change.revision, change.at_ms, change.address, change.actor, account, len(versions), size, {})
+        write = _new_write(change, account, len(versions), size, state)
         table.add_write(write)
         for version in versions.values():
             table.add(write, version)
 
-    def _note_too_large(self, change: KeysChanged) -> None:
+    def _note_too_large(self, change: KeysChanged, state: State) -> None:
         """Record a write without its versions, so that an undo can say why it fails."""
         names = [each if isinstance(each, str) else each.key for each in change.writes]
         self.table.gaps.add_prefix(common_prefix(min(names), max(names)), (change.revision, change.at_ms))
         account = _account(change.actor, change.address, names[0])
         size = _write_size(0, change.actor)
-        self.table.add_write(
-            Write(change.revision, change.at_ms, change.address, change.actor, account, len(names), size, {})
-        )
+        self.table.add_write(_new_write(change, account, len(names), size, state))
 
     def advance(self, state: State) -> None:
         table = self.table
@@ -260,8 +259,11 @@ class KeyVersions(Part):
             self._has_begun = True
             if state.revision_before_entry:
                 table.gaps.add_prefix("", (state.revision_before_entry, state.at_ms))
+        # Not ``enters_format``, because a restore changes the format without an entry.
+        if table.aging_since_ms is None and state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
+            table.use_lease_clock(state.clock_ms)
         if table.writes:
-            state.work += table.expire(state.at_ms)
+            state.work += table.expire(state.clock_ms, state.at_ms)
             if table.size_bytes > self.settings.key_versions_bytes:
                 state.work += table.shrink(self.settings.key_versions_bytes)
             table.gaps.compact()
@@ -270,7 +272,7 @@ class KeyVersions(Part):
         return self.table.size_bytes > self.settings.key_versions_bytes
 
     def needs_clock(self) -> bool:
-        # Only an entry brings the wall clock, and versions must also expire in an idle cluster.
+        # Versions must also expire in an idle cluster.
         return bool(self.table.writes)
 
     # Commands
@@ -321,23 +323,36 @@ class KeyVersions(Part):
     def digest(self, state: State) -> Mapping[str, object]:
         table = self.table
         totals = table.checksum, table.size_bytes, table.version_count, len(table.writes), len(table.gaps.by_prefix)
+        if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
+            return {"key-versions": (self.settings, *totals, table.aging_since_ms)}
         return {"key-versions": (self.settings, *totals)}
 
     def freeze(self, state: State) -> Section:
         table = self.table
         counts = len(table.writes), table.version_count, len(table.gaps.by_prefix)
         head = self.settings, self._has_begun, self._restores.copy(), *counts
-        writes = (msgspec.structs.astuple(write)[:-1] for write in list(table.writes.values()))
+        has_lease_times = state.log_format >= formats.RETENTION_ON_LEASE_CLOCK
+        heads = [head, (table.aging_since_ms,)] if has_lease_times else [head]
+        writes = (_write_row(write, with_lease_time=has_lease_times) for write in list(table.writes.values()))
         versions = chain.from_iterable(list(table.by_key.values()))
-        return Section(chain([head], writes, versions, sorted(table.gaps.by_prefix.items())))
+        return Section(chain(heads, writes, versions, sorted(table.gaps.by_prefix.items())))
 
     def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(tuple[KeyVersionSettings, bool, list[tuple[int, int]], int, int, int])
         self.settings, self._has_begun, self._restores, write_count, version_count, gap_count = head
         table = self.table
+        has_lease_times = state.log_format >= formats.RETENTION_ON_LEASE_CLOCK
+        if has_lease_times:
+            (aging_since_ms,) = reader.row(tuple[int | None])
+            if aging_since_ms is not None:
+                table.use_lease_clock(aging_since_ms)
         for _ in range(write_count):
-            fields = reader.row(tuple[int, int, str | None, Actor | None, str, int, int])
-            table.add_write(Write(*fields, {}))
+            if has_lease_times:
+                row = reader.row(tuple[int, int, str | None, Actor | None, str, int, int, int])
+                table.add_write(Write(*row[:-1], {}, clock_ms=row[-1]))
+            else:
+                fields = reader.row(tuple[int, int, str | None, Actor | None, str, int, int])
+                table.add_write(Write(*fields, {}))
         for _ in range(version_count):
             version = reader.row(Version)
             if version.revision not in table.writes:
@@ -358,6 +373,17 @@ def exceeds_quota(operations: Sequence[StoreKey | DeleteKey], state: State) -> b
     stored = state.part(Keys).by_name
     replaced = [stored[each.key] for each in operations if each.key in stored]
     return not KeyLedger.fits([each for each in operations if isinstance(each, StoreKey)], replaced, state)
+
+
+def _new_write(change: KeysChanged, account: str, key_count: int, size: int, state: State) -> Write:
+    # Older snapshots lack the lease time, so a member that replays the log must not know it either.
+    clock_ms = state.clock_ms if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK else 0
+    return Write(change.revision, change.at_ms, change.address, change.actor, account, key_count, size, {}, clock_ms)
+
+
+def _write_row(write: Write, *, with_lease_time: bool) -> object:
+    fields = write.revision, write.at_ms, write.address, write.actor, write.account, write.key_count, write.size
+    return (*fields, write.clock_ms) if with_lease_time else fields
 
 
 def _write_size(version_count: int, actor: Actor | None) -> int:

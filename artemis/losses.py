@@ -3,6 +3,10 @@
 A batch job that exits without unregistering is such a loss too, and only an operator can tell it from an outage. So
 operators can dismiss a loss, and each loss records how established its service was, by which lists are ranked.
 Tombstones cannot serve for this: any removals push them out. The bounds here are part of the log format.
+
+Losses age on the lease clock. That clock does not know the age of an *inherited* loss, which comes from a backup or
+from a format before 10. So such a loss is stored for up to another hour, but reported only while it is also recent by
+the reader's wall clock. A wrong clock can hide it, but not delete it.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from artemis import formats
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
@@ -27,7 +32,7 @@ from artemis.outcomes import Reported
 from artemis.part import Command, Part, Section, SectionReader, State
 
 RETENTION_MS = 3_600_000
-"""How long a loss is reported, on the wall clock."""
+"""How long a loss is reported."""
 ROWS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
 EXPIRIES_MAX = 1_000
@@ -80,6 +85,17 @@ class _Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     peak_instances: int
 
 
+class _LeaseTimes(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The lease times by which losses age (``formats.RETENTION_ON_LEASE_CLOCK``)."""
+
+    inherited_until_ms: int
+    """Losses up to this time are inherited."""
+    dropped_ms: int
+    """Time of the latest loss that was dropped for lack of room, if there is one."""
+    lost_ms: dict[str, int]
+    """Time of each loss, by service."""
+
+
 class Losses(Part):
     """The part that holds the losses. It decides at the end of each entry, when the health of all records is final."""
 
@@ -96,24 +112,46 @@ class Losses(Part):
         """Only of services that have instances."""
         self._to_review: dict[str, tuple[Record, Cause | None]] = {}
         """By service: the last record that was stored, or removed for a cause. Empty between entries."""
-        self.dropped_at_ms: int | None = None
+        self._dropped_at_ms: int | None = None
         """Wall clock of the latest loss that was dropped for lack of room."""
+        self._times: _LeaseTimes | None = None
+        """None before log format 10, where losses age on the wall clock."""
         self._size_bytes = 0
         self.checksum = 0
 
     # Queries
 
     def current(self, now_ms: int, state: State) -> list[ServiceLoss]:
-        """The losses to report, the oldest first."""
+        """The losses to report, the oldest first. ``now_ms``: the wall clock."""
         is_stored = state.log_format >= self.since_format
         found = []
         for loss in self._by_service.values() if is_stored else self._derived(state):
-            if loss.dismissed or now_ms - loss.at_ms >= RETENTION_MS:
+            if loss.dismissed or not self._is_recent(self._lost_ms(loss), loss.at_ms, now_ms, state):
                 continue
             # The instances of another region may stand in.
             if not self._catalog.copies.failover_count or self._has_only_expired(loss.key.service_id):
                 found.append(loss)
         return found
+
+    def has_dropped(self, now_ms: int, state: State) -> bool:
+        """Whether a loss that would still be reported was dropped for lack of room. ``now_ms``: the wall clock."""
+        if self._dropped_at_ms is None:
+            return False
+        dropped_ms = self._dropped_at_ms if self._times is None else self._times.dropped_ms
+        return self._is_recent(dropped_ms, self._dropped_at_ms, now_ms, state)
+
+    def _lost_ms(self, loss: ServiceLoss) -> int:
+        """The time of a loss on the clock by which it ages."""
+        return loss.at_ms if self._times is None else self._times.lost_ms[loss.key.service_id]
+
+    def _is_recent(self, lost_ms: int, at_ms: int, now_ms: int, state: State) -> bool:
+        """Whether to report a loss with the lease time ``lost_ms`` and the wall time ``at_ms``."""
+        is_recent_by_wall_clock = now_ms - at_ms < RETENTION_MS
+        if self._times is None:
+            return is_recent_by_wall_clock
+        if lost_ms <= self._times.inherited_until_ms and not is_recent_by_wall_clock:
+            return False
+        return state.clock_ms - lost_ms < RETENTION_MS
 
     def is_last_removed(self, key: InstanceKey) -> bool:
         """Whether unregistering an instance that is already gone would dismiss a loss."""
@@ -206,13 +244,33 @@ class Losses(Part):
             for loss in self._derived(state):
                 # Members that have loaded a snapshot no longer know the spelling.
                 self._put(replace(loss, spelling=loss.key.service_id))
+        if state.enters_format(formats.RETENTION_ON_LEASE_CLOCK):
+            self._inherit(state)
         if self._to_review:
             for record, cause in self._to_review.values():
                 self._review(record, cause, state)
             self._to_review.clear()
         if self._by_service:
-            self._forget_old(state.at_ms)
+            self._forget_old(state.at_ms if self._times is None else state.clock_ms)
             self._make_room()
+        if self._times is not None and state.clock_ms - self._times.dropped_ms >= RETENTION_MS:
+            self._dropped_at_ms = None
+
+    def needs_clock(self) -> bool:
+        # A cluster that has lost its last instance has no lease that keeps the clock running.
+        return self._times is not None and (bool(self._by_service) or self._dropped_at_ms is not None)
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
+            self._inherit(state)
+
+    def _inherit(self, state: State) -> None:
+        """Mark all losses as inherited. Those without a lease time get the current one."""
+        if self._times is None:
+            dropped_ms = 0 if self._dropped_at_ms is None else state.clock_ms
+            self._times = _LeaseTimes(state.clock_ms, dropped_ms, dict.fromkeys(self._by_service, state.clock_ms))
+        else:
+            self._times.inherited_until_ms = state.clock_ms
 
     def _review(self, record: Record, cause: Cause | None, state: State) -> None:
         """Begin or end the loss of the service of ``record``."""
@@ -228,18 +286,32 @@ class Losses(Part):
             if cause in ("expired", "check-removed"):
                 loss = self._new_loss(record, "expired" if cause == "expired" else "check-removed", state.at_ms)
                 # The removal of instances whose checks had expired continues the same loss.
-                self._put(replace(loss, dismissed=former is not None and former.dismissed))
+                self._add(replace(loss, dismissed=former is not None and former.dismissed), state.clock_ms)
             self._lifetimes.pop(service_id, None)
         elif own_count == expired_count:
             if former is None:
-                last = max(self._own_records(service_id), key=_expired_at_ms)
-                at_ms = state.at_ms if cause in ("expired", "check-removed") else _expired_at_ms(last)
-                self._put(self._new_loss(last, "checks-expired", at_ms))
+                self._add_checks_expired(service_id, cause, state)
         elif former is not None:
             self._drop(service_id)
             if former.because != "checks-expired":  # a service in a crash loop keeps its rank
                 since_ms = max(0, state.clock_ms - former.lifetime_s * 1000)
                 self._lifetimes[service_id] = _Lifetime(since_ms, state.clock_ms, former.peak_instances)
+
+    def _add_checks_expired(self, service_id: str, cause: Cause | None, state: State) -> None:
+        """Begin the loss of a service whose remaining instances all have expired TTL checks."""
+        records = list(self._own_records(service_id))
+        last = max(records, key=_expired_at_ms if self._times is None else self._expired_ms)
+        if cause in ("expired", "check-removed"):
+            at_ms, lost_ms = state.at_ms, state.clock_ms
+        else:
+            # The checks may have expired long before the last healthy instance unregistered.
+            at_ms, lost_ms = max(map(_expired_at_ms, records)), self._expired_ms(last)
+        self._add(self._new_loss(last, "checks-expired", at_ms), lost_ms)
+
+    def _expired_ms(self, record: Record) -> int:
+        """The lease time at which the last TTL check of an instance expired, or was registered or restored since."""
+        checks = self._health.checks_of(record)
+        return max((check.since_ms for check in checks if check.status.reason == "expired"), default=0)
 
     def _new_loss(self, record: Record, because: LossCause, at_ms: int) -> ServiceLoss:
         lifetime = self._note_alive(record, record.granted_ms)
@@ -266,7 +338,7 @@ class Losses(Part):
     def _forget_old(self, now_ms: int) -> None:
         for _ in range(min(EXPIRIES_MAX, len(self._by_service))):
             oldest = next(iter(self._by_service.values()))
-            if now_ms - oldest.at_ms < RETENTION_MS:
+            if now_ms - self._lost_ms(oldest) < RETENTION_MS:
                 return
             self._drop(oldest.key.service_id)
 
@@ -274,12 +346,22 @@ class Losses(Part):
         """Drop dismissed losses, then those of the lowest rank. Frees a tenth of the room, because sorting is slow."""
         if len(self._by_service) <= ROWS_MAX and self._size_bytes <= BYTES_MAX:
             return
-        ranked = sorted(self._by_service.values(), key=lambda loss: (loss.dismissed, *loss.rank()))
+        ranked = sorted(
+            self._by_service.values(),
+            key=lambda loss: (loss.dismissed, -loss.lifetime_s, -loss.peak_instances, self._lost_ms(loss)),
+        )
         while len(ranked) > ROWS_MAX * 9 // 10 or self._size_bytes > BYTES_MAX * 9 // 10:
             loss = ranked.pop()
-            self._drop(loss.key.service_id)
             if not loss.dismissed:
-                self.dropped_at_ms = max(self.dropped_at_ms or 0, loss.at_ms)
+                self._dropped_at_ms = max(self._dropped_at_ms or 0, loss.at_ms)
+                if self._times is not None:
+                    self._times.dropped_ms = max(self._times.dropped_ms, self._lost_ms(loss))
+            self._drop(loss.key.service_id)
+
+    def _add(self, loss: ServiceLoss, lost_ms: int) -> None:
+        self._put(loss)
+        if self._times is not None:
+            self._times.lost_ms[loss.key.service_id] = lost_ms
 
     def _put(self, loss: ServiceLoss) -> None:
         self._count(self._by_service.get(loss.key.service_id), -1)
@@ -288,6 +370,8 @@ class Losses(Part):
 
     def _drop(self, service_id: str) -> None:
         self._count(self._by_service.pop(service_id, None), -1)
+        if self._times is not None:
+            self._times.lost_ms.pop(service_id, None)
 
     def _count(self, loss: ServiceLoss | None, sign: int) -> None:
         if loss is not None:
@@ -298,17 +382,23 @@ class Losses(Part):
     # Digests and snapshots
 
     def digest(self, state: State) -> Mapping[str, object]:
-        return {"losses": (self.checksum, len(self._lifetimes), self.dropped_at_ms)}
+        values: dict[str, object] = {"losses": (self.checksum, len(self._lifetimes), self._dropped_at_ms)}
+        if (times := self._times) is not None:
+            values["loss-times"] = times.inherited_until_ms, times.dropped_ms, sum(times.lost_ms.values()) % 2**64
+        return values
 
     def freeze(self, state: State) -> Section:
-        head = self.dropped_at_ms, len(self._by_service), len(self._lifetimes)
-        return Section(chain([head], list(self._by_service.values()), self._lifetimes.copy().items()))
+        head = self._dropped_at_ms, len(self._by_service), len(self._lifetimes)
+        times = [] if self._times is None else [replace(self._times, lost_ms=self._times.lost_ms.copy())]
+        return Section(chain([head], list(self._by_service.values()), self._lifetimes.copy().items(), times))
 
     def restore(self, reader: SectionReader, state: State) -> None:
-        self.dropped_at_ms, loss_count, lifetime_count = reader.row(tuple[int | None, int, int])
+        self._dropped_at_ms, loss_count, lifetime_count = reader.row(tuple[int | None, int, int])
         for _ in range(loss_count):
             self._put(reader.row(ServiceLoss))
         self._lifetimes = dict(reader.row(tuple[str, _Lifetime]) for _ in range(lifetime_count))
+        if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
+            self._times = reader.row(_LeaseTimes)
 
 
 def _expired_at_ms(record: Record) -> int:

@@ -55,6 +55,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """Bytes that count towards the budget, without those of the versions."""
     versions: dict[str, Version]
     """The retained versions by key, in no defined order. Empty only if the write was too large to retain."""
+    clock_ms: int = 0
+    """Lease time of the write. 0 before log format 10."""
 
 
 class _Account:
@@ -83,6 +85,8 @@ class VersionTable:
         self.size_bytes = 0
         self.version_count = 0
         self.checksum = 0
+        self.aging_since_ms: int | None = None
+        """Lease time since which writes age on the lease clock. None before log format 10."""
 
     def has_room(self, account: str, size: int, budget: int) -> bool:
         """Whether a new write of ``size`` bytes would outlast ``shrink``, which also reduces all larger accounts."""
@@ -98,6 +102,7 @@ class VersionTable:
         if account is None:
             account = self._accounts[write.account] = _Account()
         self.writes[write.revision] = account.writes[write.revision] = write
+        self.checksum += write.clock_ms % 2**32
         account.size_bytes += write.size
         self.size_bytes += write.size
 
@@ -132,12 +137,23 @@ class VersionTable:
             self.by_key[key] = tuple(versions)
         return erased
 
-    def expire(self, now_ms: int) -> int:
-        """Drop the writes that are older than ``RETENTION_MS``. Returns the number of dropped rows."""
+    def use_lease_clock(self, clock_ms: int) -> None:
+        """Let writes age on the lease clock. The existing ones start anew, because only wall clocks know their age."""
+        self.aging_since_ms = clock_ms
+
+    def expire(self, clock_ms: int, at_ms: int) -> int:
+        """Drop the writes that are older than ``RETENTION_MS``. Returns the number of dropped rows.
+
+        The wall clock ``at_ms`` counts only until ``use_lease_clock`` is called.
+        """
         dropped = 0
         while self.writes and dropped < DROPS_MAX:
             oldest = next(iter(self.writes.values()))
-            if now_ms - oldest.at_ms < RETENTION_MS:
+            if self.aging_since_ms is None:
+                age_ms = at_ms - oldest.at_ms
+            else:
+                age_ms = clock_ms - max(oldest.clock_ms, self.aging_since_ms)
+            if age_ms < RETENTION_MS:
                 break
             dropped += self._drop_write(oldest)
         return dropped
@@ -179,6 +195,7 @@ class VersionTable:
     def _remove_write(self, write: Write) -> None:
         account = self._accounts[write.account]
         del self.writes[write.revision], account.writes[write.revision]
+        self.checksum -= write.clock_ms % 2**32
         account.size_bytes -= write.size
         self.size_bytes -= write.size
         if not account.writes:

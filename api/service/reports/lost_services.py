@@ -20,7 +20,7 @@ from artemis.api.service.text import counted, shown
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.auth.scopes import ServiceScope
-from artemis.losses import RETENTION_MS, DismissLosses, LossCause, ServiceLoss
+from artemis.losses import DismissLosses, LossCause, ServiceLoss
 from artemis.model import DEADLINE_MS_MAX, canonical
 from artemis.outcomes import Reported
 from artemis.registry import Registry
@@ -72,8 +72,7 @@ def service_findings(registry: Registry, now_ms: int, scope: ServiceScope | None
     if more := len(losses) - len(listed):
         text = f"{counted(more, 'more service')} lost all instances; 'artemis lost' lists them"
         yield HealthFinding("more-services-lost", "error", text)
-    dropped_at_ms = registry.losses.dropped_at_ms
-    if dropped_at_ms is not None and now_ms - dropped_at_ms < RETENTION_MS:
+    if registry.losses.has_dropped(now_ms, registry):
         text = "too many services were lost, so the shortest-lived ones are not reported; see 'artemis history'"
         yield HealthFinding("losses-dropped", "warning", text)
 

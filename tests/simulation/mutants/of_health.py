@@ -9,9 +9,9 @@ from artemis.health import part, verdicts
 from artemis.health.part import Health
 from artemis.health.table import Timers
 from artemis.health.verdicts import Verdicts
-from artemis.losses import ServiceLoss
+from artemis.losses import Losses, ServiceLoss
 from artemis.model import InstanceHealth, Record
-from tests.simulation.mutants.mutant import Named, mutant
+from tests.simulation.mutants.mutant import Named, mutant, rewrite
 
 MODEL = Named("property/test_health_model.py::test_the_properties_hold_after_every_entry")
 TESTS = "unit/artemis/health/test_check_state.py::"
@@ -82,3 +82,13 @@ def give_permanent_instances_a_lease(patch: pytest.MonkeyPatch) -> None:
 )
 def rank_lost_services_by_time_alone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ServiceLoss, "rank", lambda self: (0, 0, self.at_ms))
+
+
+@mutant(
+    "P9",
+    "losses.Losses.advance",
+    Named("property/test_wall_clocks.py::test_the_same_log_retains_the_same_data_under_any_wall_clocks"),
+)
+def forget_losses_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Losses.advance, "state.at_ms if self._times is None else state.clock_ms", "state.at_ms")
+    rewrite(patch, Losses._forget_old, "self._lost_ms(oldest)", "oldest.at_ms")

@@ -1,4 +1,4 @@
-"""Planted bugs in Consul's locks on keys. K1 to K5 are the promises in ``artemis/DESIGN.md``."""
+"""Planted bugs in keys and Consul's locks on them. K1 to K5 are the promises in ``artemis/DESIGN.md``."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from artemis.keys.delays import LockDelays
 from artemis.keys.part import Keys
 from artemis.keys.tombstones import KeyTombstones
 from artemis.keys.verbs import Evaluation
+from artemis.keys.version_table import VersionTable
 from tests.simulation.mutants.mutant import Named, mutant
 
 MODEL = Named("property/test_key_locks_model.py::test_long_runs_reach_every_situation")
@@ -67,3 +68,12 @@ def overlook_a_deletion_above_a_prefix(patch):
         return max([0, *(each.revision for name, each in self.by_name.items() if name.startswith(prefix))])
 
     patch.setattr(KeyTombstones, "last_deletion", careless)
+
+
+@mutant(
+    "P1",
+    "version_table.VersionTable.expire",
+    Named("property/test_wall_clocks.py::test_the_same_log_retains_the_same_data_under_any_wall_clocks"),
+)
+def expire_versions_by_the_wall_clock(patch):
+    patch.setattr(VersionTable, "use_lease_clock", lambda self, clock_ms: None)

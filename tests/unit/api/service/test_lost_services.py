@@ -124,13 +124,14 @@ def test_jobs_before_and_after_do_not_displace_an_established_service(monkeypatc
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_loss_outlasts_the_upgrade_and_can_then_be_dismissed(kind):
+@pytest.mark.parametrize("log_format", [9, 10])
+def test_a_loss_outlasts_the_upgrade_and_can_then_be_dismissed(kind, log_format):
     replica = CheckedReplica(log_format=8)
     start(replica, kind, instance("Orders"))
     wait(replica)
     restarted = CheckedReplica()
     restarted.registry = snapshot.decode(frozen_bytes(replica.registry))
-    replica.log_format = 9
+    replica.log_format = restarted.log_format = log_format
     for each in replica, restarted:
         each.step(12_000)
     assert restarted.registry == replica.registry
