@@ -117,6 +117,14 @@ class Leadership:
         """
         return self.timer.stalls.count > self._stalls_before and bool(self.core.peers())
 
+    @property
+    def was_busy(self) -> bool:
+        """True if this leader has kept its term through a long stall.
+
+        A stall before the election has aged no proposal, because a ``Forward`` is only valid in the term that it names.
+        """
+        return self.timer.stalls.busy_until > self._began_at
+
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queue the proposals forwarded by a follower, unless they may have waited during a long stall.
 
@@ -125,7 +133,7 @@ class Leadership:
         is dropped here.
         """
         self.timer.after_stall()  # the sockets may be read before the timer fires
-        if self.core.replication.staleness.heard_until((peer,)) < self.timer.stalls.busy_until:
+        if self.was_busy and self.core.replication.staleness.heard_until((peer,)) < self.timer.stalls.busy_until:
             return
         self.batcher.add(peer, message.incarnation, message.proposals)
         self._forwarded = True

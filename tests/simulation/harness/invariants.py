@@ -353,7 +353,7 @@ class Invariants:
             self._positions(engine, node, term, commit_index, applied_index)
         if self.age_drift is not None and applied_index < self.highest_committed:
             self._age(engine, applied_index, self.age_drift)
-        if core.role == "leader" and engine.timer.stalls.busy_until > float("-inf"):
+        if core.role == "leader" and engine.leadership.was_busy:
             self.may_have_dropped_forwards = True
         differs = engine.digests.reason()
         if differs is not None and not self.damaged:

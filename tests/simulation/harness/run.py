@@ -5,7 +5,8 @@ run on any machine. ``--record FILE`` saves the run as a plan, and ``--plan FILE
 
 With ``--http`` the clients use the HTTP API (``http_scenario``), and with ``--regions`` two clusters import each other
 (``regions``). With ``--locks`` the clients compete for locks (``locks``), and with ``--slow`` a slow quorum must make
-progress (``slowness``). These modes do not support plans.
+progress (``slowness``). With ``--failover`` the leader is replaced after the faults have ended (``failover``). These
+modes do not support plans.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.simulation.harness import http_scenario, locks, plans, regions
+from tests.simulation.harness.failover import FailoverRun
 from tests.simulation.harness.gate import GateRun
 from tests.simulation.harness.invariants import ObservedEngine
 from tests.simulation.harness.plants import planted
@@ -70,6 +72,15 @@ def simulate_slow(seed: int, seconds: float, *, echo: bool = False, gate: bool =
     if echo:
         run.world.trace.echo = _print
     with explained(run, f"--{'gate' if gate else 'slow'} --seed {seed} --seconds {seconds:g}"):
+        return run.run(seconds)
+
+
+def simulate_failover(seed: int, seconds: float, *, echo: bool = False) -> Report:
+    """Run one seed that ends in failovers. Raises ``Violation``, with the tail of the trace in its notes."""
+    run = FailoverRun(seed)
+    if echo:
+        run.world.trace.echo = _print
+    with explained(run, f"--failover --seed {seed} --seconds {seconds:g}"):
         return run.run(seconds)
 
 
@@ -141,8 +152,10 @@ def main() -> int:
     parser.add_argument("--locks", action="store_true", help="clients compete for locks and a primary")
     parser.add_argument("--slow", action="store_true", help="slow disks and members, which must make progress")
     parser.add_argument("--gate", action="store_true", help="a member dies if artemis status passes")
+    parser.add_argument("--failover", action="store_true", help="the leader is replaced after the faults have ended")
     options = parser.parse_args()
-    kind = next((name for name in ("http", "regions", "locks", "slow", "gate") if getattr(options, name)), None)
+    kinds = ("http", "regions", "locks", "slow", "gate", "failover")
+    kind = next((name for name in kinds if getattr(options, name)), None)
     if kind is not None and (options.plan is not None or options.record is not None):
         parser.error(f"--{kind}: there are no plans of such runs")
     if options.plan is not None:
@@ -159,6 +172,7 @@ def main() -> int:
         "locks": simulate_locks,
         "slow": simulate_slow,
         "gate": partial(simulate_slow, gate=True),
+        "failover": simulate_failover,
     }
     simulate_one = special.get(kind, partial(simulate, over_http=options.http))
     while True:

@@ -33,7 +33,7 @@ class Seeds:
     """A checker that simulates one seed after another until it finds the expected violation."""
 
     settings: Settings | RegionSettings | int
-    """For a ``SlowRun``, the number of members."""
+    """For a ``SlowRun`` or a ``FailoverRun``, the number of members."""
     sees: str
     """Regex that the violation must match. An unrelated violation does not count as a detection."""
     known: int = 1

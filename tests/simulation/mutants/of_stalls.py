@@ -1,4 +1,4 @@
-"""Planted bugs in the guards that keep slow entries and short stalls from causing an election."""
+"""Planted bugs in the guards that keep slow entries and short stalls from causing an election, or leaving a trace."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.timer import StallDetector
 from artemis.keys.model import WriteKeys
-from tests.simulation.mutants.mutant import Named, mutant
+from tests.simulation.harness.failover import FailoverRun
+from tests.simulation.mutants.mutant import Named, Seeds, mutant
 
 SLOW = "simulation/test_slow_entries.py::test_"
+PAST = "simulation/test_past_faults.py::test_"
 NO_ELECTION = Named(SLOW + "slow_entries_cause_no_election")
 
 
@@ -117,3 +119,17 @@ def queue_any_number_of_large_writes(patch: pytest.MonkeyPatch) -> None:
 )
 def forget_waiting_writes_at_a_stop(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LargeWriteQueue, "fail_all", lambda self, reason: None)
+
+
+@mutant("G5", "leadership.Leadership.was_busy", Seeds(3, "failover .* the write at .* failed", run=FailoverRun))
+def drop_forwards_for_a_stall_of_an_earlier_term(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Leadership, "was_busy", True)
+
+
+@mutant(
+    "P7",
+    "leadership.Leadership.was_busy",
+    Named(PAST + "a_write_that_expired_during_a_stall_of_the_next_leader_has_no_effect"),
+)
+def forget_a_stall_of_the_current_term(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Leadership, "was_busy", False)

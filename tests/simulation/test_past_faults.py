@@ -1,0 +1,99 @@
+"""A disturbance that has ended leaves no trace."""
+
+from __future__ import annotations
+
+import pytest
+
+from artemis.errors import Unavailable
+from tests.simulation.harness.clients import FOREVER_MS, register
+from tests.simulation.harness.directed import (
+    SERVICE,
+    engine_of,
+    followers_of,
+    leader_of,
+    names_on,
+    quick_cluster,
+    write,
+)
+from tests.simulation.harness.failover import FAILOVERS, check_failover
+from tests.simulation.harness.run import simulate_failover
+
+
+def pause(cluster, names, *lengths):
+    for seconds in lengths:
+        for name in names:
+            cluster.pause(name)
+        cluster.world.run_for(seconds)
+        for name in names:
+            cluster.resume(name)
+        cluster.world.run_for(0.1)
+
+
+def propose(cluster, node, name, timeout_ms):
+    outcomes = []
+    command = register(SERVICE, (name,), FOREVER_MS)
+    engine_of(cluster, node).proposals.propose(command, None, timeout_ms, outcomes.append)
+    return outcomes
+
+
+def start_slow_entry(cluster, seconds_by_node):
+    """Propose the write "slow", which takes the given nodes so many seconds to apply."""
+    remaining = dict(seconds_by_node)
+    for name in remaining:
+
+        def delay(_index, _payload, name=name):
+            cluster.world.now += remaining.pop(name, 0.0)
+
+        engine_of(cluster, name).applier.copies.append(delay)
+    propose(cluster, leader_of(cluster), "slow", 8_000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
+def test_a_failover_after_generated_faults_serves_as_in_a_fresh_cluster(seed):
+    simulate_failover(seed, 12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [3, 5])
+@pytest.mark.parametrize("kind", FAILOVERS)
+def test_a_fresh_cluster_meets_the_limits_of_a_failover(kind, members):
+    check_failover(quick_cluster("fresh", members), kind)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("members", [3, 5])
+@pytest.mark.parametrize("kind", FAILOVERS)
+def test_a_stall_before_its_term_makes_no_leader_drop_writes(kind, members):
+    cluster = quick_cluster("paused", members)
+    pause(cluster, cluster.members, 0.7, 0.7, 1.4)
+    assert all(engine.timer.stalls.count == 0 for engine in cluster.engines()), "the first two pauses explain the third"
+    cluster.world.run_for(8)
+    check_failover(cluster, kind)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("is_delayed", [False, True], ids=["in the socket", "in the network"])
+def test_a_write_that_expired_during_a_stall_of_the_next_leader_has_no_effect(is_delayed):
+    cluster = quick_cluster("expired")
+    start_slow_entry(cluster, dict.fromkeys(cluster.members, 1.4))
+    cluster.world.run_for(6)
+    cluster.resign(leader_of(cluster))
+    cluster.world.run_for(1)
+    leader, (follower, other) = leader_of(cluster), followers_of(cluster)
+    term = engine_of(cluster, leader).core.term
+
+    start_slow_entry(cluster, {leader: 2.4, follower: 1.1, other: 1.1})
+    cluster.world.run_for(1.3)
+    if is_delayed:
+        cluster.network.cut(follower, leader)
+    outcomes = propose(cluster, follower, "late", 800)
+    cluster.world.run_for(1.2)
+    assert isinstance(outcomes[0], Unavailable)
+    assert not outcomes[0].definite, "it was sent"
+    cluster.network.heal_all()
+    cluster.world.run_for(1)
+
+    assert write(cluster, follower, "next")
+    assert names_on(cluster, follower) == {"slow", "next"}
+    assert engine_of(cluster, leader).core.term == term
