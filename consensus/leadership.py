@@ -191,6 +191,9 @@ class Leadership:
     def advance(self) -> None:
         """Run the leader's part of a step: advance a transfer, append queued proposals, and inform the followers."""
         core, appended = self.core, False
+        if not core.peers():
+            # Nothing was forwarded during these stalls, so they must not end the term when a member is added.
+            self._stalls_before = self.timer.stalls.count
         if core.leader_ready and self._lease_clock is None:
             # Everything that earlier leaders committed is applied, so this node may stamp entries.
             state, heard_at = self.state, core.elections.leader_heard_at

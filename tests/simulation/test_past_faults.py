@@ -17,6 +17,7 @@ from tests.simulation.harness.directed import (
 )
 from tests.simulation.harness.failover import FAILOVERS, check_failover
 from tests.simulation.harness.run import simulate_failover
+from tests.support.membership import changed
 
 
 def pause(cluster, names, *lengths):
@@ -97,3 +98,14 @@ def test_a_write_that_expired_during_a_stall_of_the_next_leader_has_no_effect(is
     assert write(cluster, follower, "next")
     assert names_on(cluster, follower) == {"slow", "next"}
     assert engine_of(cluster, leader).core.term == term
+
+
+def test_a_single_node_that_was_paused_keeps_leading_when_a_member_is_added():
+    cluster = quick_cluster("single", 1)
+    core = engine_of(cluster, "n1").core
+    term = core.term
+    pause(cluster, ["n1"], 2)
+    cluster.world.run_for(6)
+    assert changed(cluster, "n1", "add", "n2") is None
+    cluster.world.run_for(0.5)
+    assert (core.role, core.term) == ("leader", term)

@@ -15,7 +15,7 @@ from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.timer import StallDetector
 from artemis.keys.model import WriteKeys
 from tests.simulation.harness.failover import FailoverRun
-from tests.simulation.mutants.mutant import Named, Seeds, mutant
+from tests.simulation.mutants.mutant import Named, Seeds, mutant, rewrite
 
 SLOW = "simulation/test_slow_entries.py::test_"
 PAST = "simulation/test_past_faults.py::test_"
@@ -133,3 +133,12 @@ def drop_forwards_for_a_stall_of_an_earlier_term(patch: pytest.MonkeyPatch) -> N
 )
 def forget_a_stall_of_the_current_term(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leadership, "was_busy", False)
+
+
+@mutant(
+    "G5",
+    "leadership.Leadership.advance",
+    Named(PAST + "a_single_node_that_was_paused_keeps_leading_when_a_member_is_added"),
+)
+def step_down_for_a_stall_before_the_first_peer(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Leadership.advance, "if not core.peers():", "if False:")
