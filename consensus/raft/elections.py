@@ -208,6 +208,8 @@ class Elections:
     def on_leader_contact(self) -> None:
         """Record a message from the leader of this or a later term."""
         self.leader_heard_at = self.clock()
+        # A transfer that this node could not act on must not exempt a later election from the pre-vote.
+        self.transfer = False
         self._yielded_to.clear()
         self._yielded_at = float("-inf")
         self._end_prevote()

@@ -13,6 +13,7 @@ from tests.simulation.harness.directed import (
     leader_of,
     names_on,
     quick_cluster,
+    settle,
     write,
 )
 from tests.simulation.harness.failover import FAILOVERS, check_failover
@@ -109,3 +110,19 @@ def test_a_single_node_that_was_paused_keeps_leading_when_a_member_is_added():
     assert changed(cluster, "n1", "add", "n2") is None
     cluster.world.run_for(0.5)
     assert (core.role, core.term) == ("leader", term)
+
+
+def test_a_transfer_that_a_member_could_not_accept_does_not_let_it_depose_the_leader_later(monkeypatch):
+    cluster = quick_cluster("declined")
+    leader, follower = leader_of(cluster), followers_of(cluster)[0]
+    term = engine_of(cluster, leader).core.term
+    with monkeypatch.context() as patch:
+        patch.setattr(engine_of(cluster, follower).durability, "reason", lambda: "the disk is full")
+        cluster.resign(leader, successor=follower)
+        cluster.world.run_for(1)
+    cluster.world.run_for(1)
+    cluster.network.cut(leader, follower)
+    cluster.world.run_for(1.5)
+    cluster.calm()
+    settle(cluster)
+    assert engine_of(cluster, leader).core.term == term

@@ -12,6 +12,7 @@ from artemis.consensus.leadership import Leadership
 from artemis.consensus.pace import Pace
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft.core import RaftCore
+from artemis.consensus.raft.elections import Elections
 from artemis.consensus.timer import StallDetector
 from artemis.keys.model import WriteKeys
 from tests.simulation.harness.failover import FailoverRun
@@ -142,3 +143,12 @@ def forget_a_stall_of_the_current_term(patch: pytest.MonkeyPatch) -> None:
 )
 def step_down_for_a_stall_before_the_first_peer(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, Leadership.advance, "if not core.peers():", "if False:")
+
+
+@mutant(
+    "G2",
+    "elections.Elections.on_leader_contact",
+    Named(PAST + "a_transfer_that_a_member_could_not_accept_does_not_let_it_depose_the_leader_later"),
+)
+def remember_a_failed_transfer(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Elections.on_leader_contact, "self.transfer = False", "pass")
