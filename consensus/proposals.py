@@ -466,6 +466,8 @@ class Proposals:
 
     def _send_forward(self, leader: str, batch: list[tuple[int, bytes]]) -> None:
         """Send ``batch`` in as many ``Forward`` messages as it takes to stay within the frame size."""
+        if batch:
+            self.core.follower.echo_before_forward(leader)
         while batch:
             part: list[tuple[int, bytes]] = []
             size = 0

@@ -18,8 +18,12 @@ from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.storage.journal import Journal
+from artemis.consensus.timer import LONG_STALL_SECONDS
 
 NO_REPLY = ReplyFields(1, success=False, reset=False)
+
+STALL_GAP_US = LONG_STALL_SECONDS / 2 * 1_000_000
+"""A longer gap between the stamps of a leader's messages may hide a long stall."""
 
 
 @dataclass(eq=False, repr=False)
@@ -36,10 +40,15 @@ class Follower:
     """Whether the disk works, but keeps replies waiting."""
     _reply: ReplyFields = NO_REPLY  # replaces the library's next reply
     _suppress_reply: bool = False  # the leader asked for no reply
+    _leader_stamp: int = 0  # of the latest AppendEntries
+    _echoed_to: tuple[int, int] | None = None  # (term, connection generation)
 
     def on_append_entries(self, peer: str, message: AppendEntries) -> None:
         """Append the entries that ``append_check`` allows, and reply."""
         if self._accept_leader(peer, message.term):
+            if message.proof.stamp - self._leader_stamp > STALL_GAP_US:
+                self._echoed_to = None
+            self._leader_stamp = message.proof.stamp
             decision = append_check.check(message, self.journal, self.raft.commit_index)
             self._suppress_reply = message.quiet and decision.reply.success
             self._feed(peer, message.term, decision)
@@ -76,6 +85,18 @@ class Follower:
         anchor = entries[0][1] - 1 if entries else log.last_index
         self._reply = decision.reply
         self.raft.step_append_entries(peer, term, decision.commit_index, (anchor, log.term_at(anchor)), entries)
+
+    def echo_before_forward(self, leader: str) -> None:
+        """Prove to ``leader`` that the proposals which follow were sent after any stall that it has had.
+
+        Without that proof it drops them (``Leadership.on_forward``). Ordinary replies come too late for a node that has
+        just returned: they echo the previous message, and wait for the disk. This reply acknowledges nothing. It is
+        sent once per term and connection, and again after a gap in the leader's messages.
+        """
+        target = (self.raft.term, self.outbox.links_up[leader])
+        if target != self._echoed_to:
+            self._echoed_to = target
+            self.outbox.send(leader, AppendReply(self.raft.term, *NO_REPLY, self.staleness.proof(leader, self.clock())))
 
     def send_reply(self, peer: str) -> None:
         """Send our reply in place of the one that the library has just produced."""

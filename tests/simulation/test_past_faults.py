@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from artemis.consensus.raft.follower import Follower
 from artemis.errors import Unavailable
 from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.directed import (
@@ -66,7 +67,9 @@ def test_a_fresh_cluster_meets_the_limits_of_a_failover(kind, members):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("members", [3, 5])
 @pytest.mark.parametrize("kind", FAILOVERS)
-def test_a_stall_before_its_term_makes_no_leader_drop_writes(kind, members):
+def test_a_stall_before_its_term_makes_no_leader_drop_writes(monkeypatch, kind, members):
+    # Followers up to version 0.6.0 send no such echo, so the leader must not depend on it.
+    monkeypatch.setattr(Follower, "echo_before_forward", lambda self, leader: None)
     cluster = quick_cluster("paused", members)
     pause(cluster, cluster.members, 0.7, 0.7, 1.4)
     assert all(engine.timer.stalls.count == 0 for engine in cluster.engines()), "the first two pauses explain the third"
@@ -98,6 +101,42 @@ def test_a_write_that_expired_during_a_stall_of_the_next_leader_has_no_effect(is
 
     assert write(cluster, follower, "next")
     assert names_on(cluster, follower) == {"slow", "next"}
+    assert engine_of(cluster, leader).core.term == term
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("absence", ["killed", "not added", "disconnected", "cut off", "paused"])
+def test_a_member_that_missed_a_stall_of_its_leader_can_write_at_once(absence):
+    cluster = quick_cluster("absent")
+    leader, absent = leader_of(cluster), followers_of(cluster)[0]
+    term = engine_of(cluster, leader).core.term
+    assert write(cluster, absent, "before")
+    cluster.world.run_for(0.3)
+    if absence == "killed":
+        cluster.kill(absent)
+    elif absence == "paused":
+        cluster.pause(absent)
+    elif absence == "not added":
+        absent = "n4"
+    else:
+        cluster.network.cut(leader, absent)
+    if absence == "disconnected":
+        cluster.network.reset(absent, leader)
+
+    start_slow_entry(cluster, {name: 1.4 for name in cluster.members if name != absent})
+    cluster.world.run_for(2.5)
+    if absence == "not added":
+        assert changed(cluster, leader, "add", absent) is None
+        cluster.add_machine(absent)
+    cluster.calm()
+
+    # Other writes keep the member's disk busy, so that its own overtakes the acknowledgements that wait for a sync.
+    cluster.machines[absent].speed.stalled = 0.02
+    outcomes = propose(cluster, absent, "after", 3_000)
+    while not outcomes:
+        propose(cluster, leader, "other", 3_000)
+        cluster.world.run_for(0.01)
+    assert not isinstance(outcomes[0], Exception)
     assert engine_of(cluster, leader).core.term == term
 
 

@@ -13,6 +13,7 @@ from artemis.consensus.pace import Pace
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.elections import Elections
+from artemis.consensus.raft.follower import Follower
 from artemis.consensus.timer import StallDetector
 from artemis.keys.model import WriteKeys
 from tests.simulation.harness.failover import FailoverRun
@@ -20,6 +21,7 @@ from tests.simulation.mutants.mutant import Named, Seeds, mutant, rewrite
 
 SLOW = "simulation/test_slow_entries.py::test_"
 PAST = "simulation/test_past_faults.py::test_"
+MISSED_STALL = Named(PAST + "a_member_that_missed_a_stall_of_its_leader_can_write_at_once")
 NO_ELECTION = Named(SLOW + "slow_entries_cause_no_election")
 
 
@@ -125,6 +127,7 @@ def forget_waiting_writes_at_a_stop(patch: pytest.MonkeyPatch) -> None:
 @mutant("G5", "leadership.Leadership.was_busy", Seeds(3, "failover .* the write at .* failed", run=FailoverRun))
 def drop_forwards_for_a_stall_of_an_earlier_term(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leadership, "was_busy", True)
+    forward_without_an_echo(patch)  # as followers up to version 0.6.0 do; the echo would hide the bug
 
 
 @mutant(
@@ -152,3 +155,13 @@ def step_down_for_a_stall_before_the_first_peer(patch: pytest.MonkeyPatch) -> No
 )
 def remember_a_failed_transfer(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, Elections.on_leader_contact, "self.transfer = False", "pass")
+
+
+@mutant("G5", "follower.Follower.echo_before_forward", MISSED_STALL)
+def forward_without_an_echo(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Follower, "echo_before_forward", lambda self, leader: None)
+
+
+@mutant("G5", "follower.STALL_GAP_US", MISSED_STALL)
+def echo_only_on_a_new_connection(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("artemis.consensus.raft.follower.STALL_GAP_US", float("inf"))
