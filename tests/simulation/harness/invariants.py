@@ -250,14 +250,14 @@ class Invariants:
     def applied(self, engine: ObservedEngine, index: int) -> None:
         self._state(engine.node_id, index, engine.state.registry)
         if self.age_drift is not None and engine.state.registry.clock_ms >= self._lease_step[1]:
-            self._lease_clock_moved(engine, self.age_drift)
+            self._lease_clock_moved(engine, index, self.age_drift)
         if engine.state.registry.revision > self._revision:
             self._tell_changes(engine.state.registry)
         if self.record_bytes_from is not None and index >= self.record_bytes_from:
             by_node = self.state_bytes.setdefault(index, {})
             by_node[engine.node_id] = b"".join(snapshot.encode(engine.state.registry.freeze()))
 
-    def _lease_clock_moved(self, engine: ObservedEngine, drift: float) -> None:
+    def _lease_clock_moved(self, engine: ObservedEngine, index: int, drift: float) -> None:
         """Check that a lease clock step does not charge lease owners for time in which they could not renew.
 
         A step may cover the time since the previous step was committed, plus that commit's latency up to
@@ -269,7 +269,8 @@ class Invariants:
             # The node recorded as first may have run ahead in virtual time during a long callback.
             self._lease_step = (min(before, now), clock_ms)
             return
-        self._lease_step = (now, engine.state.registry.clock_ms)
+        # A slow entry was committed before it began to be applied, not when that ended.
+        self._lease_step = (self._first_applied_at.get(index, now), engine.state.registry.clock_ms)
         most_ms = min(LEASE_STEP_MS_MAX, (now - before) * 1000 * (1 + drift) + LEASE_STAMP_ERROR_MS + 2)
         # On a slow quorum the wait for a commit counts too, up to the grace.
         grace_ms = engine.state.registry.grace_ms
