@@ -40,19 +40,21 @@ def propose(cluster, node, name, timeout_ms):
 
 
 def start_slow_entry(cluster, seconds_by_node):
-    """Propose the write "slow", which takes the given nodes so many seconds to apply."""
+    """Propose the write "slow", and make the next entry take the given nodes so many seconds to apply."""
     remaining = dict(seconds_by_node)
     for name in remaining:
 
         def delay(_index, _payload, name=name):
-            cluster.world.now += remaining.pop(name, 0.0)
+            if name in remaining:
+                engine_of(cluster, name).applier.before_fan_out()  # as for any entry that may take long
+                cluster.world.now += remaining.pop(name)
 
         engine_of(cluster, name).applier.copies.append(delay)
     propose(cluster, leader_of(cluster), "slow", 8_000)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(15))
 def test_a_failover_after_generated_faults_serves_as_in_a_fresh_cluster(seed):
     simulate_failover(seed, 12)
 

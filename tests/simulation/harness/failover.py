@@ -112,8 +112,9 @@ class StallingNemesis(Nemesis):
 
     def _delay_entries(self, machine: Machine) -> None:
         def delay(_index: int, payload: bytes | None) -> None:
-            if payload is not None:
-                self._world.now += self._next_entry_seconds.pop(machine.name, 0.0)
+            if payload is not None and machine.name in self._next_entry_seconds:
+                machine.engine.applier.before_fan_out()  # as for any entry that may take long
+                self._world.now += self._next_entry_seconds.pop(machine.name)
 
         machine.engine.applier.copies.append(delay)
 
