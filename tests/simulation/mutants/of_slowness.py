@@ -198,8 +198,8 @@ def take_an_outage_for_a_slow_link(patch: pytest.MonkeyPatch) -> None:
     guarded = ResponseTimes.on_pong
 
     def credulous(self: ResponseTimes, name, pong) -> None:
-        for peer in self._peers.values():
-            peer.pong_at = float("-inf")
+        if name in self._peers:
+            self._peers[name].pong_at = float("-inf")
         guarded(self, name, pong)
 
     patch.setattr(ResponseTimes, "on_pong", credulous)
