@@ -5,6 +5,7 @@ import pytest
 from artemis.commands import LOG_FORMAT
 from artemis.upgrade_hold import RELEASE_FORMATS
 from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
 from tests.releases import reads
 from tests.releases.content import assert_same_registry
 from tests.releases.writes import Writer, instance
@@ -37,9 +38,8 @@ def test_the_release_opens_log_backup_and_restored_data(release, comparisons, cu
     old, hold = comparisons[release].old, f"--upgrade-hold={release.version}"
     ports, written, backup = free_ports(2), tmp_path / "written", tmp_path / "artemis.backup"
     with current.node(written, ports, hold) as node:
-        overview = node.http.get("/ui/").text
-        assert "All members and services are healthy" in overview
-        assert f"you can roll back to version {release.version}" in overview
+        for text in (f"you can roll back to version {release.version}", "All members and services are healthy"):
+            until(lambda text=text: text in node.http.get("/ui/").text, text)
         Writer(node, exporter_port).both_rounds()
         artemis(current, "snapshot", "save", backup, **node.cli_environment)
         registry = reads.read_registry(node)

@@ -173,3 +173,33 @@ def test_an_uncommitted_entry_in_the_new_format_makes_a_hold_late():
     set_hold(cluster, leader, HELD)
     assert engine_of(cluster, leader).state.registry.log_format == HELD
     assert list(findings_of(cluster, leader)) == [("upgrade-hold-late", leader)]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_a_member_that_has_missed_the_finalization_promises_no_rollback(is_empty):
+    cluster = held_cluster("missed", [HELD] * 3)
+    leader, (absent, other) = leader_of(cluster), followers_of(cluster)
+    for name in (absent, other):
+        set_hold(cluster, name, None)
+    rest(cluster)
+    cluster.pause(absent)
+    set_hold(cluster, leader, None)
+    cluster.world.run_for(1)
+    assert stored_formats(cluster) == {HELD, LOG_FORMAT}
+    cluster.power_cut(*cluster.members)
+    if is_empty:
+        cluster.replace_disk(absent, rejoin=True)
+    cluster.machines[absent].upgrade_hold = HELD
+    cluster.start(absent)
+    cluster.world.run_for(2)
+    assert not findings_of(cluster, absent)
+
+
+def test_a_hold_that_is_newer_than_the_data_promises_no_rollback():
+    cluster = held_cluster("too new", [HELD, 8, None])
+    cluster.kill("n2")  # keeps format 8, like a member that still runs 0.5.0
+    cluster.world.run_for(5)
+    (message,) = findings_of(cluster, "n1").values()
+    assert "Name the version that you are leaving" in message
+    assert "you can roll back" not in message

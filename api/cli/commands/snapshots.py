@@ -169,7 +169,7 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
     if warning := too_late(config.held_format, registry.log_format):
         warn(warning)
     elif config.upgrade_hold:
-        hint(f"Version {config.upgrade_hold} can open this data. Restore all members with the same upgrade_hold.")
+        hint(f"Version {config.upgrade_hold} can open this data. Give all members the same upgrade_hold.")
     return {
         "data_dir": str(config.data_dir),
         "node_id": config.node_id,

@@ -103,12 +103,20 @@ def upgrade_findings(status: NodeStatus) -> Iterator[HealthFinding]:
             yield HealthFinding("upgrade-hold-late", "warning", warning, member)
     # A hold that is too late for its own release still keeps the format of a later one.
     held_format = capped_format(min(holds.values(), default=None), status.stored_format)
-    if held_format < LOG_FORMAT:
+    # A node that is cut off or catching up may not know that the others have finalized the upgrade.
+    if held_format == LOG_FORMAT or status.reasons:
+        return
+    if status.stored_format < held_format:
+        text = (
+            f"upgrade_hold names {release_of(held_format)}, but the data still has the format of an earlier version,"
+            " which cannot open it once all members are upgraded. Name the version that you are leaving"
+        )
+    else:
         text = (
             f"the upgrade is held, so you can roll back to {release_of(held_format)}. To finalize it, remove"
             f" upgrade_hold from {', '.join(sorted(holds))}, and reload or restart"
         )
-        yield HealthFinding("upgrade-held", "warning", text)
+    yield HealthFinding("upgrade-held", "warning", text)
 
 
 def clock_findings(status: NodeStatus) -> Iterator[HealthFinding]:
