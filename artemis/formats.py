@@ -125,7 +125,7 @@ PINGS: Final = 9
 QUERIES: Final = 9
 """Members send ``Query`` and ``QueryReply``. Older versions close a connection that carries one of them."""
 
-# Format 10, written by version 0.7.0
+# Format 10, written by version 0.7.0, adds ``ManageWithMinimum``.
 
 SUCCESSOR_PASSES_TEST: Final = 10
 """A held holder or primary yields only to a successor that passes a test which it failed (``coordination.holds``)."""

@@ -179,7 +179,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     belongs to another request. ``superseded``: the node that accepted the proposal has restarted since.
     ``quota``: the registry would exceed its quota, or the management plane its maximum size. ``instance-size``: an
     instance exceeds the quota of one instance. ``check-quota``: the cluster would have too many checks or probes.
-    ``reserved``: an id belongs to an imported region. ``too-large``: a transaction exceeds its bound of work.
+    ``reserved``: an id belongs to an imported region. ``too-large``: a command exceeds its bound of work.
     ``management-quota``: a transaction would exceed the size of the management plane.
     ``key-quota``: there would be too many keys, or too large ones. ``key-locked``: another session holds the key.
     ``ownership-quota``: the sets of ``artemis apply`` would own too many objects.
@@ -228,4 +228,13 @@ class Aborted(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     condition: int
 
 
-Outcome = StepOutcome | Transacted | Aborted | Refused
+class Shortfall(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=190):
+    """Outcome of a ``ManageWithMinimum`` that changed nothing, because services would fall below its minimum."""
+
+    revision: int
+    remaining: dict[str, int]
+    """The first of those services, each with the number of available instances that it would keep."""
+    service_count: int
+
+
+Outcome = StepOutcome | Transacted | Aborted | Shortfall | Refused

@@ -20,7 +20,7 @@ import msgspec
 from artemis import formats
 from artemis.commands import Entry, Proposal
 from artemis.deduplication import LastProposal
-from artemis.outcomes import Aborted, Outcome, RefusalReason, Refused
+from artemis.outcomes import Aborted, Outcome, RefusalReason, Refused, Shortfall
 from artemis.part import Command, Plan, StateLimits
 from artemis.state import RegistryState
 from artemis.transactions import Transaction, Transactions
@@ -113,7 +113,8 @@ class Registry(RegistryState):
                 return outcome
         else:
             outcome = self._owners[type(command)].execute(command, self)  # type: ignore[arg-type]
-        if request is not None:
+        # A shortfall is not cached, because a client that waits for it to end repeats the same request.
+        if request is not None and type(outcome) is not Shortfall:
             deduplication.remember(request, outcome, self)
         return outcome
 

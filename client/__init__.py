@@ -28,6 +28,7 @@ from artemis.client.coordination.locks import AsyncLock, AsyncSession
 from artemis.client.discovery.views import ServiceView
 from artemis.client.errors import (
     Attempt,
+    BelowMinimum,
     ClientClosed,
     ClusterUnavailable,
     ConditionFailed,
@@ -81,6 +82,7 @@ __all__ = [
     "AsyncServiceTransport",
     "AsyncSession",
     "Attempt",
+    "BelowMinimum",
     "Campaign",
     "Check",
     "ClientClosed",

@@ -7,6 +7,7 @@
     │   ├── ClusterUnavailable   no node returned a usable response; lists every attempt
     │   └── NoInstance           no instance of a followed service can be picked
     ├── Refused                  a node understood the request and rejected it
+    │   ├── BelowMinimum         a pull-out would leave too few available instances
     │   └── ConditionFailed      the registered instance or the key is not the expected one
     ├── LockTimeout              a lock was not free in time
     ├── LockLost                 a lock was lost while it was needed
@@ -175,6 +176,15 @@ class ConditionFailed(Refused):
         """The current revision of the instance or key."""
         self.epoch = epoch
         """The current lease epoch of the instance."""
+
+
+class BelowMinimum(Refused):
+    """A pull-out was refused, because services would keep fewer available instances than ``min_available``."""
+
+    def __init__(self, code: str, message: str, *, remaining: dict[str, int]) -> None:
+        super().__init__(code, message)
+        self.remaining = remaining
+        """At most 100 of those services, each with the number of available instances that it would keep."""
 
 
 class LockTimeout(ArtemisError):

@@ -20,7 +20,7 @@ from artemis.client.discovery.watch_cursor import WatchCursor
 from artemis.client.registration.registrations import RegistrationView
 from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.traffic import Effect, History, Reason, Target
-from artemis.errors import InvalidInput
+from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import Instance, Member
 
 
@@ -194,17 +194,45 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         return self._session_type(keeper)
 
     async def pull_out(
-        self, target: Target, *, by: str, reason: str, until: datetime | None = None, dry_run: bool = False
+        self,
+        target: Target,
+        *,
+        by: str,
+        reason: str,
+        until: datetime | None = None,
+        dry_run: bool = False,
+        min_available: int | None = None,
+        wait_s: float = 0,
     ) -> Effect:
         """Take instances out of traffic: one ``Instance``, or those of a ``Machine``, ``Zone`` or ``Group``.
 
         They keep their leases and stay out, even if they register again, until ``bring_back`` or the time ``until``.
         ``dry_run`` only reports the effect. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+
+        With ``min_available``, the pull-out applies only if each service that loses an instance keeps that many
+        available ones. It waits up to ``wait_s`` seconds for that, and then raises ``BelowMinimum``.
         """
+        traffic.check_minimum_options(min_available, wait_s)
         parts = self._for_call()
-        body = traffic.encode_override(target, parts.region_id, by, reason, until, dry_run=dry_run)
-        call = traffic.override_call(parts.factory, traffic.PULL_OUT_PATH, target, body, dry_run=dry_run)
-        return await parts.connection.call(call)
+
+        async def attempt(*, dry_run: bool) -> Effect:
+            body = traffic.encode_override(
+                target, parts.region_id, by, reason, until, dry_run=dry_run, min_available=min_available
+            )
+            call = traffic.override_call(parts.factory, traffic.PULL_OUT_PATH, target, body, dry_run=dry_run)
+            return await parts.connection.call(call)
+
+        wait = traffic.MinimumWait(wait_s, parts.runtime.clock, parts.factory.rng)
+        while True:
+            try:
+                if wait.is_waiting:
+                    await attempt(dry_run=True)
+                return await attempt(dry_run=dry_run)
+            except ArtemisError as exc:
+                if (pause_s := wait.pause_s(exc)) is None:
+                    raise
+            await parts.runtime.wait(parts.runtime.stopping, pause_s)
+            parts.runtime.check_usable()
 
     async def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
         """Undo all pull-outs of ``target``. Instances that another pull-out also covers stay out.

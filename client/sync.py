@@ -288,16 +288,34 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         return run_sync(ClientOperations.session(cast(_Operations, self), name, ttl_ms=ttl_ms))
 
     def pull_out(
-        self, target: Target, *, by: str, reason: str, until: datetime | None = None, dry_run: bool = False
+        self,
+        target: Target,
+        *,
+        by: str,
+        reason: str,
+        until: datetime | None = None,
+        dry_run: bool = False,
+        min_available: int | None = None,
+        wait_s: float = 0,
     ) -> Effect:
         """Take instances out of traffic: one ``Instance``, or those of a ``Machine``, ``Zone`` or ``Group``.
 
         They keep their leases and stay out, even if they register again, until ``bring_back`` or the time ``until``.
         ``dry_run`` only reports the effect. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+
+        With ``min_available``, the pull-out applies only if each service that loses an instance keeps that many
+        available ones. It waits up to ``wait_s`` seconds for that, and then raises ``BelowMinimum``.
         """
         return run_sync(
             ClientOperations.pull_out(
-                cast(_Operations, self), target, by=by, reason=reason, until=until, dry_run=dry_run
+                cast(_Operations, self),
+                target,
+                by=by,
+                reason=reason,
+                until=until,
+                dry_run=dry_run,
+                min_available=min_available,
+                wait_s=wait_s,
             )
         )
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import random
+from collections.abc import Callable, Iterator
 from datetime import datetime
 
 import msgspec
@@ -11,13 +12,15 @@ from artemis.client.connection.call import Call
 from artemis.client.connection.factory import CallFactory
 from artemis.client.connection.responses import Parser, make_parser
 from artemis.client.connection.wire import BaseResponse
-from artemis.errors import InvalidInput
+from artemis.client.errors import BelowMinimum
+from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import Instance
 
 PULL_OUT_PATH = "/artemis/api/pull-out"
 BRING_BACK_PATH = "/artemis/api/bring-back"
 HISTORY_PATH = "/artemis/api/history"
 WHY_PATH = "/artemis/api/why"
+MINIMUM_POLL_S = 1.0
 
 
 class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -159,7 +162,14 @@ def override_call(factory: CallFactory, path: str, target: Target, body: bytes, 
 
 
 def encode_override(
-    target: Target, region_id: str | None, by: str, reason: str, until: datetime | None, *, dry_run: bool
+    target: Target,
+    region_id: str | None,
+    by: str,
+    reason: str,
+    until: datetime | None,
+    *,
+    dry_run: bool,
+    min_available: int | None = None,
 ) -> bytes:
     """Encode a pull-out or bring-back. ``region_id`` applies to targets without one. Raises ``InvalidInput``."""
     if not isinstance(target, Target):
@@ -181,4 +191,40 @@ def encode_override(
     override = {type(target).__name__.lower(): fields, "by": by, "reason": reason, "dry_run": dry_run}
     if until is not None:
         override["until"] = int(until.timestamp() * 1000)
+    if min_available is not None:
+        override["min_available"] = min_available
     return msgspec.json.encode(override)
+
+
+def check_minimum_options(min_available: int | None, wait_s: float) -> None:
+    """Raise ``InvalidInput`` unless these arguments of ``pull_out`` are valid."""
+    if min_available is not None and (type(min_available) is not int or min_available < 1):
+        raise InvalidInput("min_available", f"must be None, or an integer of at least 1, not {min_available!r}")
+    if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not wait_s >= 0:
+        raise InvalidInput("wait_s", f"must be 0 or more seconds, not {wait_s!r}")
+    if wait_s and min_available is None:
+        raise InvalidInput("wait_s", "requires min_available")
+
+
+class MinimumWait:
+    """Schedules the attempts of a pull-out that waits for its minimum of available instances.
+
+    The client waits and not the node, so that an interrupted wait cannot turn into a pull-out later.
+    """
+
+    def __init__(self, wait_s: float, clock: Callable[[], float], rng: random.Random) -> None:
+        self._clock = clock
+        self._rng = rng
+        self._deadline = clock() + wait_s
+        self.is_waiting = False
+        """Whether an attempt was refused. Each further one then starts with a dry run, whose failure is definite."""
+
+    def pause_s(self, error: ArtemisError) -> float | None:
+        """Return the delay after an attempt that raised ``error``, or None if the pull-out has failed."""
+        # The machines that are being patched may run members too, so an outage does not end a wait that has begun.
+        is_temporary = isinstance(error, BelowMinimum) or (self.is_waiting and isinstance(error, Unavailable))
+        remaining_s = self._deadline - self._clock()
+        if not is_temporary or not error.definite or remaining_s <= 0:
+            return None
+        self.is_waiting = True
+        return min(remaining_s, self._rng.uniform(0.5, 1.5) * MINIMUM_POLL_S)

@@ -28,8 +28,10 @@ change_options = combine(
 """The options that ``change_traffic`` reads."""
 
 
-def change_traffic(path: str, what: Mapping[str, object], params: Mapping[str, Any], *, done: str, name: str) -> None:
-    """Make a change, or its dry run, and print the effect that the registry reports.
+def change_traffic(
+    path: str, what: Mapping[str, object], params: Mapping[str, Any], *, done: str, name: str
+) -> Mapping[str, Any]:
+    """Make a change, or its dry run, and print and return the effect that the registry reports.
 
     ``done`` precedes the summary, such as "pulled out". In a terminal, the operator must type ``name`` to confirm a
     change that leaves a service without available instances. Scripts only get the warning.
@@ -46,6 +48,7 @@ def change_traffic(path: str, what: Mapping[str, object], params: Mapping[str, A
     show({**effect, "revision": reply.revision}, [printable(line)])
     for warning in effect.get("warnings", ()):
         warn(warning["text"])
+    return effect
 
 
 def submit(path: str, what: Mapping[str, object], params: Mapping[str, Any]) -> Reply:

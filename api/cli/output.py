@@ -64,7 +64,7 @@ def to_command_error(error: ArtemisError) -> CommandError:
         exit_code = EXIT_NO if code else EXIT_UNAVAILABLE
     advice = ". Pass a token with --token-file or ARTEMIS_TOKEN." if code == "http-401" else ""
     # The node explains these refusals itself. Other HTTP statuses may come from a proxy, and say little without a code.
-    message = re.sub(r"^(http-40[139]|request): (?=.)", "", error.message)
+    message = re.sub(r"^(http-40[139]|request|below-minimum): (?=.)", "", error.message)
     if _FROM_OLDER_NODE.search(message):
         advice = ". The node may run an older version than this command; see artemis status."
     return CommandError(message + advice, exit_code, code if exit_code == EXIT_NO else None)

@@ -40,6 +40,14 @@ class QuotaExceeded(StateConflict):
     code: ClassVar[str] = "quota"
 
 
+class BelowMinimum(StateConflict):
+    """A pull-out would leave services with fewer available instances than its request demands."""
+
+    def __init__(self, message: str, remaining: dict[str, int]) -> None:
+        super().__init__(message)
+        self.remaining = remaining
+
+
 class PreconditionFailed(ArtemisError):
     """The instance does not have the revision that the client expects."""
 

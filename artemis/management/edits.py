@@ -167,6 +167,18 @@ class Manage(Command, frozen=True, tag=7):
         return len(self.edits)
 
 
+class ManageWithMinimum(Command, frozen=True, tag=190):
+    """Execute the ``pull_out`` of ``target`` if each service that loses an instance keeps ``min_available`` others."""
+
+    since_format = 10
+    pull_out: Manage
+    target: Target
+    min_available: int
+
+    def fans_out(self) -> bool:
+        return True
+
+
 class RoutesAre(Precondition, frozen=True, tag=62):
     """The condition that the groups, rules and logical instances of a service have a ``Routing.checksum_of``."""
 

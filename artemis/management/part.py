@@ -16,12 +16,14 @@ from artemis.management.edits import (
     DeleteGroup,
     End,
     Manage,
+    ManageWithMinimum,
     PutGroup,
     PutLogical,
     RoutesAre,
     SetRetention,
     growth_max,
 )
+from artemis.management.minimum import MinimumCheck
 from artemis.management.model import (
     Author,
     Group,
@@ -43,7 +45,7 @@ from artemis.management.routing import Routing, ScopedName
 from artemis.management.sweep import Sweep
 from artemis.members import Members
 from artemis.model import Instance, InstanceKey, canonical
-from artemis.outcomes import Configured, Managed, RefusalReason, Refused
+from artemis.outcomes import Configured, Managed, Outcome, RefusalReason, Refused, Shortfall
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.worker_ids import configured_id
 
@@ -90,7 +92,7 @@ class Management(Part):
 
     name = "management"
     since_format = 4
-    commands = (Manage, SetRetention)
+    commands = (Manage, ManageWithMinimum, SetRetention)
     conditions = (RoutesAre,)
     steps = (Manage,)
 
@@ -172,6 +174,10 @@ class Management(Part):
         is_local = target.kind == "server" or target.is_whole_zone
         return not is_local and self._reserved.region_of(key.service_id) is not None
 
+    def covers(self, target: Target, instance: Instance, key: InstanceKey) -> bool:
+        """Whether a pull-out of a canonical target would hide an instance with this key."""
+        return target in self.targets(instance, key) and self.applies_to(target, key)
+
     def hides(self, instance: Instance, key: InstanceKey) -> bool:
         return any(self.hiding(instance, key)) if self.operations else False
 
@@ -190,10 +196,14 @@ class Management(Part):
 
     # Applying the log
 
-    def execute(self, command: Manage | SetRetention, state: State) -> Managed | Configured | Refused:
+    def execute(self, command: Manage | ManageWithMinimum | SetRetention, state: State) -> Outcome:
         if isinstance(command, SetRetention):
             self.log.set_bounds(command.bounds)
             return Configured(state.revision)
+        if isinstance(command, ManageWithMinimum):
+            if refusal := self._check_minimum(command, state):
+                return refusal
+            command = command.pull_out
         if self._writes_reserved(command):
             return Refused(state.revision, "reserved")
         by = command.by.with_actor(state.actor)
@@ -202,6 +212,12 @@ class Management(Part):
         if growth and self.size_bytes + counted_growth > SIZE_BYTES_MAX:
             return Refused(state.revision, "quota")
         return self.perform(command, state)
+
+    def _check_minimum(self, command: ManageWithMinimum, state: State) -> Shortfall | Refused | None:
+        self._follow_format(state)  # an earlier command of this entry may have changed what a target covers
+        check = MinimumCheck(self, state.part(Catalog), command.target, command.min_available)
+        state.work += sum(check.steps())
+        return check.refusal(state.revision)
 
     def _writes_reserved(self, command: Manage) -> bool:
         return any(isinstance(edit, PutLogical) and self._reserved.covers(edit.instance.key) for edit in command.edits)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -13,7 +14,7 @@ import msgspec
 from artemis.client.connection import wire
 from artemis.client.connection.actions import HttpResponse
 from artemis.client.connection.wire import BaseResponse, RegistryResponse, WireFailedInstance, from_wire
-from artemis.client.errors import ConditionFailed, Refused, ServiceDenied
+from artemis.client.errors import BelowMinimum, ConditionFailed, Refused, ServiceDenied
 from artemis.client.results import (
     ImportStatus,
     InstanceVersion,
@@ -51,6 +52,11 @@ _WARNING = re.compile(r'299 artemis "((?:[^"\\]|\\.){0,1000})"')
 class _ErrorBody(msgspec.Struct):
     message: str = ""
     code: str | None = None
+
+
+class _BelowMinimumBody(msgspec.Struct):
+    code: Literal["below-minimum"]
+    remaining: dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,6 +265,10 @@ def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
         return _invalid_input(text or "not understood (HTTP 400)")
     if denied := raw.headers.get(DENIED_SERVICE):
         return ServiceDenied(f"http-{raw.status}", text, service_id=unquote(denied))
+    if raw.status == 409:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):  # then it is another kind of conflict
+            body = msgspec.json.decode(raw.body, type=_BelowMinimumBody)
+            return BelowMinimum(body.code, text, remaining=body.remaining)
     return Refused(f"http-{raw.status}", text)
 
 

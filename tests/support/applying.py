@@ -48,7 +48,7 @@ class Site(LinkedNode):
 
     def run(self, line, code=0):
         """Run a command, and return its stdout followed by its stderr."""
-        self._monkeypatch.setattr(api_client, "connect", self._connect)
+        self._monkeypatch.setattr(api_client, "_new_client", self._connect)
         actual = tools.main(shlex.split(line))
         self.stdout, stderr = self._capsys.readouterr()
         assert actual == code, self.stdout + stderr
@@ -91,7 +91,7 @@ class Site(LinkedNode):
     def keys(self):
         return {name: entry.value for name, entry in self.node.registry.keys.by_name.items()}
 
-    def _connect(self, **_):
+    def _connect(self, *_):
         policy = RetryPolicy(attempts_max=2)
         return ArtemisClient(["http://node.test"], policy=policy, transport=httpx.MockTransport(self._handle))
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import httpx
 
-from artemis.api.protocols.openapi.error_codes import COORDINATION_CODES, REGISTRY_CODES
+from artemis.api.protocols.openapi.error_codes import COORDINATION_CODES, PULL_OUT_CODES, REGISTRY_CODES
 from artemis.client.testing import registry
 from tools.manual.markup import definition, escaped, fenced, indexed
 
@@ -39,6 +39,7 @@ def render() -> Iterator[str]:
     yield "## Error codes"
     for place, codes in {
         "In `error_code`, of `response_status` or of a failed instance:": REGISTRY_CODES,
+        "In `code`, for pull-outs:": PULL_OUT_CODES,
         "In `code`, for sessions, locks, primaries and keys:": COORDINATION_CODES,
     }.items():
         yield place

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -10,13 +11,13 @@ from typing import Any
 import click
 
 from artemis.api.cli.api_client import allow_long_requests, need_leader, read
-from artemis.api.cli.changes import change_options, change_traffic
+from artemis.api.cli.changes import change_options, change_traffic, submit
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import hint_other_spelling, subject_of, table_with_actors
-from artemis.api.cli.options import CliCommand, combine, options, seconds, single_option
+from artemis.api.cli.options import CliCommand, combine, options, seconds, seconds_or_zero, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import percent
-from artemis.errors import InvalidInput
+from artemis.errors import ArtemisError, InvalidInput
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, canonical
@@ -49,7 +50,16 @@ _target_options = combine(
 @click.command("pull-out", cls=CliCommand, short_help="Take instances out of traffic (drain them).")
 @_target_options
 @click.option("--for", "for_s", metavar="TIME", type=seconds, help="Bring them back after this time, such as 2h.")
-def pull_out(for_s: float | None, **params: Any) -> None:
+@click.option(
+    "--min-available",
+    metavar="N",
+    type=click.IntRange(min=1),
+    help="Change nothing unless each service that loses an instance keeps N available ones.",
+)
+@click.option(
+    "--wait", "wait_s", metavar="TIME", type=seconds_or_zero, help="Wait this long for --min-available to be met."
+)
+def pull_out(for_s: float | None, min_available: int | None, wait_s: float | None, **params: Any) -> None:
     """Take an INSTANCE of SERVICE, a machine, a zone or a group out of traffic.
 
     The instances stay registered. They stay out until bring-back, even if they or the registry restart.
@@ -57,18 +67,47 @@ def pull_out(for_s: float | None, **params: Any) -> None:
     Example: artemis pull-out --ip 10.0.0.7 --reason "its disk fails"
     """
     kind, target = _target(params)
+    if wait_s is not None and min_available is None:
+        raise click.UsageError("--wait requires --min-available")
     need_leader()
-    what = {kind: _located(target, params, _registered(target, params))}
+    what: dict[str, object] = {kind: _located(target, params, _registered(target, params))}
+    if min_available is not None:
+        what["min_available"] = min_available
+    _pull_out_when_possible(what, params, for_s, wait_s or 0)
+
+
+def _pull_out_when_possible(what: Row, params: Row, for_s: float | None, wait_s: float) -> Row:
+    """Repeat a pull-out for up to ``wait_s`` while its minimum is not met, and return its effect."""
+    from artemis.client import BelowMinimum
+    from artemis.client.traffic import MinimumWait
+
+    wait = MinimumWait(wait_s, time.monotonic, random.Random())
+    reported: dict[str, int] = {}
+    while True:
+        try:
+            if wait.is_waiting:
+                submit("pull-out", what, {**params, "dry_run": True})
+            return _pull_out_once(what, params, for_s)
+        except ArtemisError as exc:
+            if (pause_s := wait.pause_s(exc)) is None:
+                raise
+            if isinstance(exc, BelowMinimum) and exc.remaining != reported and not options().json:
+                reported = exc.remaining
+                services = ", ".join(f"{name!r} would keep {count}" for name, count in reported.items())
+                hint(f"Waiting until each service keeps {what['min_available']} available: {services}.")
+        time.sleep(pause_s)
+
+
+def _pull_out_once(what: Row, params: Row, for_s: float | None) -> Row:
     change = partial(change_traffic, "pull-out", params=params, done="pulled out", name=_name(params))
     if for_s is None:
-        change(what)
-        return
+        return change(what)
     try:
-        change({**what, "duration_ms": round(for_s * 1000)})
+        return change({**what, "duration_ms": round(for_s * 1000)})
     except InvalidInput as exc:
         if "unknown field `duration_ms`" not in exc.message:  # nodes before 0.3.0 take only a time
             raise
-        change({**what, "until": int((time.time() + for_s) * 1000)})
+        return change({**what, "until": int((time.time() + for_s) * 1000)})
 
 
 @click.command("bring-back", cls=CliCommand, short_help="Return instances to traffic.")

@@ -57,6 +57,20 @@ class OutOfTraffic(TargetFields, kw_only=True):
     orders: list[Order]
 
 
+class BelowMinimumFault(Struct, kw_only=True):
+    """A pull-out would leave fewer instances than `min_available`. Nothing was changed."""
+
+    timestamp: Millis
+    status: int
+    error: str
+    message: str
+    path: str
+    code: Literal["below-minimum"]
+    remaining: Annotated[
+        dict[str, int], Meta(description="At most 100 services, each with the available instances that it would keep.")
+    ]
+
+
 class CheckState(Struct, kw_only=True):
     """The verdict of a health check, and the transition that led to it."""
 

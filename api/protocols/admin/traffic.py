@@ -7,6 +7,7 @@ there. The docstrings of the request structs appear in the OpenAPI document.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from http import HTTPStatus
 from itertools import islice
 from typing import Annotated, Protocol, TypeVar
 
@@ -17,15 +18,17 @@ from msgspec.structs import asdict
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
-from artemis.api.http.responses import ApiResponse
+from artemis.api.http.responses import NOT_APPLIED, ApiResponse
 from artemis.api.protocols.admin import schemas
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
+from artemis.api.service.errors import BelowMinimum
 from artemis.api.service.history import ActorInfo
 from artemis.api.service.traffic.service import PULL_OUT, UNTIL_MS_MAX, Intent
 from artemis.errors import InvalidInput
+from artemis.management.minimum import WORK_MAX
 from artemis.management.model import Operations, Target
 from artemis.model import canonical
 
@@ -39,6 +42,17 @@ By = Annotated[str, Meta(pattern=r"\S", max_length=200, description="The person 
 DryRun = Annotated[bool, Meta(description="Report the effect, but change nothing.")]
 # Unset by default, so that requests without it keep their fingerprint (``idempotency_key``).
 Strict = Annotated[bool, Meta(description="Fail instead of warning if a name matches nothing.")] | UnsetType
+MinAvailable = (
+    Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=WORK_MAX,
+            description="Fail with HTTP 409 unless each service that loses an instance keeps this many available ones.",
+        ),
+    ]
+    | UnsetType
+)
 Region = (
     Annotated[str, Meta(description="By default that of the node, or the one that the service is imported from.")]
     | UnsetType
@@ -130,6 +144,7 @@ class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
         ]
         | UnsetType
     ) = UNSET
+    min_available: MinAvailable = UNSET
 
 
 class TrafficRoutes:
@@ -150,7 +165,11 @@ class TrafficRoutes:
                 duration_ms = self._traffic.duration_until(body.until)
             except InvalidInput as exc:
                 raise bad_request(exc.message) from exc
-        return await self._change(request, body, out=True, duration_ms=duration_ms)
+        minimum = None if body.min_available is UNSET else body.min_available
+        try:
+            return await self._change(request, body, out=True, duration_ms=duration_ms, min_available=minimum)
+        except BelowMinimum as exc:
+            return self._below_minimum_response(request, exc)
 
     async def bring_back(self, request: DialectRequest) -> ApiResponse:
         """End all operations on a target, whoever began them."""
@@ -177,12 +196,37 @@ class TrafficRoutes:
         return await report(self._deps, request, query)
 
     async def _change(
-        self, request: DialectRequest, body: BringBack, *, out: bool, duration_ms: int | None = None
+        self,
+        request: DialectRequest,
+        body: BringBack,
+        *,
+        out: bool,
+        duration_ms: int | None = None,
+        min_available: int | None = None,
     ) -> ApiResponse:
         target = self._target(body)
         call, intent = intent_of(self._deps, request, body, "pull-out" if out else "bring-back", "create")
-        effect = await self._traffic.change(call, target, intent, out=out, duration_ms=duration_ms)
+        effect = await self._traffic.change(
+            call, target, intent, out=out, duration_ms=duration_ms, min_available=min_available
+        )
         return respond(self._deps.node, request, to_fields(effect), "linearizable")
+
+    def _below_minimum_response(self, request: DialectRequest, error: BelowMinimum) -> ApiResponse:
+        """An HTTP error in every dialect: a script that checks only the status must not go on to stop the instances."""
+        layer = self._deps.layer
+        status = HTTPStatus.CONFLICT
+        fault = schemas.BelowMinimumFault(
+            timestamp=layer.clock.now_ms(),
+            status=int(status),
+            error=status.phrase,
+            message=error.message,
+            path=request.scope["path"],
+            code="below-minimum",
+            remaining=error.remaining,
+        )
+        body = msgspec.json.encode(fault)
+        node_status = self._deps.node.status()
+        return ApiResponse(body, "condition-failed", node_status, layer.catalog.revision, None, NOT_APPLIED, status)
 
     def _target(self, body: BringBack) -> Target:
         named = [each for each in (body.instance, body.machine, body.zone, body.group) if each is not UNSET]

@@ -161,7 +161,7 @@ def document(routes: Iterable[BaseRoute]) -> bytes:
         for one in operations:
             method, path, writes = unused.pop(one.name)
             paths.setdefault(path, {})[method] = _operation(one, tag, writes=writes)
-            kinds |= {one.response} | ({one.body} if one.body else set())
+            kinds |= {kind for kind in (one.response, one.body, one.conflict) if kind is not None}
     method, path, _ = unused.pop(export.OPERATION_ID)
     paths[path] = {method: export.export_operation(_SCHEMAS)}
     for each in coordination.OPERATIONS:
@@ -251,28 +251,35 @@ def _query_parameters(query: type, example: Example) -> Iterator[Json]:
 def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
     headers = _REVISION | (_OUTCOME if writes else {})
     example = {"response_status": {"error_code": "success", "status": "success"}, **one.example}
+    responses: Json = {
+        "200": {
+            "description": "The request was processed, which does not imply success.",
+            "headers": headers,
+            "content": _json(one.response, example),
+        },
+        "429": {
+            "description": "Too many requests.",
+            "headers": headers | _RETRY_AFTER,
+            "content": _json(one.response),
+        },
+        "default": {
+            "description": "The request is malformed, too large or not permitted.",
+            "content": _json(Fault),
+        },
+    }
+    if one.conflict is not None:
+        responses["409"] = {
+            "description": "A condition does not hold.",
+            "headers": headers,
+            "content": _json(one.conflict),
+        }
     described: Json = {
         "operationId": one.name,
         "tags": [tag],
         "summary": one.summary,
         "description": one.description,
         "parameters": [_parameter(name) for name in one.parameters],
-        "responses": {
-            "200": {
-                "description": "The request was processed, which does not imply success.",
-                "headers": headers,
-                "content": _json(one.response, example),
-            },
-            "429": {
-                "description": "Too many requests.",
-                "headers": headers | _RETRY_AFTER,
-                "content": _json(one.response),
-            },
-            "default": {
-                "description": "The request is malformed, too large or not permitted.",
-                "content": _json(Fault),
-            },
-        },
+        "responses": responses,
     }
     if one.body is not None:
         described["requestBody"] = {"required": True, "content": _json(one.body, one.sent)}

@@ -22,6 +22,10 @@ REGISTRY_CODES = {
     "internal-service-error": "The Java dialect's name for `internal-error`, and its code for an invalid instance.",
 }
 
+PULL_OUT_CODES = {
+    "below-minimum": "A service would keep fewer available instances than `min_available`. Nothing was changed.",
+}
+
 COORDINATION_CODES = {
     "session-not-found": "The session has expired or was closed, so its locks are lost. Create a new one.",
     "stale-attempt": "The session has already made or cancelled this attempt to acquire a lock, or a later one.",

@@ -43,6 +43,8 @@ class DocumentedOperation(NamedTuple):
     body: type | None = None
     sent: Example | None = None
     """An example of the body."""
+    conflict: type | None = None
+    """The body of an HTTP 409 response, if it is not a plain ``Fault``."""
 
 
 _KEY = {"region_id": "lab", "service_id": "orders", "instance_id": "orders-1"}
@@ -250,6 +252,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             _WRITE,
             PullOut,
             _ORDER,
+            conflict=admin.BelowMinimumFault,
         ),
         DocumentedOperation(
             "bringBack",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -31,6 +31,7 @@ from artemis.api.service.traffic.availability import describe
 from artemis.api.service.traffic.edit_audit import audit_details
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost, services_of
 from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded, measure
+from artemis.api.service.traffic.minimum import check_minimum
 from artemis.api.service.traffic.sweeps import wait_for_sweep
 from artemis.api.service.validation import WriteValidator
 from artemis.api.service.writes.commit import commit, optimistic, update
@@ -38,7 +39,7 @@ from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput, Unavailable
 from artemis.machines import canonical_address
-from artemis.management.edits import Begin, Edit, End, Manage, PutGroup, PutLogical, RoutesAre
+from artemis.management.edits import Begin, Edit, End, Manage, ManageWithMinimum, PutGroup, PutLogical, RoutesAre
 from artemis.management.model import Author, GroupKey, Operations, Target
 from artemis.management.routes import ACTIVE
 from artemis.management.routing import Routing
@@ -108,12 +109,7 @@ class TrafficService:
         request: object = None,
     ) -> int:
         """Take a target out of traffic, and return the revision. A pull-out is never rejected for its cost."""
-        edits: list[Edit] = [Begin(target, operation, duration_ms)]
-        if target.kind == "group":
-            # Operations apply only to groups that exist.
-            key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)
-            edits.insert(0, PutGroup(key, "", None, ACTIVE, create_only=True))
-        return await self._commit(call, Manage(tuple(edits), by), request)
+        return await self._commit(call, _pull_out_command(target, by, operation, duration_ms), request)
 
     async def bring_back(
         self, call: CallContext, target: Target, by: Author, *, operation: str | None = None, request: object = None
@@ -122,9 +118,19 @@ class TrafficService:
         return await self._commit(call, Manage((End(target, operation),), by), request)
 
     async def change(
-        self, call: CallContext, target: Target, intent: Intent, *, out: bool, duration_ms: int | None = None
+        self,
+        call: CallContext,
+        target: Target,
+        intent: Intent,
+        *,
+        out: bool,
+        duration_ms: int | None = None,
+        min_available: int | None = None,
     ) -> Effect:
-        """Pull a target out or bring it back, and report what that changes for clients."""
+        """Pull a target out or bring it back, and report what that changes for clients.
+
+        A pull-out raises ``BelowMinimum`` if a service would lose an instance and keep fewer than ``min_available``.
+        """
         self._authorize_target(call, target)  # also in a dry run
         await self.prepare(call, intent)
         registry = self._node.registry
@@ -154,12 +160,20 @@ class TrafficService:
             measured = await measure(state, self._filters, target, self.read_scope(call), was_out=was_out, is_out=out)
             return replace(measured, warnings=bounded([*replaced, *measured.warnings]))
 
+        conditional = None
+        if min_available is not None:
+            pull_out = _pull_out_command(target, intent.by, PULL_OUT, duration_ms)
+            conditional = ManageWithMinimum(pull_out, target, min_available)
+            if not is_retry:
+                await check_minimum(self._node, call, conditional)
         if intent.dry_run or intent.strict:
             expected = await effect()
             self.check_strict(call, intent, expected.warnings)
             if intent.dry_run:
                 return expected
-        if out:
+        if conditional is not None:
+            await self._commit_with_minimum(call, conditional, intent.request)
+        elif out:
             await self.pull_out(call, target, intent.by, duration_ms=duration_ms, request=intent.request)
         elif keeps_maintenance:
             ends = tuple(End(target, name) for name in sorted(names - _MAINTENANCE))
@@ -327,6 +341,12 @@ class TrafficService:
             source = shown(f"{target.service_id}@{region}")
             raise InvalidInput("instance", f"{shown(target.name)} is imported; pull it out of the service {source}")
 
+    async def _commit_with_minimum(self, call: CallContext, command: ManageWithMinimum, request: object) -> None:
+        # The count for a zone of all services is costly, so the lock keeps a burst of them out of one log entry.
+        async with self._editing_lock(call) if command.target.is_whole_zone else nullcontext():
+            await commit(self._node, call, command, Managed, idempotency_key(call.request_id, request))
+        await wait_for_sweep(self._node, call.deadline)
+
     async def _commit(
         self, call: CallContext, command: Manage, request: object, expected: Sequence[RoutesAre] | None = None
     ) -> int:
@@ -341,6 +361,15 @@ class TrafficService:
         elif earlier_result(node, key) is None:
             await commit(node, call, optimistic([command], expected), Transacted, key)
         return await wait_for_sweep(node, call.deadline)
+
+
+def _pull_out_command(target: Target, by: Author, operation: str, duration_ms: int | None) -> Manage:
+    edits: list[Edit] = [Begin(target, operation, duration_ms)]
+    if target.kind == "group":
+        # Operations apply only to groups that exist.
+        key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)
+        edits.insert(0, PutGroup(key, "", None, ACTIVE, create_only=True))
+    return Manage(tuple(edits), by)
 
 
 def _time_limit_warnings(standing: Iterable[Operations], duration_ms: int | None) -> Iterator[TrafficWarning]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from artemis.api.service.errors import (
+    BelowMinimum,
     ClaimConflict,
     PermissionDenied,
     QuotaExceeded,
@@ -10,7 +13,7 @@ from artemis.api.service.errors import (
     StaleAttempt,
     StateConflict,
 )
-from artemis.api.service.text import shown
+from artemis.api.service.text import counted, shown
 from artemis.auth.issuers import ISSUERS_MAX, PutIssuer
 from artemis.auth.tokens import TOKENS_MAX, PutToken
 from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, SetElection
@@ -20,18 +23,23 @@ from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavaila
 from artemis.health.definitions import CLUSTER_CHECKS_MAX, CLUSTER_PROBES_PER_SECOND_MAX
 from artemis.key_versions import PURGE_VERSIONS_MAX, PurgeKey
 from artemis.keys.model import SESSION_KEYS_MAX
-from artemis.management.edits import Manage
+from artemis.management.edits import Manage, ManageWithMinimum
+from artemis.management.minimum import WORK_MAX
 from artemis.management.part import SIZE_BYTES_MAX
-from artemis.outcomes import Refused
+from artemis.outcomes import Refused, Shortfall
 from artemis.ownership import NOTES_BYTES_MAX, OWNERSHIP_BYTES_MAX, SET_OBJECTS_MAX
 from artemis.part import Command
 from artemis.regions.commands import IMPORTS_MAX, POLICIES_MAX, DeleteImport, PutImport, SetFailover
 from artemis.registry import Registry
 from artemis.transactions import Transaction
 
+SERVICES_SHOWN = 20
+
 
 def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisError:
     """The error for an outcome that the caller did not expect."""
+    if isinstance(outcome, Shortfall) and isinstance(command, ManageWithMinimum):
+        return _below_minimum(outcome, command.min_available)
     # An outcome of another type means that the request id found a different kind of write despite the fingerprints.
     if not isinstance(outcome, Refused) or outcome.reason == "request-id-reused":
         return RequestIdReused("x-artemis-request-id: belongs to a different request")
@@ -48,7 +56,7 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
         case "check-quota", _:
             limits = f"{CLUSTER_CHECKS_MAX} checks or {CLUSTER_PROBES_PER_SECOND_MAX} probes per second"
             return InvalidInput("checks", f"the quota is reached: the cluster would exceed {limits}")
-        case ("quota", Manage()) | ("management-quota", _):
+        case ("quota", Manage() | ManageWithMinimum()) | ("management-quota", _):
             return InvalidInput("operations", f"the management plane is full: it has {SIZE_BYTES_MAX} bytes")
         case "quota", PutToken():
             return StateConflict(f"there are {TOKENS_MAX} tokens; delete some first")
@@ -73,6 +81,9 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
             )
         case "too-large", PurgeKey():
             return InvalidInput("prefix", f"covers over {PURGE_VERSIONS_MAX} versions; purge longer prefixes")
+        case "too-large", ManageWithMinimum():
+            rule = f"requires counting more than {WORK_MAX} instances; choose a smaller target or minimum"
+            return InvalidInput("min_available", rule)
         case "ownership-quota", _:
             return QuotaExceeded(
                 f"a set may own {SET_OBJECTS_MAX} objects, and the records of all sets may take "
@@ -88,6 +99,15 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
             return StateConflict(f"a step of the write was refused ({outcome.reason}); nothing was written")
         case _:
             return Unavailable("this node restarted after it accepted the write", definite=True)
+
+
+def _below_minimum(shortfall: Shortfall, minimum: int) -> BelowMinimum:
+    first = islice(shortfall.remaining.items(), SERVICES_SHOWN)
+    services = ", ".join(f"{shown(service_id)} would keep {count}" for service_id, count in first)
+    if shortfall.service_count > SERVICES_SHOWN:
+        services += f", and {counted(shortfall.service_count - SERVICES_SHOWN, 'other service')} too few"
+    message = f"each service must keep {counted(minimum, 'available instance')}, but {services}; nothing was changed"
+    return BelowMinimum(message, shortfall.remaining)
 
 
 def _coordination_error(outcome: Refused, command: Command, registry: Registry) -> ArtemisError | None:

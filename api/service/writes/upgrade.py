@@ -23,7 +23,7 @@ from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, Unavailable
 from artemis.health.commands import RegisterChecked
 from artemis.model import InstanceKey
-from artemis.outcomes import Aborted, Refused, StepOutcome, Stored, Transacted
+from artemis.outcomes import Aborted, Refused, Shortfall, StepOutcome, Stored, Transacted
 from artemis.part import Command
 from artemis.regions.commands import DeleteImport, PutImport, SetFailover
 from artemis.registry import Registry
@@ -101,7 +101,7 @@ async def step_by_step(
                 address=call.address,
                 actor=call.actor_of(step),
             )
-            if isinstance(outcome, Refused | Transacted | Aborted):
+            if isinstance(outcome, Refused | Transacted | Aborted | Shortfall):
                 raise error_for(outcome, step, node.registry)
         except ArtemisError as exc:
             if outcomes:

@@ -11,6 +11,7 @@ import pytest
 from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.management import sweep
+from artemis.management.minimum import MinimumCheck
 from artemis.management.model import Target, targets_of
 from artemis.management.operations import OperationTable
 from artemis.management.part import Management
@@ -18,10 +19,11 @@ from artemis.management.sweep import Sweep
 from artemis.model import Instance, InstanceKey
 from artemis.part import Section, State
 from artemis.state import RegistryState
-from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant
+from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant, rewrite
 
 MODEL = Named("property/test_management_model.py::test_look_ups_and_changes_show_what_is_in_traffic")
 SWEPT = Named("property/test_management_model.py::test_a_sweep_ends_where_one_entry_would_whatever_happens_meanwhile")
+MINIMUM = Named("property/test_minimum_available.py::test_concurrent_pull_outs_keep_the_minimum")
 OPERATED = faults("kill", "snapshot", "isolate", every=0.5, think=1.0)
 OPERATED.operators = 3
 
@@ -119,3 +121,15 @@ def bring_back_without_looking_at_other_operations(patch: pytest.MonkeyPatch) ->
 @mutant("P8", "sweep.Sweep.freeze", SWEPT)
 def leave_the_rest_of_a_sweep_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Sweep, "freeze", lambda self, state: Section([({}, [], self.queued)]))
+
+
+@mutant("P6", "management.part.Management._check_minimum", MINIMUM)
+def trust_the_forecast_of_the_minimum(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Management, "_check_minimum", lambda self, command, state: None)
+
+
+@mutant("P6", "minimum.MinimumCheck._gets_traffic", MINIMUM)
+def count_the_minimum_from_hidden_flags(patch: pytest.MonkeyPatch) -> None:
+    rewrite(
+        patch, MinimumCheck._gets_traffic, "self._pull_outs.hides(instance, key)", "self._catalog.is_pulled_out(record)"
+    )

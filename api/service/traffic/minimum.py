@@ -1,0 +1,34 @@
+"""Forecasts whether a pull-out would leave its minimum of available instances.
+
+The log makes the decision (``artemis.management.minimum``). The forecast runs the same count in slices. It serves dry
+runs, and keeps the attempts of waiting clients out of the log.
+"""
+
+from __future__ import annotations
+
+from artemis.api.service.context import CallContext
+from artemis.api.service.errors import Rejected
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
+from artemis.api.service.writes.refusals import error_for
+from artemis.api.service.writes.upgrade import wait_for_log_format
+from artemis.catalog.part import Catalog
+from artemis.management.edits import ManageWithMinimum
+from artemis.management.minimum import MinimumCheck
+
+
+async def check_minimum(node: ReplicatedRegistry, call: CallContext, command: ManageWithMinimum) -> None:
+    """Raise the error that ``command`` would get in the applied state, such as ``BelowMinimum``."""
+    await wait_for_log_format(node, call.deadline)
+    registry = node.registry
+    if registry.log_format < command.since_format:
+        if node.serving_status().format_cap < command.since_format:
+            raise Rejected("min_available: is not available under upgrade_hold; finalize the upgrade first")
+        raise Rejected("min_available: requires version 0.7.0 on every member")
+
+    check = MinimumCheck(registry.management, registry.part(Catalog), command.target, command.min_available)
+    slicer = Slicer(MEDIUM_BATCH_SIZE)
+    for work in check.steps():
+        await slicer.spend(work)
+    if refusal := check.refusal(registry.revision):
+        raise error_for(refusal, command, registry)

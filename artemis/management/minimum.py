@@ -1,0 +1,131 @@
+"""The condition of a pull-out that must leave a minimum of available instances. Part of log format 10.
+
+A service *loses* an instance if the target covers one that gets traffic. That includes a held instance, because clients
+still call it. A service *keeps* the available instances that the target does not cover. That excludes held ones,
+because they may be dead.
+
+The count reads the stored pull-outs and node verdicts. The flags of the records follow a large change only over several
+entries (``sweep``), during which a second pull-out would count on instances that are about to be hidden.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Protocol
+
+from artemis.catalog.copies import is_held_copy
+from artemis.catalog.part import Catalog, machine_bucket
+from artemis.management.model import Target
+from artemis.management.routing import Routing
+from artemis.management.sweep import weight
+from artemis.model import Instance, InstanceKey, Record, canonical, is_available
+from artemis.outcomes import Refused, Shortfall
+
+WORK_MAX = 100_000
+"""The total ``weight`` of the instances that one count may examine."""
+SERVICES_NAMED_MAX = 100
+
+
+class PullOuts(Protocol):
+    """What the count needs of ``Management``."""
+
+    routing: Routing
+
+    def covers(self, target: Target, instance: Instance, key: InstanceKey) -> bool: ...
+
+    def hides(self, instance: Instance, key: InstanceKey) -> bool: ...
+
+
+class MinimumCheck:
+    """Finds the services that the pull-out of a target would take below ``minimum``. Changes no state."""
+
+    def __init__(self, pull_outs: PullOuts, catalog: Catalog, target: Target, minimum: int) -> None:
+        self._pull_outs = pull_outs
+        self._catalog = catalog
+        self._target = target.canonical
+        self._minimum = minimum
+        self._remaining: dict[str, int] = {}
+        self._short_services = 0
+        self._work = 0
+
+    def steps(self) -> Iterator[int]:
+        """Run the count, and yield the work of each step. If the state changes in between, the result is a forecast."""
+        for service_id in self._service_ids():
+            for work in self._count_service(service_id):
+                self._work += work
+                if self._work > WORK_MAX:
+                    return
+                yield work
+
+    def refusal(self, revision: int) -> Shortfall | Refused | None:
+        """The result of ``steps``. None if every service keeps the minimum."""
+        if self._work > WORK_MAX:
+            return Refused(revision, "too-large")
+        if not self._short_services:
+            return None
+        return Shortfall(revision, self._remaining, self._short_services)
+
+    def _service_ids(self) -> list[str]:
+        """The services that the target may cover, in the same order on all nodes."""
+        target = self._target
+        if target.is_whole_zone:
+            return self._catalog.index.ids()
+        if target.kind == "server":
+            registered = {record.service_id for record in self._catalog.in_bucket(machine_bucket(target.name))}
+            return sorted(registered.union(self._pull_outs.routing.services_at({target.name})))
+        return [target.service_id]
+
+    def _count_service(self, service_id: str) -> Iterator[int]:
+        view = self._catalog.copies.service(service_id)
+        if view is None:
+            return
+        members: list[Record] | list[Instance] = [record for record in view if record.source != "failover"]
+        if not members:
+            # Most clients ignore logical instances, so those count only in a service without others.
+            logical = self._pull_outs.routing.logical.of_service(service_id)
+            members = [row.instance.replace(status="up") for row in logical]
+
+        loses_one = False
+        kept = 0
+        for member in members:
+            if isinstance(member, Record):
+                record, instance = member, member.instance
+            else:
+                record, instance = None, member
+            yield weight(record)
+            key = member.key
+            if self._covers(instance, key):
+                loses_one = loses_one or self._gets_traffic(record, instance, key)
+            elif record is not None and (record.lease_id in view.hidden or self._is_held(record)):
+                continue  # a record also stays hidden for a while after a large bring-back
+            elif self._gets_traffic(record, instance, key):
+                kept += 1
+                if kept >= self._minimum:
+                    return  # so the cost does not grow with the size of a healthy service
+        if loses_one:
+            self._short_services += 1
+            if len(self._remaining) < SERVICES_NAMED_MAX:
+                self._remaining[view.service_id] = kept
+
+    def _covers(self, instance: Instance, key: InstanceKey) -> bool:
+        target = self._target
+        if target.kind in ("zone", "group") and canonical(instance.zone_id) != target.zone_id:
+            return False  # a shortcut for most instances of the largest targets
+        return self._pull_outs.covers(target, instance, key)
+
+    def _gets_traffic(self, record: Record | None, instance: Instance, key: InstanceKey) -> bool:
+        """Whether clients call an instance once the stored changes have reached it. A logical one has no ``record``."""
+        if record is not None:
+            if record.failing or record.drained:
+                return False
+            alarms = self._catalog.alarms
+            if alarms and record.source == "own" and alarms.verdict_of(instance, key.service_id) == "failing":
+                return False
+        return is_available(instance) and not self._pull_outs.hides(instance, key)
+
+    def _is_held(self, record: Record) -> bool:
+        if record.source != "own":
+            return is_held_copy(record, self._catalog.copies.stale_regions)
+        if record.lease_id in self._catalog.leases.table.held.until_ms_by_id:
+            return True
+        return record.health is not None and record.health.verdict == "held"
