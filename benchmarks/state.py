@@ -18,10 +18,14 @@ from artemis import snapshot
 from artemis.api.protocols.dialects.java import Java
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.catalog.commands import Register, Registration, Renew
+from artemis.catalog.part import Catalog
 from artemis.changes import Compacted
 from artemis.commands import Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
+from artemis.management.edits import Begin, End, Manage
+from artemis.management.minimum import MinimumCheck
+from artemis.management.model import Author, Target
 from artemis.model import Instance, InstanceKey
 from artemis.part import Command
 from artemis.registry import Registry
@@ -154,6 +158,17 @@ def _round(log: Log, instances: int, turn: int) -> Iterator[tuple[str, float]]:
                 dialect.encode_delta_entry(change, 0)
 
     yield "100,000 changes", timed(delta)[0]
+
+    def count_minimum(minimum: int) -> None:
+        zone = Target("zone", "eu-west-1", "", "eu-west-1a")
+        sum(MinimumCheck(registry.management, registry.part(Catalog), zone, minimum).steps())
+
+    # Any stored pull-out makes each instance costlier to count.
+    other = Target("server", "eu-west-1", name="192.0.2.1")
+    log.apply(log.entry(Manage((Begin(other, "pull-out"),), Author())))
+    yield "a zone, --min-available 2", timed(lambda: count_minimum(2))[0]
+    yield "a zone, counting all instances", timed(lambda: count_minimum(INSTANCES_PER_SERVICE))[0]
+    log.apply(log.entry(Manage((End(other),), Author())))
     yield "freeze", timed(lambda: registry.freeze())[0]
     ms, encoded = timed(lambda: b"".join(snapshot.encode(registry.freeze())))
     yield "freeze and encode", ms

@@ -45,10 +45,10 @@ class MemberQueries:
         self._serving: dict[asyncio.Task[None], str] = {}
         """The peer that each running handler serves."""
 
-    async def ask(self, peers: Iterable[str], payload: bytes) -> dict[str, bytes]:
+    async def ask(self, peers: Iterable[str], payload: bytes, timeout_s: float = TIMEOUT_SECONDS) -> dict[str, bytes]:
         """Return the replies of those ``peers`` that respond in time. Raises ``Unavailable`` if this node is busy."""
         try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with asyncio.timeout(timeout_s):
                 await self._slots.acquire()
         except TimeoutError:
             raise Unavailable("too many requests are waiting for the other members", definite=True) from None
@@ -60,7 +60,7 @@ class MemberQueries:
                 self._awaited[peer, number] = reply
                 self._send(peer, Query(number, payload))
             if replies:
-                await asyncio.wait(replies.values(), timeout=TIMEOUT_SECONDS)
+                await asyncio.wait(replies.values(), timeout=timeout_s)
         finally:
             for peer in replies:
                 self._awaited.pop((peer, number), None)

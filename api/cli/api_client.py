@@ -77,6 +77,17 @@ def connect_to(url: str, wait_s: float) -> ArtemisClient:
     return _new_client([url], policy)
 
 
+def connect_briefly(budget_s: float) -> ArtemisClient:
+    """Return a client for optional information. It skips unreachable members, but gives the others one attempt."""
+    from artemis.client import RetryPolicy
+
+    urls = servers()
+    policy = RetryPolicy().within(budget_s)
+    return _new_client(
+        urls, replace(policy, connect_timeout_s=budget_s / 2, read_timeout_s=budget_s, attempts_max=len(urls))
+    )
+
+
 def _new_client(urls: Sequence[str], policy: RetryPolicy) -> ArtemisClient:
     from artemis.client import ArtemisClient
     from artemis.client.base import access_token_of

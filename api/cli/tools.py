@@ -17,6 +17,7 @@ from artemis.api.cli.commands.failover import failover
 from artemis.api.cli.commands.history import history, why
 from artemis.api.cli.commands.issuer import issuer
 from artemis.api.cli.commands.kv import kv
+from artemis.api.cli.commands.listeners import listeners
 from artemis.api.cli.commands.locks import lock, locks, primary
 from artemis.api.cli.commands.losses import dismiss, lost
 from artemis.api.cli.commands.member import leader, member
@@ -25,7 +26,7 @@ from artemis.api.cli.commands.region import region
 from artemis.api.cli.commands.register import register, unregister, wait
 from artemis.api.cli.commands.rules import canary, release, rule
 from artemis.api.cli.commands.run import run
-from artemis.api.cli.commands.services import describe, find, instances, listeners, machines, services
+from artemis.api.cli.commands.services import describe, find, instances, machines, services
 from artemis.api.cli.commands.snapshots import snapshot
 from artemis.api.cli.commands.status import status
 from artemis.api.cli.commands.tls import tls

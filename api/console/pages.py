@@ -20,6 +20,7 @@ from artemis.model import canonical
 
 OVERVIEW_EVENTS = 200
 """The number of recent events that the overview collapses into at most ``EVENT_ROWS`` rows."""
+READERS_SHOWN = 200
 
 
 def _list_command(listing: Listing, name: str, argument: str) -> str:
@@ -237,11 +238,19 @@ async def members(_api: ApiClient, _: QueryParams) -> PageContent:
 
 
 async def listeners(api: ApiClient, query: QueryParams) -> PageContent:
-    """The clients that watch for changes, at all members."""
+    """The clients that watch for changes or have recently read, at all members."""
     service = query.get("service", "").strip() or None
-    found = await api.read("status/listeners", service=service, members="all")
-    command = command_line("listeners", service or "", options=["--all-members"])
-    return PageContent({"found": found}, command, build_url("status/listeners", service=service, members="all"))
+    command = command_line("listeners", service or "", options=["--readers"])
+    recent = await api.read("status/readers", service=service, limit=READERS_SHOWN)
+    try:
+        found = await api.read("status/listeners", service=service, members="all")
+    except ConsoleError as exc:
+        if exc.status != HTTPStatus.FORBIDDEN:
+            raise
+        # A token that may read only some services sees their readers, but no watchers.
+        return PageContent({"found": None, "recent": recent}, command, build_url("status/readers", service=service))
+    url = build_url("status/listeners", service=service, members="all")
+    return PageContent({"found": found, "recent": recent}, command, url)
 
 
 PAGES: Mapping[str, Page] = {

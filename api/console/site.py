@@ -68,6 +68,7 @@ JSON_PATHS: Final = frozenset(
         "status/report",
         "checks",
         "status/listeners",
+        "status/readers",
         "locks",
         "primaries",
         "keys",

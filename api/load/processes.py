@@ -47,6 +47,10 @@ class Processes:
         self.name = name
         """The name of this process. A replacement gets the name of its predecessor."""
 
+    def count(self) -> int:
+        """The number of processes that should respond to ``in_all``. Only the consensus process knows it."""
+        return 1
+
     def usage(self, name: str) -> Usage:
         """Return a counter that all processes share under ``name``. What a process has added ends with it."""
         return Usage()
@@ -60,13 +64,20 @@ class Processes:
         """
         return function
 
-    def in_all(self, name: str, function: Callable[[*Args], T]) -> Callable[[*Args], Awaitable[list[T]]]:
+    def in_all(
+        self, name: str, function: Callable[[*Args], Awaitable[T]] | Callable[[*Args], T]
+    ) -> Callable[[*Args], Awaitable[list[T]]]:
         """Return a function that collects the results of ``function`` from all processes that respond.
 
         The first result is from the consensus process. It raises ``Unavailable`` if that one does not respond.
         """
 
         async def collect(*args: *Args) -> list[T]:
-            return [function(*args)]
+            return [await resolved(function(*args))]
 
         return collect
+
+
+async def resolved(result: Awaitable[T] | T) -> T:
+    """The result of a function that may be a coroutine function."""
+    return await result if isinstance(result, Awaitable) else result

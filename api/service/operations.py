@@ -320,6 +320,7 @@ GET_CONFIG = Operation(name="status", permission="read", rate_limit="get-config"
 GET_DEPLOYMENT = Operation(name="status", permission="read", read_limit="unaffected", rate_limit="get-deployment")
 COUNT_CONNECTIONS = Operation(name="status", permission="read")
 LIST_WATCHERS = Operation(name="status", permission="read", openapi="listListeners")
+LIST_READERS = Operation(name="status", permission="read", read_limit="applied", openapi="listReaders")
 GET_REPORT = Operation(name="status", permission="read", read_limit="applied", openapi="getReport")
 DEBUG = Operation(name="status", permission="operate")
 

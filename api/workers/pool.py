@@ -14,7 +14,7 @@ from typing import Any
 from artemis import snapshot
 from artemis.api.config.settings import Config
 from artemis.api.jobs.supervisor import ChildProcess
-from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage
+from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage, resolved
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.server.lifecycle import ListeningSocket, StartError
@@ -128,18 +128,23 @@ class WorkerPool(Processes):
     def usage(self, name: str) -> Usage:
         return self.memory.usage(name)
 
+    def count(self) -> int:
+        return 1 + len(self.workers)
+
     def in_consensus(
         self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_SECONDS
     ) -> Callable[[*Args], Awaitable[T]]:
         self.procedures[name] = Procedure(function)
         return function
 
-    def in_all(self, name: str, function: Callable[[*Args], T]) -> Callable[[*Args], Awaitable[list[T]]]:
+    def in_all(
+        self, name: str, function: Callable[[*Args], Awaitable[T]] | Callable[[*Args], T]
+    ) -> Callable[[*Args], Awaitable[list[T]]]:
         procedure = self.procedures[name] = Procedure(function)
         result = decoder(procedure.result_type)
 
         async def collect(*args: *Args) -> list[T]:
-            return [function(*args), *await self._call_all(name, args, result)]
+            return [await resolved(function(*args)), *await self._call_all(name, args, result)]
 
         procedure.function = collect
         return collect

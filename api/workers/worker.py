@@ -77,7 +77,9 @@ class Worker(Processes):
         result = decoder(Procedure(function).result_type)
         return lambda *args: self._channel.call(name, args, result, timeout_s, writes=True)
 
-    def in_all(self, name: str, function: Callable[[*Args], T]) -> Callable[[*Args], Awaitable[list[T]]]:
+    def in_all(
+        self, name: str, function: Callable[[*Args], Awaitable[T]] | Callable[[*Args], T]
+    ) -> Callable[[*Args], Awaitable[list[T]]]:
         procedure = self._procedures[name] = Procedure(function)
         results = decoder(list.__class_getitem__(procedure.result_type))
         return lambda *args: self._channel.call(name, args, results, CALL_SECONDS)

@@ -11,6 +11,7 @@ import ssl
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
@@ -242,9 +243,36 @@ def test_each_member_lists_the_watchers_of_all_and_names_a_silent_one(cluster: C
         assert orjson.loads(cluster.text("n1", listing, SETTLE_S))["count"] == 1
         with frozen(cluster.nodes["n3"].pid):
             page = cluster.text("n1", f"/ui/listeners?service={service}", SETTLE_S)
-        for text in ("n1:admin-token", "The watchers of n3 are missing", "Plain lookups are not counted"):
+        for text in ("n1:admin-token", "The watchers of n3 are missing", "The readers of n3 are missing"):
             assert text in page
     cluster.wait_ready()
+
+
+def test_each_member_lists_the_readers_of_all_workers(cluster: Cluster, both: list[Connection], service: str) -> None:
+    for number, each in enumerate(both):
+        each.ask(get(f"/eureka/apps/{service}", f"user-agent: reader-{number}"))
+
+    def agents(node: str) -> list[str]:
+        found = orjson.loads(cluster.text(node, f"/api/status/readers?service={service}", SETTLE_S))
+        return sorted(row["user_agent"] for row in found["readers"] if "services" in row)
+
+    for node in cluster.ids:
+        until(lambda node=node: agents(node) == ["reader-0", "reader-1"])
+
+
+def test_concurrent_pull_outs_through_workers_keep_the_minimum(
+    cluster: Cluster, both: list[Connection], service: str
+) -> None:
+    instances = [instance(service, name, ttl_ms=HOUR_MS) for name in "ab"]
+    assert SUCCESS in both[0].ask(post(REGISTER, instances_body(instances)))
+
+    def pull_out(connection: Connection, name: str) -> int:
+        target = {"region_id": REGION, "service_id": service, "instance_id": name}
+        body = orjson.dumps({"instance": target, "by": "ann", "reason": "patch", "min_available": 1})
+        return status_of(connection.ask(post("/api/pull-out", body, admin(cluster))))
+
+    with ThreadPoolExecutor(2) as pool:
+        assert sorted(pool.map(pull_out, both, "ab")) == [200, 409]
 
 
 def test_connections_share_one_limit(cluster: Cluster, both: list[Connection]) -> None:

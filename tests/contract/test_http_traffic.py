@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import pytest
 
 from artemis.api.cli import tools
-from artemis.api.cli.commands import history, services, traffic
+from artemis.api.cli.commands import history, listeners, traffic
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.admin import reports, watchers
 from artemis.api.protocols.admin import traffic as traffic_routes
@@ -266,7 +266,7 @@ def test_a_list_that_is_cut_says_so(
         given = {name: value for name, value in query.items() if value is not None}
         return done(api.get(f"/api/{path}?{urlencode(given)}").json())
 
-    for module in (history, services, traffic):
+    for module in (history, listeners, traffic):
         monkeypatch.setattr(module, "read", read)
     for most, hint in ((2, f"{told}\n"), (100, "")):
         for module, bound in ((traffic_routes, "ROWS_MAX"), (watchers, "ROWS_MAX"), (reports, "FINDINGS_MAX")):

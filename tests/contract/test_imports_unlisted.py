@@ -13,8 +13,8 @@ from tests.support.regions import put
 
 IMPORTED = re.compile(r"@eu|10\.2\.0\.|stock", re.IGNORECASE)
 REVISIONS = re.compile(r'("(?:revision|version)": ?)\d+')
-ABOUT_THE_NODE = re.compile(r"/(status/(node|cluster|report|debug)|regions|snapshot|metrics|readyz|ui/)")
-"""These describe the links or the log. They must list no import, but may change."""
+ABOUT_THE_NODE = re.compile(r"/(status/(node|cluster|report|debug|readers)|regions|snapshot|metrics|readyz|ui/)")
+"""These describe the links, the log or the clients. They must list no import, but may change."""
 BY_HAND = (
     "/api/why?service=orders&instance=db-1",
     "/api/why?ip=10.1.0.1",

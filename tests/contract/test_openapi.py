@@ -203,7 +203,8 @@ def _without_times(value: object) -> bytes:
     return re.sub(rb'("(?:at|since|age_ms)":)\d+', rb"\g<1>0", orjson.dumps(value, option=orjson.OPT_SORT_KEYS))
 
 
-def test_the_examples_are_what_a_node_answers() -> None:
+def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("artemis.api.service.discovery.readers.monotonic", lambda: 0.0)
     api = Api(LoopbackCluster()["n1"], SETTINGS)
     unchecked = dict(OPERATIONS)
     _compare_examples_of_checks(unchecked)
@@ -211,6 +212,7 @@ def test_the_examples_are_what_a_node_answers() -> None:
     _compare_example_of_export(unchecked)
     _run_examples_of_coordination(unchecked)
     for name in (
+        "listReaders",
         "registerInstances",
         "getReport",
         "getHistory",

@@ -1,4 +1,4 @@
-"""``artemis services``, ``instances``, ``machines``, ``find``, ``describe`` and ``listeners``."""
+"""``artemis services``, ``instances``, ``machines``, ``find`` and ``describe``."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ from typing import Any, NoReturn
 
 import click
 
-from artemis.api.cli.api_client import connect, read, servers
+from artemis.api.cli.api_client import read
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import event_table
 from artemis.api.cli.options import CliCommand, combine, single_option
 from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
 from artemis.api.service import endpoints
-from artemis.errors import ArtemisError
 
 EVENTS_SHOWN = 10
 
@@ -227,78 +226,3 @@ def _fields(row: Row) -> Iterator[str]:
             yield from (printable(f"check: {_check_text(check)}") for check in value)
         elif value not in (None, ""):
             yield printable(f"{name}: {time_of(value) if name in times else value}")
-
-
-@click.command(cls=CliCommand, short_help="List the clients that watch for changes.")
-@click.argument("service", default="", shell_complete=service_names)
-@click.option("--all-members", is_flag=True, help="List the clients of all members. Requires version 0.6.0.")
-def listeners(service: str, all_members: bool) -> None:
-    """List the clients that watch SERVICE, or any service, on each node in --server.
-
-    BEHIND is the number of changes that a client has not received yet. Each xDS stream counts as a client.
-    Clients that only make lookups are not counted.
-
-    Example: artemis listeners orders --server http://10.0.0.2:8080
-    """
-    header = ["ADDRESS", "SERVICES", "BEHIND"]
-    if all_members:
-        result = read("status/listeners", service=service or None, members="all")
-        header.append("NODE")
-    elif len(servers()) == 1:
-        result = read("status/listeners", service=service or None)
-    else:
-        result = _listeners_of_all_servers(service)
-        header.append("NODE")
-    for field in ("token", "subject"):
-        # Only on request: scripts read the columns of the list without the flag.
-        if all_members and any(field in each for each in result["listeners"]):
-            header.append(field.upper())
-    if any("client_id" in each for each in result["listeners"]):
-        header.append("XDS CLIENT")
-    rows = []
-    for each in result["listeners"]:
-        cells = {
-            "ADDRESS": each.get("address"),
-            "SERVICES": _watched(each),
-            "BEHIND": each["behind"],
-            "NODE": each.get("node_id") or each.get("url"),
-            "TOKEN": each.get("token"),
-            "SUBJECT": each.get("subject"),
-        }
-        if "client_id" in each:
-            cells["XDS CLIENT"] = f"{each['client_id']} ({each['user_agent']})"
-        rows.append([cells.get(column) for column in header])
-    show(result, table(header, *rows))
-    if result["truncated"]:
-        hint(f"These are {len(rows)} of {result['count']} clients.")
-    if missing := result.get("missing_members"):
-        hint(printable(f"The clients of {', '.join(missing)} are missing: no response, or a version before 0.6.0."))
-
-
-def _listeners_of_all_servers(service: str) -> dict[str, Any]:
-    """Merge the lists of the nodes, each of which knows only its own clients. Fails only if none responds."""
-    merged: dict[str, Any] = {"count": 0, "listeners": [], "truncated": False}
-    urls, errors = list(dict.fromkeys(servers())), {}
-    for url in urls:
-        try:
-            with connect([url], attempts=1) as client:  # a retry could reach a different node
-                found = client.request("/api/status/listeners", {"service": service or None}).content
-        except ArtemisError as exc:
-            errors[url] = exc
-            continue
-        merged["count"] += found["count"]
-        merged["listeners"] += [{**each, "url": url} for each in found["listeners"]]
-        merged["truncated"] |= found["truncated"]
-    if len(errors) == len(urls):
-        raise errors[urls[0]]
-    for url, error in errors.items():
-        hint(printable(f"The clients of {url} are missing: {error.message}"))
-    return merged
-
-
-def _watched(listener: Row) -> object:
-    """Return the services that a watcher follows. The API truncates long lists."""
-    if "services" not in listener:
-        return "all"
-    more = listener["service_count"] - len(listener["services"])
-    return [*listener["services"], *([f"and {more} more"] if more else [])]

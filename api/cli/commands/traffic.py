@@ -14,6 +14,7 @@ from artemis.api.cli.api_client import allow_long_requests, need_leader, read
 from artemis.api.cli.changes import change_options, change_traffic, submit
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import hint_other_spelling, subject_of, table_with_actors
+from artemis.api.cli.commands.readers import advise_on_readers
 from artemis.api.cli.options import CliCommand, combine, options, seconds, seconds_or_zero, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import percent
@@ -73,7 +74,8 @@ def pull_out(for_s: float | None, min_available: int | None, wait_s: float | Non
     what: dict[str, object] = {kind: _located(target, params, _registered(target, params))}
     if min_available is not None:
         what["min_available"] = min_available
-    _pull_out_when_possible(what, params, for_s, wait_s or 0)
+    effect = _pull_out_when_possible(what, params, for_s, wait_s or 0)
+    advise_on_readers([each["service_id"] for each in effect.get("services", ())])
 
 
 def _pull_out_when_possible(what: Row, params: Row, for_s: float | None, wait_s: float) -> Row:

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.protocols.common.watchers import Listener
+from artemis.api.service.discovery.readers import ReaderProtocol
 from artemis.api.service.history import ActorInfo
 from artemis.api.service.reports.health import HealthFinding
 from artemis.health.definitions import Outcome
@@ -125,6 +126,38 @@ class Listeners(Struct):
         list[str] | None,
         Meta(description="With `members=all`: those that did not respond, or run a version before 0.6.0."),
     ] = None
+
+
+class Reader(Struct, kw_only=True):
+    """A client that has read instances in the last ten minutes. Programs that send equal requests from one address
+    appear as one."""
+
+    address: Annotated[str | None, Meta(description="Of the client, or of a proxy in front of it.")] = None
+    token: Annotated[str | None, Meta(description="The name of its token.")] = None
+    subject: Annotated[str | None, Meta(description="The subject of its JWT.")] = None
+    user_agent: str | None = None
+    protocol: ReaderProtocol
+    services: Annotated[list[str] | None, Meta(description="At most 20. Absent if it does not name them.")] = None
+    service_count: int | None = None
+    age_ms: Annotated[int, Meta(description="The time since its last read.")]
+    interval_ms: Annotated[int | None, Meta(description="The longest gap between its last six reads.")] = None
+    polling: Annotated[bool, Meta(description="It has read repeatedly, and has not stopped.")]
+    blocking: Annotated[bool, Meta(description="It sends Consul's blocking queries, and so has no interval.")]
+    passing: Annotated[bool | None, Meta(description="For Consul: whether it asks only for passing instances.")] = None
+
+
+class ReadersWarning(Struct):
+    """A reason why the list of readers is incomplete."""
+
+    code: Literal["truncated", "no-response", "table-full", "restarted"]
+    text: str
+
+
+class Readers(Struct):
+    """At most 1,000 readers, the slowest pollers first."""
+
+    readers: list[Reader]
+    warnings: list[ReadersWarning]
 
 
 class ClusterMember(Struct, kw_only=True):

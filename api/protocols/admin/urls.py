@@ -13,7 +13,9 @@ from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.export import get_export
 from artemis.api.protocols.admin.failover import FailoverRoutes
+from artemis.api.protocols.admin.member_queries import QueryRouter
 from artemis.api.protocols.admin.members import change_members
+from artemis.api.protocols.admin.readers import ReaderList
 from artemis.api.protocols.admin.regions import RegionRoutes
 from artemis.api.protocols.admin.status import NodeRoutes
 from artemis.api.protocols.admin.tokens import TokenRoutes
@@ -81,14 +83,16 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     yield from api_mounts(deps, "", specs, (BARE,))
 
     status = NodeRoutes(deps, components.deployment)
+    queries = QueryRouter(deps.node, components.deployment.member_queries)
     status_specs = (
         route(
             GET,
             "/listeners",
-            WatcherList(deps, components.deployment).get,
+            WatcherList(deps, components.deployment, queries).get,
             operations.LIST_WATCHERS,
             response="cluster-status",
         ),
+        route(GET, "/readers", ReaderList(deps, queries).get, operations.LIST_READERS),
         route(GET, "/report", status.report, operations.GET_REPORT, response="cluster-status"),
         route(GET, "/debug", status.debug, operations.DEBUG),
         route(POST, "/reload", status.reload, operations.RELOAD),

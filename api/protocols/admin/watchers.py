@@ -5,7 +5,6 @@ It lists the watchers of the responding node or, with ``members=all``, those of 
 
 from __future__ import annotations
 
-from contextlib import suppress
 from ipaddress import IPv6Address, IPv6Network, ip_address
 from itertools import chain, islice, zip_longest
 
@@ -17,6 +16,7 @@ from artemis.api.http.options import read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.load.processes import CALL_SECONDS
 from artemis.api.load.queue import Client
+from artemis.api.protocols.admin.member_queries import QueryRouter, rows_for_reply
 from artemis.api.protocols.admin.schemas import Listeners
 from artemis.api.protocols.common.bodies import to_fields
 from artemis.api.protocols.common.deployment import Deployment
@@ -24,11 +24,8 @@ from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.common.watchers import ROWS_MAX, SERVICES_SHOWN, Listener
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.text import shown
-from artemis.consensus.queries import PAYLOAD_BYTES_MAX, TIMEOUT_SECONDS
-from artemis.errors import Unavailable
+from artemis.consensus.queries import TIMEOUT_SECONDS
 from artemis.model import canonical
-
-ROWS_BYTES_MAX = PAYLOAD_BYTES_MAX - 1024
 
 
 class ListWatchers(msgspec.Struct, tag=True):
@@ -40,15 +37,15 @@ class ListWatchers(msgspec.Struct, tag=True):
 class WatcherList:
     """Lists the watchers of all processes of a node, or of all members."""
 
-    def __init__(self, deps: Dependencies, deployment: Deployment) -> None:
+    def __init__(self, deps: Dependencies, deployment: Deployment, queries: QueryRouter) -> None:
         self._deployment = deployment
         self._deps = deps
         self._list_all = deps.processes.in_all("watchers", self._list)
         self._list_xds = deps.processes.in_consensus("xds-watchers", self._ask_xds_process)
         timeout_s = CALL_SECONDS + 2 * TIMEOUT_SECONDS
         self._list_cluster = deps.processes.in_consensus("cluster-watchers", self._of_all_members, timeout_s)
-        if deployment.member_queries is not None:
-            deployment.member_queries.handler = self._reply_to_member
+        self._queries = queries
+        queries.handle(ListWatchers, self._reply_to_member)
 
     async def get(self, request: DialectRequest) -> ApiResponse:
         """List the first watchers of ``service``, or of any. Raises ``HTTPException`` for unknown parameters."""
@@ -68,15 +65,8 @@ class WatcherList:
         return Listeners(count, rows, truncated=count > len(rows))
 
     async def _of_all_members(self, wanted: str) -> Listeners:
-        status = self._deps.node.status()
-        peers = sorted(peer.node_id for peer in status.peers)
-        by_member: dict[str, Listeners] = {}
-        if peers and (queries := self._deployment.member_queries) is not None:
-            replies = await queries.ask(peers, msgspec.msgpack.encode(ListWatchers(wanted)))
-            for peer, reply in replies.items():
-                with suppress(msgspec.DecodeError):  # the member is then reported as missing
-                    by_member[peer] = msgspec.msgpack.decode(reply, type=Listeners)
-        by_member[status.node_id] = await self._of_node(wanted)
+        by_member, missing = await self._queries.ask_peers(ListWatchers(wanted), Listeners)
+        by_member[self._deps.node.status().node_id] = await self._of_node(wanted)
 
         for node_id, found in by_member.items():
             for row in found.listeners:
@@ -85,22 +75,12 @@ class WatcherList:
         in_turn = chain.from_iterable(zip_longest(*[found.listeners for found in by_member.values()]))
         rows = sorted(islice(filter(None, in_turn), ROWS_MAX), key=lambda row: (row.token or "", row.node_id))
         count = sum(found.count for found in by_member.values())
-        return Listeners(count, rows, count > len(rows), [peer for peer in peers if peer not in by_member])
+        return Listeners(count, rows, count > len(rows), missing)
 
-    async def _reply_to_member(self, payload: bytes) -> bytes:
-        try:
-            query = msgspec.msgpack.decode(payload, type=ListWatchers)
-        except msgspec.DecodeError:
-            raise Unavailable("this version does not know the query", definite=True) from None
+    async def _reply_to_member(self, query: ListWatchers) -> Listeners:
         found = await self._of_node(query.service_id)
-        rows: list[Listener] = []
-        size = 0
-        for row in found.listeners:
-            size += len(msgspec.msgpack.encode(row))
-            if size > ROWS_BYTES_MAX:
-                break
-            rows.append(row)
-        return msgspec.msgpack.encode(Listeners(found.count, rows, truncated=found.count > len(rows)))
+        rows = rows_for_reply(found.listeners)
+        return Listeners(found.count, rows, truncated=found.count > len(rows))
 
     async def _ask_xds_process(self, wanted: str) -> tuple[int, list[Listener]]:
         if self._deployment.xds_watchers is None:

@@ -13,7 +13,7 @@ SERVICES_SHOWN = 20
 
 
 class Listener(Struct, kw_only=True):
-    """A watcher, and the number of changes that it has not received yet."""
+    """A watcher, and the number of changes that the node has not sent to it yet."""
 
     address: Annotated[str | None, Meta(description="Absent behind a proxy.")] = None
     services: Annotated[list[str] | None, Meta(description="At most 20. Absent if all services are watched.")] = None

@@ -14,12 +14,13 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey
+from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.consul import selectors
 from artemis.api.protocols.consul.encoding import Entry, Json
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
-from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
+from artemis.api.protocols.consul.queries import BlockingRead, Queries, known_index, path_name
 from artemis.api.protocols.consul.rows import Lines, Rows, RowSource, Shape, decoded, encoded, joined, selected
 from artemis.api.service.consul.catalog import node_name_of
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
@@ -54,6 +55,7 @@ class CatalogRoutes:
     def __init__(
         self, deps: Dependencies, queries: Queries, rows: RowSource, filters: Filters, lists: ListCache
     ) -> None:
+        self._deps = deps
         self._catalog = deps.layer.catalog
         self._nodes = deps.layer.consul.nodes
         self._imports = deps.layer.imports
@@ -88,7 +90,9 @@ class CatalogRoutes:
 
     async def _of_service(self, request: ApiRequest, shape: Shape, wanted: RowFilter) -> ApiResponse:
         return await self._about_service(
-            request, lambda rows, service_id: selected(rows.of_instances(shape, service_id), wanted)
+            request,
+            lambda rows, service_id: selected(rows.of_instances(shape, service_id), wanted),
+            passing=shape is _passing,
         )
 
     async def health_checks(self, request: ApiRequest) -> ApiResponse:
@@ -99,14 +103,18 @@ class CatalogRoutes:
         )
 
     async def _about_service(
-        self, request: ApiRequest, lines: Callable[[Rows, str | None], AsyncIterator[Lines]]
+        self,
+        request: ApiRequest,
+        lines: Callable[[Rows, str | None], AsyncIterator[Lines]],
+        *,
+        passing: bool | None = None,
     ) -> ApiResponse:
         """Serve the ``lines`` of the service that the path names."""
 
         def body(region: str | None, service_id: str | None) -> AsyncIterator[Piece]:
             return joined(lines(self._rows_for(request, region), service_id))
 
-        result = await self._queries.blocking(request, path_name(request, "a service name"), body=body)
+        result = await self._queries.blocking(request, path_name(request, "a service name"), body=body, passing=passing)
         return result.response(await self._lists.find(request, None, lambda: body(result.region, result.service_id)))
 
     # The whole catalog
@@ -125,6 +133,7 @@ class CatalogRoutes:
             async for lines in _service_checks(request, rows, None, wanted):
                 yield lines
 
+        record_read(self._deps, request, "consul", None, blocking=known_index(dict(request.query)) > 0)
         name = ("checks", state) if state in ("any", "passing", "warning", "critical") else None
         return await self._list(request, name, lambda rows: joined(checks(rows)))
 

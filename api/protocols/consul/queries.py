@@ -21,6 +21,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey
 from artemis.api.protocols.common.long_poll import next_changes
+from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.responses import import_headers
 from artemis.api.protocols.common.selection import wait_for_read
 from artemis.api.protocols.common.targets import REGION
@@ -161,12 +162,13 @@ class Queries:
         *,
         listed: ListKey | None = None,
         body: Body | None = None,
+        passing: bool | None = None,
     ) -> BlockingRead:
         """A read of the catalog. If the request names the current index, it waits for a change first.
 
         ``service``: wait only for changes of this service and of nodes.
         ``listed``: the cache key of the list that the caller will serve. ``body``: keep waiting through changes that
-        leave this the same.
+        leave this the same. ``passing``: for a list of instances, whether it omits those that get no traffic.
         """
         query = dict(request.query)
         wait_ms, known = self.wait_ms(query), known_index(query)
@@ -180,6 +182,8 @@ class Queries:
             raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, message)
         if service is not None:
             request.grant.follow((service,))
+            # Before the wait, which may last for minutes.
+            record_read(self._deps, request, "consul", (service,), blocking=known > 0, passing=passing)
         index = self._consul_index(service, named)
         # An index from the future belongs to another cluster, and its client needs the current state.
         if index <= known <= self._index_of(self._catalog.revision):

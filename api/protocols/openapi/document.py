@@ -81,6 +81,11 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "tag": ("Only instances with this tag. May be repeated.", _TEXT),
     "metadata": ("Only instances with this metadata: `key=value`, or `key` for any value. May be repeated.", _TEXT),
     "members": ("Ask all members, not only the responding node.", {**_TEXT, "enum": ["all"]}),
+    "readers:service": ("Only the readers of this service. May be repeated.", _TEXT),
+    "readers:wait": (
+        "How long to wait for other members, in milliseconds.",
+        {**_COUNT, "minimum": 1, "maximum": 2_000},
+    ),
     "health": ("Only instances in this state.", {**_TEXT, "enum": list(get_args(Health))}),
     "collapse": ("One event for each action of an operator, including changes of route rules.", {"type": "boolean"}),
     "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),

@@ -636,6 +636,20 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             ("service", "members"),
         ),
         DocumentedOperation(
+            "listReaders",
+            "List recent readers",
+            "The clients that have read instances over HTTP in the last ten minutes, at any member and in any "
+            "protocol. DNS clients are not listed. `warnings` has each reason why the list is incomplete.",
+            response_of(admin.Readers),
+            {
+                "readers": [],
+                "warnings": [
+                    {"code": "restarted", "text": "A process started 0 s ago, so earlier reads may be missing."}
+                ],
+            },
+            ("readers:service", "limit", "readers:wait"),
+        ),
+        DocumentedOperation(
             "listTokens",
             "List tokens",
             "Secrets are not included.",

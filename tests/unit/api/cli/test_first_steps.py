@@ -191,7 +191,7 @@ def test_listeners_lists_the_clients_of_each_server(artemis, monkeypatch):
     def connect(urls, attempts):
         return ArtemisClient(urls, transport=httpx.MockTransport(handle), policy=RetryPolicy(attempts_max=attempts))
 
-    monkeypatch.setattr("artemis.api.cli.commands.services.connect", connect)
+    monkeypatch.setattr("artemis.api.cli.commands.listeners.connect", connect)
     done = artemis("listeners --server a:1,b:1,c:1")
     assert [line.split() for line in done.out.splitlines()] == [
         ["ADDRESS", "SERVICES", "BEHIND", "NODE"],
