@@ -18,7 +18,6 @@ from artemis import snapshot
 from artemis.api.protocols.dialects.java import Java
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.catalog.commands import Register, Registration, Renew
-from artemis.catalog.part import Catalog
 from artemis.changes import Compacted
 from artemis.commands import Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.leases.part import SetProtection
@@ -161,14 +160,16 @@ def _round(log: Log, instances: int, turn: int) -> Iterator[tuple[str, float]]:
 
     def count_minimum(minimum: int) -> None:
         zone = Target("zone", "eu-west-1", "", "eu-west-1a")
-        sum(MinimumCheck(registry.management, registry.part(Catalog), zone, minimum).steps())
+        sum(MinimumCheck(registry.management, registry, zone, minimum).steps())
 
-    # Any stored pull-out makes each instance costlier to count.
-    other = Target("server", "eu-west-1", name="192.0.2.1")
-    log.apply(log.entry(Manage((Begin(other, "pull-out"),), Author())))
     yield "a zone, --min-available 2", timed(lambda: count_minimum(2))[0]
-    yield "a zone, counting all instances", timed(lambda: count_minimum(INSTANCES_PER_SERVICE))[0]
+    # The worst case: all instances are counted, while the pull-out of another zone is still being applied.
+    other = Target("zone", "eu-west-1", "", "empty")
+    log.apply(log.entry(Manage((Begin(other, "pull-out"),), Author())))
+    yield "a zone, the costliest minimum", timed(lambda: count_minimum(INSTANCES_PER_SERVICE))[0]
     log.apply(log.entry(Manage((End(other),), Author())))
+    while registry.sweep:
+        log.apply(log.entry())
     yield "freeze", timed(lambda: registry.freeze())[0]
     ms, encoded = timed(lambda: b"".join(snapshot.encode(registry.freeze())))
     yield "freeze and encode", ms

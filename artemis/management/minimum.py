@@ -15,11 +15,13 @@ from typing import Protocol
 
 from artemis.catalog.copies import is_held_copy
 from artemis.catalog.part import Catalog, machine_bucket
+from artemis.catalog.services import ServiceView
 from artemis.management.model import Target
 from artemis.management.routing import Routing
-from artemis.management.sweep import weight
+from artemis.management.sweep import Sweep, weight
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.outcomes import Refused, Shortfall
+from artemis.part import State
 
 WORK_MAX = 100_000
 """The total ``weight`` of the instances that one count may examine."""
@@ -39,9 +41,10 @@ class PullOuts(Protocol):
 class MinimumCheck:
     """Finds the services that the pull-out of a target would take below ``minimum``. Changes no state."""
 
-    def __init__(self, pull_outs: PullOuts, catalog: Catalog, target: Target, minimum: int) -> None:
+    def __init__(self, pull_outs: PullOuts, state: State, target: Target, minimum: int) -> None:
         self._pull_outs = pull_outs
-        self._catalog = catalog
+        self._catalog = state.part(Catalog)
+        self._sweep = state.part(Sweep)
         self._target = target.canonical
         self._minimum = minimum
         self._remaining: dict[str, int] = {}
@@ -93,12 +96,11 @@ class MinimumCheck:
             else:
                 record, instance = None, member
             yield weight(record)
-            key = member.key
-            if self._covers(instance, key):
-                loses_one = loses_one or self._gets_traffic(record, instance, key)
+            if self._covers(member, instance):
+                loses_one = loses_one or self._gets_traffic(view, record, instance)
             elif record is not None and (record.lease_id in view.hidden or self._is_held(record)):
                 continue  # a record also stays hidden for a while after a large bring-back
-            elif self._gets_traffic(record, instance, key):
+            elif self._gets_traffic(view, record, instance):
                 kept += 1
                 if kept >= self._minimum:
                     return  # so the cost does not grow with the size of a healthy service
@@ -107,21 +109,23 @@ class MinimumCheck:
             if len(self._remaining) < SERVICES_NAMED_MAX:
                 self._remaining[view.service_id] = kept
 
-    def _covers(self, instance: Instance, key: InstanceKey) -> bool:
+    def _covers(self, member: Record | Instance, instance: Instance) -> bool:
         target = self._target
         if target.kind in ("zone", "group") and canonical(instance.zone_id) != target.zone_id:
             return False  # a shortcut for most instances of the largest targets
-        return self._pull_outs.covers(target, instance, key)
+        return self._pull_outs.covers(target, instance, member.key)
 
-    def _gets_traffic(self, record: Record | None, instance: Instance, key: InstanceKey) -> bool:
+    def _gets_traffic(self, view: ServiceView, record: Record | None, instance: Instance) -> bool:
         """Whether clients call an instance once the stored changes have reached it. A logical one has no ``record``."""
         if record is not None:
             if record.failing or record.drained:
                 return False
             alarms = self._catalog.alarms
-            if alarms and record.source == "own" and alarms.verdict_of(instance, key.service_id) == "failing":
+            if alarms and record.source == "own" and alarms.verdict_of(instance, record.service_id) == "failing":
                 return False
-        return is_available(instance) and not self._pull_outs.hides(instance, key)
+            if not self._sweep:  # the flags are current, and much cheaper to test
+                return is_available(instance) and not view.is_pulled_out(record)
+        return is_available(instance) and not self._pull_outs.hides(instance, instance.key)
 
     def _is_held(self, record: Record) -> bool:
         if record.source != "own":

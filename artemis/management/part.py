@@ -215,7 +215,7 @@ class Management(Part):
 
     def _check_minimum(self, command: ManageWithMinimum, state: State) -> Shortfall | Refused | None:
         self._follow_format(state)  # an earlier command of this entry may have changed what a target covers
-        check = MinimumCheck(self, state.part(Catalog), command.target, command.min_available)
+        check = MinimumCheck(self, state, command.target, command.min_available)
         state.work += sum(check.steps())
         return check.refusal(state.revision)
 

@@ -15,7 +15,6 @@ def record_read(
     request: ApiRequest,
     protocol: ReaderProtocol,
     services: Iterable[str] | None,
-    *,
     blocking: bool = False,
     passing: bool | None = None,
 ) -> None:

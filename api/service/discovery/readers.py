@@ -132,7 +132,9 @@ class RecentReaders:
                 token = used.id
             if principal.subject is not None:
                 subject = principal.subject.name
-        key = (address, token, subject, user_agent[:USER_AGENT_BYTES_MAX], protocol, blocking, passing, services)
+        if len(user_agent) > USER_AGENT_BYTES_MAX:
+            user_agent = user_agent[:USER_AGENT_BYTES_MAX]
+        key = (address, token, subject, user_agent, protocol, blocking, passing, services)
         now = monotonic()
         row = self._rows.get(key)
         if row is None:
@@ -140,10 +142,12 @@ class RecentReaders:
         elif (gap_s := now - row.times[-1]) < BURST_S:
             return
         else:
+            times = row.times
             if gap_s > WINDOW_S:  # the row has expired, but was not removed yet
-                del row.times[:]
-            row.times.append(now)
-            del row.times[:-READS_KEPT]
+                del times[:]
+            elif len(times) == READS_KEPT:
+                del times[0]
+            times.append(now)
         if services is None and row is not None:
             row.scope = self._authorizer.read_scope(principal)
 

@@ -12,7 +12,6 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.upgrade import wait_for_log_format
-from artemis.catalog.part import Catalog
 from artemis.management.edits import ManageWithMinimum
 from artemis.management.minimum import MinimumCheck
 
@@ -26,7 +25,7 @@ async def check_minimum(node: ReplicatedRegistry, call: CallContext, command: Ma
             raise Rejected("min_available: is not available under upgrade_hold; finalize the upgrade first")
         raise Rejected("min_available: requires version 0.7.0 on every member")
 
-    check = MinimumCheck(registry.management, registry.part(Catalog), command.target, command.min_available)
+    check = MinimumCheck(registry.management, registry, command.target, command.min_available)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     for work in check.steps():
         await slicer.spend(work)

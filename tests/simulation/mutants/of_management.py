@@ -130,6 +130,4 @@ def trust_the_forecast_of_the_minimum(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P6", "minimum.MinimumCheck._gets_traffic", MINIMUM)
 def count_the_minimum_from_hidden_flags(patch: pytest.MonkeyPatch) -> None:
-    rewrite(
-        patch, MinimumCheck._gets_traffic, "self._pull_outs.hides(instance, key)", "self._catalog.is_pulled_out(record)"
-    )
+    rewrite(patch, MinimumCheck._gets_traffic, "if not self._sweep:", "if True:")
