@@ -7,15 +7,16 @@ passed on. A registry outage neither stops nor delays it, unless it runs as the 
 from __future__ import annotations
 
 from typing import Any
+from urllib.parse import urlsplit
 
 import click
 
-from artemis.api.cli.api_client import connect
+from artemis.api.cli.api_client import connect, servers
 from artemis.api.cli.commands.checks import check_fields, check_options
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.register import instance_fields, instance_options
 from artemis.api.cli.extras import require_unix
-from artemis.api.cli.options import CliCommand, seconds, seconds_or_zero
+from artemis.api.cli.options import CliCommand, seconds, seconds_or_zero, single_option
 from artemis.api.cli.output import EXIT_USAGE, CommandError
 from artemis.api.cli.wrapper import flags
 
@@ -27,6 +28,11 @@ from artemis.api.cli.wrapper import flags
     "--instance", metavar="NAME", default="", help="The instance id. [default: HOSTNAME-PORT, or HOSTNAME-PID]"
 )
 @instance_options
+@single_option(
+    "--listen-port",
+    type=click.IntRange(1, 65_535),
+    help="The port on which COMMAND listens, if it is published as another. Callers and checks use --port or --url.",
+)
 @check_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Lease TTL.")
 @click.option(
@@ -49,6 +55,7 @@ def run(
     service: str,
     command: tuple[str, ...],
     instance: str,
+    listen_port: int | None,
     ttl: float,
     drain: float,
     primary: bool,
@@ -71,7 +78,7 @@ def run(
     # Here, so that other commands start faster. Not later, because an upgrade may replace the files while we run.
     from artemis.api.cli.wrapper import programs
     from artemis.api.cli.wrapper.candidate import Candidate
-    from artemis.api.cli.wrapper.readiness import Readiness
+    from artemis.api.cli.wrapper.readiness import Readiness, program_port
     from artemis.api.cli.wrapper.registered import RegisteredProcess
     from artemis.api.cli.wrapper.relay import SignalRelay
     from artemis.client import Check, Instance
@@ -83,21 +90,41 @@ def run(
             "--drain cannot be combined with --primary: the successor starts after the program", EXIT_USAGE
         )
     fields = instance_fields(service, instance, given, needs_address=not primary)
+    if listen_port is not None:
+        _require_published_port(given["port"], given["url"])
     checks = [Check(**check) for check in check_fields(given, fields["url"])]
     has_address = given["port"] or given["url"]
     probes_instance = any(each.type != "ttl" and each.url in (None, "/") and not each.address for each in checks)
     if probes_instance and not has_address:  # the cluster would refuse it, and the candidate would wait for ever
         raise CommandError("--check needs --port, or an address of its own such as tcp=HOST:PORT", EXIT_USAGE)
     ttl_ms = round(ttl * 1000)
+    described = Instance(**fields)
+    port = program_port(described, listen_port, servers(), is_ip_detected=not given["ip"] and given["url"] is None)
     with SignalRelay(is_same_job=same_job) as signals:
         with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
             signals.start()
             programs.show_client_log()
             if primary:
-                code = Candidate(command, signals, client, Instance(**fields), ttl_ms, checks, leftovers).run()
+                code = Candidate(command, signals, client, described, port, ttl_ms, checks, leftovers).run()
             else:
-                readiness = Readiness(Instance(**fields), command)  # before the program can open its port
+                readiness = Readiness(described, command, port)  # before the program can open its port
                 child = programs.start(command, signals)
-                process = RegisteredProcess(child, signals, client, Instance(**fields), ttl_ms, drain, checks)
+                process = RegisteredProcess(child, signals, client, described, ttl_ms, drain, checks)
                 code = process.wait(readiness)
         return signals.finish(code)
+
+
+def _require_published_port(port: int | None, url: str | None) -> None:
+    """Refuse ``--listen-port`` unless the other options name exactly one port for callers."""
+    parts = urlsplit(url or "")
+    try:
+        url_port = parts.port or {"http": 80, "https": 443}.get(parts.scheme)
+    except ValueError as exc:
+        raise CommandError(f"--url is invalid: {exc}", EXIT_USAGE) from exc
+    if not port and not url_port:
+        raise CommandError("--listen-port requires the port that callers use, in --port or --url", EXIT_USAGE)
+    if port and url_port and port != url_port:  # some views show the one, and some the other
+        raise CommandError(
+            f"with --listen-port, --port and --url must both have the port that callers use, not {port} and {url_port}",
+            EXIT_USAGE,
+        )

@@ -11,7 +11,7 @@ from queue import SimpleQueue
 
 from artemis.api.cli.output import CommandError, hint, printable, warn
 from artemis.api.cli.wrapper import flags, guard, leftovers, programs
-from artemis.api.cli.wrapper.readiness import Readiness
+from artemis.api.cli.wrapper.readiness import ProgramPort, Readiness
 from artemis.api.cli.wrapper.relay import ENDING, SignalRelay
 from artemis.client import ArtemisClient, Campaign, Check, Instance, Registration
 from artemis.client.coordination.campaigns import detach_instance
@@ -33,6 +33,7 @@ class Candidate:
     _signals: SignalRelay
     _client: ArtemisClient
     _instance: Instance
+    _port: ProgramPort
     _ttl_ms: int
     _checks: Sequence[Check] = ()
     _leftovers: flags.LeftoverPolicy | None = None
@@ -76,7 +77,7 @@ class Candidate:
         lock = campaign.lock
         hint(f"artemis: elected with the token {lock.token}")
         registration: Registration | None = None
-        readiness = Readiness(self._instance, self._command)
+        readiness = Readiness(self._instance, self._command, self._port)
         # Its daemons will be stopped. By default that waits for those that may still write, but not for ``gpg-agent``.
         with_marker = self._leftovers is None
         ttl_s = self._ttl_ms / 1000

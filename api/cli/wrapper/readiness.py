@@ -4,39 +4,96 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice, takewhile
+from typing import NamedTuple
 
+from artemis.api.cli.output import hint, printable
+from artemis.api.cli.wrapper.listeners import listening_sockets
+from artemis.api.cli.wrapper.reachability import warn_if_refused
 from artemis.api.cli.wrapper.watchdog import ProcessTree
 from artemis.client import Instance
 from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.ports import is_local_ip
 from artemis.client.adapters.serving import AcceptProbe
 from artemis.client.adapters.supervisor import sockets_of
+from artemis.client.local_instances import local_address
+
+REPORT_AFTER_S = 30.0
+"""A program that is not ready this long after its start gets one message. The wait continues."""
+
+
+class ProgramPort(NamedTuple):
+    """Where the program is expected to listen."""
+
+    number: int
+    """0 if the program has no port."""
+    hosts: Sequence[str]
+    is_ip_detected: bool
+    """Whether the command has chosen the registered address. One that the user has given is not questioned."""
+
+
+def program_port(
+    instance: Instance, listen_port: int | None, nodes: Sequence[str], *, is_ip_detected: bool
+) -> ProgramPort:
+    """Decide where to wait for the program of ``instance``. ``nodes`` are the URLs of the cluster."""
+    hosts = ["127.0.0.1", "::1"]
+    ip = instance.ip or ""
+    if listen_port is None:
+        return ProgramPort(instance.port or 0, [*hosts, ip], is_ip_detected)
+    if ip not in hosts and is_local_ip(ip):
+        hosts.append(ip)
+    elif own_ip := local_address(nodes):
+        # The registered address may be that of the container's host, where another program can have this port.
+        hosts.append(own_ip)
+    return ProgramPort(listen_port, hosts, is_ip_detected)
 
 
 class Readiness:
     """Tells when a program is ready for calls: when its port is open, or at once if it has none."""
 
-    def __init__(self, instance: Instance, command: Sequence[str]) -> None:
+    def __init__(self, instance: Instance, command: Sequence[str], port: ProgramPort) -> None:
         self._instance = instance
+        self.port = port.number
+        self._hosts = port.hosts
+        self._open_host = ""
+        self._should_check_address = port.is_ip_detected
+        self._report_at: float | None = time.monotonic() + REPORT_AFTER_S
         # Gunicorn opens its port before it imports the application, which may fail. So wait for one of its workers.
         # Other programs may never close an empty connection, which is how the probe notices a worker.
         self._is_gunicorn = any(os.path.basename(word) == "gunicorn" for word in command)
         self._probe: AcceptProbe | None = None
         # The program has not started yet, so these are a proxy's, systemd's or a predecessor's.
-        self._foreign = set(_listening_sockets(instance.port))
-        self._draining = Claim(("draining", instance.port))
+        self._foreign = set(listening_sockets(self.port))
+        self._draining = Claim(("draining", self.port))
 
     def is_ready(self) -> bool:
-        if not self._instance.port:
+        """Try the port. A long wait, and a registered address that refuses, are each reported once on stderr."""
+        if not self.port:
             return True
-        if self._draining.has_other_holder() and self._foreign.issuperset(_listening_sockets(self._instance.port)):
+        if self._accepts():
+            self._report_at = None
+            if self._should_check_address:
+                self._should_check_address = False
+                warn_if_refused(self._instance, self._open_host, self.port)
+            return True
+        if self._report_at is not None and time.monotonic() >= self._report_at:
+            self._report_at = None
+            hint(
+                f"artemis: {printable(self._instance.service_id)} is not listed after {REPORT_AFTER_S:g} s;"
+                f" still waiting for the program to accept connections on port {self.port}"
+            )
+        return False
+
+    def _accepts(self) -> bool:
+        if self._draining.has_other_holder() and self._foreign.issuperset(listening_sockets(self.port)):
             return False
         if self._probe is None:
             address = self._open_address()
             if address is None:
                 return False
+            self._open_host = address[0]
             if not self._is_gunicorn:
                 return True
             self._probe = AcceptProbe(address)
@@ -44,33 +101,24 @@ class Readiness:
 
     def has_closed(self) -> bool:
         """Whether the port was open because of a foreign socket, and no longer is."""
-        if not self._foreign or not self._foreign.isdisjoint(_listening_sockets(self._instance.port)):
+        if not self._foreign or not self._foreign.isdisjoint(listening_sockets(self.port)):
             return False
         self._foreign.clear()
         return self._open_address() is None
 
     def announce_drain(self) -> None:
         """Tell a successor that the port is about to close, if the program has opened it, and not a proxy."""
-        opened = set(_listening_sockets(self._instance.port)) - self._foreign
+        opened = set(listening_sockets(self.port)) - self._foreign
         for process in ProcessTree(os.getpid(), is_subreaper=False).scan() if opened else ():
             with suppress(OSError):
                 if opened.intersection(sockets_of(process.pid).values()):
                     self._draining.hold()
 
-    def _open_address(self) -> tuple[str | None, int] | None:
-        for host in dict.fromkeys(("127.0.0.1", "::1", self._instance.ip)):
+    def _open_address(self) -> tuple[str, int] | None:
+        for host in dict.fromkeys(self._hosts):
             try:
-                socket.create_connection((host, self._instance.port), timeout=1.0).close()
+                socket.create_connection((host, self.port), timeout=1.0).close()
             except OSError:
                 continue
-            return host, self._instance.port
+            return host, self.port
         return None
-
-
-def _listening_sockets(port: int | None) -> Iterator[str]:
-    """Yield the name of each socket that listens on ``port``, without connecting to it. Only Linux shows them."""
-    for path in ("/proc/net/tcp", "/proc/net/tcp6"):
-        # Listeners (state 0A) come first. A small buffer spares the kernel the walk through all connections.
-        with suppress(OSError), open(path, "rb", buffering=256) as table:
-            rows = takewhile(lambda row: row[3] == b"0A", map(bytes.split, islice(table, 1, None)))
-            yield from (f"socket:[{int(row[9])}]" for row in rows if int(row[1][-4:], 16) == port)

@@ -43,7 +43,7 @@ class RegisteredProcess:
                     self._instance, self._ttl_ms, checks=self._checks, wait=False
                 )
             elif self._registration is not None and self._terminate_at is None and readiness.has_closed():
-                hint(f"artemis: unlisted, because the process that had port {self._instance.port} open has closed it")
+                hint(f"artemis: unlisted, because the process that had port {readiness.port} open has closed it")
                 with suppress(ArtemisError):  # it then expires
                     self._registration.unregister()  # this leaves it listed if a predecessor has renewed it too
                     body = {"instances": [self._registration.instance.to_dict()]}

@@ -1,0 +1,58 @@
+"""Warns if the program of ``artemis run`` accepts connections on loopback, but not at its registered address."""
+
+from __future__ import annotations
+
+import socket
+from ipaddress import ip_address
+
+from artemis.api.cli.output import warn
+from artemis.api.cli.wrapper.listeners import listening_ips
+from artemis.client import Instance
+
+CONNECT_S = 0.1
+"""An address of this machine refuses at once. A longer wait would only delay the registration and signals."""
+
+
+def warn_if_refused(instance: Instance, open_ip: str, open_port: int) -> None:
+    """Warn if the address of ``instance`` refuses connections. The program has accepted one at the other address."""
+    ip = instance.ip or ""
+    port = instance.port or 0
+    if not any(listening_ips(open_port)):  # the program has closed its port again, or this is not Linux
+        return
+    # The socket table comes first, so that a reachable program gets no second connection: some serve only a few.
+    if _has_listener(ip, port, open_ip) or not _refuses(ip, port):
+        return
+    if port == open_port:
+        wanted = ip if ip_address(ip).is_loopback else _wildcard(ip)  # do not advise exposing a local service
+        remedy = f"make the program listen on {_address(wanted, port)}"
+    else:
+        remedy = f"pass --ip with the address at which port {port} is published"
+    warn(
+        f"{instance.service_id} is registered at {_address(ip, port)}, which refuses connections, while"
+        f" {_address(open_ip, open_port)} accepts them. Unless a proxy forwards the calls, {remedy}."
+    )
+
+
+def _has_listener(ip: str, port: int, open_ip: str) -> bool:
+    bound = set(listening_ips(port))
+    if ip in bound or _wildcard(ip) in bound:
+        return True
+    # The table does not say whether a socket on :: serves IPv4 too. It does if it has accepted at 127.0.0.1.
+    return "::" in bound and open_ip == "127.0.0.1" and open_ip not in bound
+
+
+def _refuses(ip: str, port: int) -> bool:
+    """Try a connection, because NAT can forward a port on which nothing listens."""
+    try:
+        socket.create_connection((ip, port), CONNECT_S).close()
+    except OSError as exc:
+        return isinstance(exc, ConnectionRefusedError)
+    return False
+
+
+def _wildcard(ip: str) -> str:
+    return "::" if ":" in ip else "0.0.0.0"
+
+
+def _address(ip: str, port: int) -> str:
+    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
