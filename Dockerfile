@@ -21,6 +21,9 @@ RUN pip install --no-cache-dir "$(grep -o '^uv==[^ ]*' requirements/dev.txt)" \
         --requirement requirements/run.txt .
 
 FROM $BASE
+# The base image has no bytecode for the standard library, and our user cannot write it, so every start would compile.
+RUN python -m compileall -q -x '/(site-packages|tests?)/' \
+    "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 COPY --from=build /opt/artemis /opt/artemis
 # Group 0 may write too, for platforms such as OpenShift that run the image under a uid of their choice.
 RUN install --directory --owner=10001 --group=0 --mode=0775 /data
@@ -36,11 +39,13 @@ ENV PATH=/opt/artemis/bin:$PATH \
     ARTEMIS_LOG_FORMAT=json
 # Clients, probes and metrics, other members.
 EXPOSE 8080 8081 9080
-# Alive, not ready: a member that waits for the others must not be restarted. Unlike urllib, http.client
-# ignores http_proxy.
+# Alive, not ready: a member that waits for the others must not be restarted. Imports are most of this check's cost, so
+# it skips site and uses only socket. A host in bytes needs no IDNA codec.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=30s \
-    CMD ["python", "-c", "import http.client, os; \
-at = os.environ.get('ARTEMIS_PROBE_LISTEN') or '127.0.0.1:8081'; \
-c = http.client.HTTPConnection(at.replace('0.0.0.0:', '127.0.0.1:').replace('[::]', '[::1]'), timeout=2); \
-c.request('GET', '/livez'); raise SystemExit(c.getresponse().status != 200)"]
+    CMD ["python", "-I", "-S", "-c", "import os, socket; \
+host, _, port = (os.environb.get(b'ARTEMIS_PROBE_LISTEN') or b'127.0.0.1:8081').rpartition(b':'); \
+host = {b'0.0.0.0': b'127.0.0.1', b'[::]': b'[::1]'}.get(host, host); \
+s = socket.create_connection((host.strip(b'[]'), int(port)), 2); \
+s.sendall(b'GET /livez HTTP/1.1\\r\\nHost: %s:%s\\r\\nConnection: close\\r\\n\\r\\n' % (host, port)); \
+raise SystemExit(s.makefile('rb').read().split()[1:2] != [b'200'])"]
 ENTRYPOINT ["artemis-node"]

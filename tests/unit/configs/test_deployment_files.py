@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -132,6 +133,25 @@ def test_the_health_check_ignores_proxy_variables(status: int, exit_code: int) -
     assert (done.returncode, done.stderr) == (exit_code, b"")
 
 
+@pytest.mark.needs(address="::1")
+@pytest.mark.parametrize(
+    ("host", "response", "exit_code"),
+    [("[::]", b"HTTP/1.1 200 OK\r\n\r\n", 0), ("[::1]", b"HTTP/1.1 200 OK\r\n\r\n", 0), ("[::1]", b"", 1)],
+)
+def test_the_health_check_works_with_ipv6_and_imports_little(host: str, response: bytes, exit_code: int) -> None:
+    with socket.create_server(("::1", 0), family=socket.AF_INET6) as server:
+        server.settimeout(DEADLINE_S)
+        environ = {"ARTEMIS_PROBE_LISTEN": f"{host}:{server.getsockname()[1]}"}
+        command = [sys.executable, "-X", "importtime", *health_check()[1:]]
+        with subprocess.Popen(command, env=environ, stderr=subprocess.PIPE, text=True) as check:
+            with server.accept()[0] as connection:
+                assert connection.recv(1024).startswith(b"GET /livez HTTP/1.1\r\n")
+                connection.sendall(response)
+            imported = set(check.communicate()[1].split())
+    assert check.returncode == exit_code
+    assert imported & {"socket", "site", "http", "re", "encodings.idna"} == {"socket"}
+
+
 @pytest.mark.needs("systemd-analyze")
 def test_systemd_knows_every_setting_of_the_unit(tmp_path: Path) -> None:
     text = (CONFIGS / "artemis.service").read_text("utf-8")
@@ -161,12 +181,15 @@ def test_the_steps_of_the_dockerfile_make_a_node_that_passes_its_health_check(
             directory = Path(inside(rest))
         elif name == "RUN":
             step = inside(rest if os.geteuid() == 0 else re.sub(r"--(owner|group)=\S+", "", rest))
+            if "compileall" in step:  # leave this machine's standard library alone
+                step = f"PYTHONPYCACHEPREFIX=../bytecode {step}"
             done = subprocess.run(
                 step, shell=True, cwd=directory, env=environ, capture_output=True, text=True, check=False
             )
             if "error sending request" in done.stderr or "dns error" in done.stderr:
                 pytest.skip("no package index is reachable")
             assert done.returncode == 0, done.stderr
+    assert any((tmp_path / "bytecode").rglob("asyncio/base_events.*.pyc"))
     assert ("USER", f"{IMAGE_USER}:{IMAGE_USER}") in steps
 
     listen, probes = free_ports(2)
