@@ -14,7 +14,7 @@ from tests.kubernetes.helm import EVERYTHING, SYNC, helm, refusal, released_conf
 from tests.kubernetes.kubelet import environment_of
 from tests.kubernetes.workloads import Namespace, statuses
 from tools import manifests
-from tools.releases import releases
+from tools.releases import ROOT, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -85,6 +85,32 @@ def test_an_installation_of_each_release_can_be_upgraded_and_taken_over_by_helm(
             succeeds(helm(namespace, "upgrade", {"image": {"tag": "next"}}))
             assert namespace.items("statefulsets")["artemis"]["metadata"]["uid"] == uid
     assert tested
+
+
+def test_the_notes_and_the_manual_lead_from_pending_pods_to_a_trial(namespace):
+    notes = succeeds(helm(namespace, "install"))
+    until(lambda: len(namespace.items("pods")), equals=3)
+    uninstall, delete_claims = re.findall(r"(?m)^  (.+)", notes.partition("--set replicas=1")[2])
+    succeeds(namespace.plane.run(*uninstall.split()))
+    # Claims that are older than the installation may hold data.
+    assert "delete pvc" not in succeeds(helm(namespace, "install", {}, "--dry-run=server"))
+    succeeds(namespace.plane.run(*delete_claims.split()))
+
+    manual = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
+    (flags,) = re.findall(r"helm install artemis configs/helm/artemis -n artemis (.*replicas=1)", manual)
+    assert "pending" not in succeeds(helm(namespace, "install", {}, *flags.split()))
+    until(lambda: list(namespace.items("pods")), equals=["artemis-0"])
+
+
+@pytest.mark.repetition  # test_members.py upgrades with --reuse-values too
+def test_reused_values_of_the_last_release_render_the_defaults(namespace, tmp_path):
+    def manifest():
+        return succeeds(namespace.plane.run("helm", "get", "manifest", "artemis", f"--namespace={namespace}"))
+
+    released = released_configs(releases()[-1], tmp_path / "released") / "helm" / "artemis"
+    succeeds(helm(namespace, "install", chart=released))
+    assert "pending" not in succeeds(helm(namespace, "upgrade", {}, "--reuse-values"))
+    assert manifest().strip() == succeeds(helm(namespace, "template")).strip()
 
 
 def test_an_upgrade_that_would_cost_the_quorum_is_refused(namespace):

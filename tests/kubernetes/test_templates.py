@@ -11,6 +11,7 @@ from artemis.api.config.sources import load
 from artemis.api.config.tls import load_certificates
 from tests.kubernetes.helm import EVERYTHING, SYNC, refusal, rendered, succeeds, template
 from tests.kubernetes.kubelet import environment_of
+from tests.support.programs import snippets
 from tools import manifests
 from tools.releases import ROOT
 
@@ -126,6 +127,26 @@ def test_backups_go_to_a_writable_volume(claim):
     assert (own, shared) == ((["data"], [claim]) if claim else (["data", "backup"], []))
 
 
+def test_labels_and_priority_reach_all_pods_and_no_selector():
+    labels = {"example.com/team": "true", "1": ""}
+    objects = rendered({"sync": SYNC, "podLabels": labels, "priorityClassName": "high"})
+    for owner in (MEMBERS, THE_SYNC):
+        spec = objects[owner]["spec"]
+        assert spec["selector"] == {"matchLabels": {"app.kubernetes.io/name": owner[1]}}
+        assert spec["template"]["metadata"]["labels"] == labels | spec["selector"]["matchLabels"]
+        assert pod_of(objects, owner)["priorityClassName"] == "high"
+
+
+def test_the_recipe_for_zones_selects_the_members_and_a_given_selector_is_kept():
+    (recipe,) = snippets("Installing", ROOT / "docs" / "kubernetes.md")
+    (zones,) = yaml.safe_load(recipe)["topologySpreadConstraints"]
+    racks = {**zones, "topologyKey": "rack", "labelSelector": {"matchLabels": {"tier": "storage"}}}
+    objects = rendered({"name": "other", "topologySpreadConstraints": [zones, racks]})
+    members = ("StatefulSet", "other")
+    selector = objects[members]["spec"]["selector"]
+    assert pod_of(objects, members)["topologySpreadConstraints"] == [{**zones, "labelSelector": selector}, racks]
+
+
 def test_no_probe_restarts_a_pod_in_maintenance():
     (container,) = pod_of(rendered({"maintenance": True}))["containers"]
     assert [key for key in container if key.endswith("Probe")] == ["readinessProbe"]
@@ -180,6 +201,11 @@ def test_the_service_monitor_selects_each_pod_once():
         ({"replica": 5}, "'replica' not allowed"),
         ({"replicas": 2}, "/replicas"),
         ({"name": "no"}, "/name"),
+        ({"podLabels": {"app.kubernetes.io/name": "other"}}, "podLabels cannot set app.kubernetes.io/name"),
+        ({"podLabels": {"pod-template-hash": ""}}, "podLabels cannot set pod-template-hash"),
+        ({"podLabels": {"team": 1}}, "/podLabels/team"),
+        ({"topologySpreadConstraints": [{"topologyKey": "rack"}]}, "maxSkew"),
+        ({**EVERYTHING, "sync": {**SYNC, "externalServers": ["http://a"]}}, "applies to the members"),
         ({"enabled": False}, "condition: artemis.enabled"),
         ({"settings": {"peers": "a=b:1"}}, "settings.peers: the chart manages this setting; see the value replicas"),
         ({"settings": {"secret_file": "a,b"}}, "see the value secretKeys"),

@@ -57,6 +57,10 @@ antiAffinity: required  # each member on a machine of its own; "preferred" for a
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
+podLabels: {}  # of the members and the sync
+priorityClassName: ""  # of the members and the sync
+# Of the members, for example over zones: see docs/kubernetes.md. The default labelSelector selects the members.
+topologySpreadConstraints: []
 
 runAs:
   user: 10001

@@ -105,4 +105,19 @@ nodeSelector: {{ toJson . }}
 {{- with .Values.tolerations }}
 tolerations: {{ toJson . }}
 {{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end -}}
+
+{{/* podLabels, as further entries of a flow mapping. */}}
+{{- define "artemis.morePodLabels" -}}
+{{ range $key, $value := .Values.podLabels }}, {{ quote $key }}: {{ quote $value }}{{ end }}
+{{- end -}}
+
+{{/* Not empty if a member's volume exists already. */}}
+{{- define "artemis.hasClaims" -}}
+{{- range $ordinal := until (int .Values.replicas) -}}
+  {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $.Values.name $ordinal) }}yes{{ end -}}
+{{- end -}}
 {{- end -}}

@@ -4,7 +4,7 @@
 {{- $tls := .Values.tls -}}
 {{- $host := include "artemis.anyHost" . -}}
 metadata:
-  labels: {app.kubernetes.io/name: {{ $name }}}
+  labels: {app.kubernetes.io/name: {{ $name }}{{ include "artemis.morePodLabels" . }}}
   {{- with .Values.podAnnotations }}
   annotations: {{ toJson . }}
   {{- end }}
@@ -13,6 +13,17 @@ spec:
   # Time for preStop, to transfer leadership and to finish requests: more than 5 + shutdown_timeout_s + 5.
   terminationGracePeriodSeconds: {{ add 25 (int (dig "shutdown_timeout_s" 5 .Values.settings)) }}
   {{- include "artemis.pod" . | nindent 2 }}
+  {{- with .Values.topologySpreadConstraints }}
+  topologySpreadConstraints:
+    {{- range . }}
+    {{- /* Kubernetes accepts a constraint without a selector, but it then counts no pods and has no effect. */}}
+    {{- $constraint := deepCopy . }}
+    {{- if kindIs "invalid" .labelSelector }}
+    {{- $_ := set $constraint "labelSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" $name)) }}
+    {{- end }}
+    - {{ toJson $constraint }}
+    {{- end }}
+  {{- end }}
   affinity:
     podAntiAffinity:
       {{- if eq .Values.antiAffinity "required" }}

@@ -14,6 +14,14 @@
     {{- fail (printf "settings.%s: the chart manages this setting; see the value %s" $key (get $owners $key)) -}}
   {{- end -}}
 {{- end -}}
+{{- range list "app.kubernetes.io/name" "pod-template-hash" "controller-revision-hash" "statefulset.kubernetes.io/pod-name" "apps.kubernetes.io/pod-index" -}}
+  {{- if hasKey $.Values.podLabels . -}}
+    {{- fail (printf "podLabels cannot set %s: the chart or Kubernetes sets this label, and selects pods by it" .) -}}
+  {{- end -}}
+{{- end -}}
+{{- if and .Values.topologySpreadConstraints .Values.sync.externalServers -}}
+  {{- fail "topologySpreadConstraints applies to the members, and with sync.externalServers there are none" -}}
+{{- end -}}
 {{- with .Values.settings.upgrade_hold -}}
   {{- if hasSuffix (printf ":%s" .) (include "artemis.image" $) -}}
     {{- fail (printf "settings.upgrade_hold must name an earlier version than that of the image, which is %s too. To upgrade, change image.tag. To return to %s, use helm rollback" . .) -}}

@@ -42,7 +42,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: {{ $name }}}
+      labels: {app.kubernetes.io/name: {{ $name }}{{ include "artemis.morePodLabels" . }}}
     spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: true
