@@ -118,7 +118,7 @@ class NamespaceCluster(SeverableCluster):
 
     def call_inside(self, host: str, function: Callable[..., T], *arguments: object) -> T:
         """Call a function in a thread that has the network of a node or host."""
-        with ThreadPoolExecutor(1, initializer=_enter, initargs=(self._namespaces[host],)) as inside:
+        with ThreadPoolExecutor(1, initializer=enter, initargs=(self._namespaces[host],)) as inside:
             return inside.submit(function, *arguments).result()
 
     def ip_of(self, host: str) -> str:
@@ -194,7 +194,7 @@ class _Door:
 
     def _serve(self) -> None:
         try:
-            _enter(self._namespace)
+            enter(self._namespace)
             self._loop.run_until_complete(race(self._stop.wait(), serve(self._listener, self._forward)))
         finally:
             self._loop.close()
@@ -211,7 +211,7 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
             await writer.drain()
 
 
-def _enter(namespace: str) -> None:
+def enter(namespace: str) -> None:
     """Move this thread into a namespace of ``ip netns``."""
     libc = ctypes.CDLL(None, use_errno=True)
     with (Path("/run/netns") / namespace).open() as file:
