@@ -3,8 +3,9 @@
 #     docker compose -f configs/compose.yml up --build --wait
 #     curl 'http://localhost:8081/readyz?verbose'
 #
-# Programs on this machine use http://localhost:8081, 8082 and 8083. If yours run in containers of the same project, set
-# ARTEMIS_ADVERTISE to http://n1:8080 and so on.
+# Programs on this machine use http://localhost:8081, 8082 and 8083. If yours run in containers of the same project, name
+# all three members, because the advertised URLs do not work there: ARTEMIS_SERVERS=n1:8080,n2:8080,n3:8080. If only
+# containers use the cluster, set ARTEMIS_ADVERTISE to http://n1:8080 and so on. See docs/containers.md.
 #
 # The nodes run as uid 10001. Compose mounts a secret or a directory with the owner and mode that it has on this machine:
 #
