@@ -8,14 +8,14 @@ from pathlib import Path
 DOCKERFILE = Path(__file__).resolve().parents[2] / "Dockerfile"
 
 
-def instructions() -> list[tuple[str, str]]:
+def instructions(dockerfile: Path = DOCKERFILE) -> list[tuple[str, str]]:
     """Return the instructions of the Dockerfile, each with its arguments."""
-    text = re.sub(r"^#.*\n", "", DOCKERFILE.read_text("utf-8"), flags=re.MULTILINE).replace("\\\n", "")
+    text = re.sub(r"^#.*\n", "", dockerfile.read_text("utf-8"), flags=re.MULTILINE).replace("\\\n", "")
     return [(name, rest) for name, _, rest in (line.partition(" ") for line in text.splitlines()) if name]
 
 
-def image_environment() -> dict[str, str]:
-    (pairs,) = (rest for name, rest in instructions() if name == "ENV")
+def image_environment(dockerfile: Path = DOCKERFILE) -> dict[str, str]:
+    (pairs,) = (rest for name, rest in instructions(dockerfile) if name == "ENV")
     return dict(pair.split("=", 1) for pair in shlex.split(pairs))
 
 

@@ -26,7 +26,7 @@ LONGEST_FIRST = (
 )
 """Long units of work start first, and short ones fill the gaps at the end."""
 
-SHARE_SERVERS = ("tests/kubernetes/", "tests/cluster/shared/")
+SHARE_SERVERS = ("tests/kubernetes/", "tests/cluster/shared/", "tests/cluster/containers/")
 """All files of such a folder use one control plane or cluster."""
 
 SHARE_A_RELEASE = [
