@@ -90,6 +90,11 @@ class Sdk:
         """The instances in the cache of the SDK."""
         return _ids((await self._call("service", manager, service=service))["service"])
 
+    async def urls(self, manager: str, service: str) -> list[str]:
+        """The sorted URLs of the instances in the SDK's cache that are up."""
+        instances = (await self._call("service", manager, service=service))["service"]["instances"]
+        return sorted(each["url"] for each in instances or () if each["status"] == "up")
+
     async def routes(self, manager: str, service: str) -> dict[str, dict[str, frozenset[str]]]:
         """The instances of each group, by route rule, as the SDK finds them."""
         rules = (await self._call("service", manager, service=service))["service"]["routeRules"]

@@ -54,10 +54,10 @@ class Place:
     port: int
     """Where it listens."""
 
-    def snippets(self, section: str) -> list[str]:
+    def snippets(self, section: str, page: Path = PAGE) -> list[str]:
         """Those of the page, with the addresses of this registry."""
         found = []
-        for text in snippets(section):
+        for text in snippets(section, page):
             for number, address in enumerate(self.cluster.addresses.values(), 1):
                 text = re.sub(rf"\b808{number}\b", str(address.http_port), text)
             found.append(text.replace("8600", str(self.dns_port)))
