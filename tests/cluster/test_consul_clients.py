@@ -1,4 +1,4 @@
-"""Real Consul clients work with nothing but another address: the command line, py-consul, Prometheus and Spring."""
+"""Real Consul clients register and discover instances: the command line, py-consul, Prometheus and Spring."""
 
 import contextlib
 import json

@@ -1,7 +1,7 @@
-"""Real Eureka clients work with nothing but another address: Spring Cloud Netflix, fargo and Prometheus.
+"""Real Eureka clients register and discover instances: Spring Cloud Netflix, fargo and Prometheus.
 
 Spring's intervals are shortened, because its defaults make the test take several minutes. To run it with them, set
-``SPRING_DEFAULT_TIMINGS=1``.
+``SPRING_DEFAULT_TIMINGS=1``. ``tests/cluster/deploying`` counts failed requests with the manual's settings.
 """
 
 import contextlib
@@ -51,7 +51,7 @@ def in_traffic(node, service):
     return sorted(server["url"] for each in services.values() for server in each["loadBalancer"]["servers"])
 
 
-def test_two_spring_replicas_survive_a_pause_and_a_rolling_redeploy(node, tmp_path):
+def test_two_spring_replicas_survive_a_pause_and_a_restart_after_a_status_override(node, tmp_path):
     properties = {
         "spring.application.name": "shop",
         "eureka.client.service-url.defaultZone": f"{eureka_url(node)}/",
@@ -84,16 +84,15 @@ def test_two_spring_replicas_survive_a_pause_and_a_rolling_redeploy(node, tmp_pa
             replica.resume()
         assert_serving(replicas, replicas)
 
-        for _ in range(2):
-            old, other = replicas
-            drain = {"status": "OUT_OF_SERVICE"}
-            assert node.post(f"{old.url}/actuator/serviceregistry", json=drain).is_success
-            assert_serving([other], [other])
-            old.terminate(SETTLE_S)
-            # With the same port, it has the id of the instance that was drained.
-            replicas = [other, start(old.port)]
-            replicas[1].wait_until_serving()
-            assert_serving(replicas, replicas)
+        old, other = replicas
+        drain = {"status": "OUT_OF_SERVICE"}
+        assert node.post(f"{old.url}/actuator/serviceregistry", json=drain).is_success
+        assert_serving([other], [other])
+        old.terminate(SETTLE_S)
+        # With the same port, it has the id of the instance that was drained.
+        replicas = [other, start(old.port)]
+        replicas[1].wait_until_serving()
+        assert_serving(replicas, replicas)
 
 
 @pytest.fixture(scope="module")
