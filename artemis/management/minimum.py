@@ -2,7 +2,8 @@
 
 A service *loses* an instance if the target covers one that gets traffic. That includes a held instance, because clients
 still call it. A service *keeps* the available instances that the target does not cover. That excludes held ones,
-because they may be dead.
+because they may be dead. While a service that elects through a lock has no primary, it also loses any instance that is
+not pulled out yet: that may be the successor, whose program is starting.
 
 The count reads the stored pull-outs and node verdicts. The flags of the records follow a large change only over several
 entries (``sweep``), during which a second pull-out would count on instances that are about to be hidden.
@@ -88,6 +89,8 @@ class MinimumCheck:
             logical = self._pull_outs.routing.logical.of_service(service_id)
             members = [row.instance.replace(status="up") for row in logical]
 
+        election = self._catalog.roles.elections.get(service_id)
+        is_between_primaries = election is not None and election.kind == "lock" and election.primary is None
         loses_one = False
         kept = 0
         for member in members:
@@ -97,7 +100,10 @@ class MinimumCheck:
                 record, instance = None, member
             yield weight(record)
             if self._covers(member, instance):
-                loses_one = loses_one or self._gets_traffic(view, record, instance)
+                if is_between_primaries:
+                    loses_one = loses_one or not self._pull_outs.hides(instance, member.key)
+                else:
+                    loses_one = loses_one or self._gets_traffic(view, record, instance)
             elif record is not None and (record.lease_id in view.hidden or self._is_held(record)):
                 continue  # a record also stays hidden for a while after a large bring-back
             elif self._gets_traffic(view, record, instance):

@@ -39,7 +39,7 @@ _KEY = ("region_id", "service_id", "instance_id")
 _PARAMETER_OF = {"service_id": "SERVICE", "instance_id": "INSTANCE", "url": "--url", "ip": "--ip"}
 
 instance_options = combine(
-    single_option("--port", type=click.IntRange(1, 65_535), help="The port on which the instance listens."),
+    single_option("--port", type=click.IntRange(1, 65_535), help="The port at which callers reach the instance."),
     single_option("--ip", metavar="IP", help="Its IP address. [default: the address of this machine]"),
     single_option("--url", metavar="URL", help="The URL at which clients reach it. [default: http://IP:PORT/]"),
     click.option("--region", metavar="REGION", default="", envvar="ARTEMIS_REGION", help="Its region."),

@@ -18,7 +18,7 @@ from artemis.api.cli.commands.readers import advise_on_readers
 from artemis.api.cli.options import CliCommand, combine, options, seconds, seconds_or_zero, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import percent
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, canonical
@@ -92,6 +92,8 @@ def _pull_out_when_possible(what: Row, params: Row, for_s: float | None, wait_s:
             return _pull_out_once(what, params, for_s)
         except ArtemisError as exc:
             if (pause_s := wait.pause_s(exc)) is None:
+                if wait.is_waiting and isinstance(exc, Unavailable):  # ``write`` reports an unknown outcome itself
+                    raise Unavailable(f"the wait has ended without a pull-out: {exc.message}", definite=True) from exc
                 raise
             if isinstance(exc, BelowMinimum) and exc.remaining != reported and not options().json:
                 reported = exc.remaining

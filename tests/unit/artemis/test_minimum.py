@@ -4,6 +4,8 @@ import pytest
 
 from artemis import snapshot
 from artemis.catalog.part import Catalog
+from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, Release
+from artemis.coordination.model import primary_lock
 from artemis.deduplication import RequestId
 from artemis.management import minimum, sweep
 from artemis.management.edits import Manage, ManageWithMinimum, PutLogical
@@ -105,6 +107,27 @@ def test_instances_count_neither_while_a_sweep_hides_them_nor_before_it_shows_th
     assert short_services(replica, target_of(A), 10)
     replica.finish()
     assert short_services(replica, target_of(A), 10) == {}
+
+
+def test_no_candidate_can_leave_between_two_primaries():
+    replica = CheckedReplica()
+    lock = primary_lock("orders")
+    for each in (A, B):
+        replica.propose(register(each.replace(status="starting")))
+        replica.propose(OpenSession(each.instance_id, HOUR_MS))
+        replica.propose(Acquire(lock, each.instance_id, instance=each.key, standby=True))
+    replica.propose(register(A))
+    assert replica.registry.primaries.elections["orders"].primary == A.key
+    assert short_services(replica, target_of(A)) == {"orders": 0}
+
+    replica.propose(MovePrimary("orders"))
+    assert short_services(replica, target_of(A)) == {"orders": 0}
+    replica.propose(register(A.replace(status="starting")))
+    for step in (Release(lock, "a"), register(B)):
+        assert short_services(replica, target_of(A)) == short_services(replica, target_of(B)) == {"orders": 0}
+        replica.propose(step)
+    assert short_services(replica, target_of(B)) == {"orders": 0}
+    assert short_services(replica, target_of(A), 2) == {}
 
 
 def test_a_configured_id_covers_all_its_workers():
