@@ -18,6 +18,8 @@ STALE_BUDGET_S = 1.0
 """Timeout of the stale read that follows a failed linearizable one."""
 WATCHED_CHARACTERS_MAX = 60_000
 """Limit on the URL-encoded service IDs of a watch. Nodes and httpx accept URLs up to 64 KiB."""
+WATCHING = {"x-artemis-watching": "true"}
+"""Marks a read from which a watch starts, so that the node does not report the client as a slow poller."""
 
 
 class ServiceCalls:
@@ -39,6 +41,7 @@ class ServiceCalls:
         *,
         versions: bool = False,
         rule: str | None = None,
+        starts_watch: bool = False,
     ) -> Call[Service]:
         if not (isinstance(service_id, str) and service_id.strip()):
             raise InvalidInput("service_id", f"must be a non-blank string, not {service_id!r}")
@@ -51,6 +54,8 @@ class ServiceCalls:
         headers = self.factory.consistency_headers(consistency, max_stale_ms)
         if versions:
             headers["x-artemis-instance-revisions"] = "true"
+        if starts_watch:
+            headers |= WATCHING
         parse = make_parser(wire.ServicesResponse, accept)
         path = wire.LOOKUP_PATH if rule is None else f"{wire.LOOKUP_PATH}?{urlencode({'rule': rule})}"
         return self.factory.new_call(f"lookup of {service_id!r}", path, parse, body, headers=headers)
@@ -90,7 +95,7 @@ class ServiceCalls:
             path,
             responses.parse_services,
             body,
-            headers=self.factory.consistency_headers(consistency),
+            headers=self.factory.consistency_headers(consistency) | WATCHING,
             retries=self.factory.watch_retries,
             budget_s=STALE_BUDGET_S if consistency == "stale" else math.inf,
             interruptible=True,

@@ -67,7 +67,7 @@ class FollowedServices:
         for cached in self._cache.services():
             if cached.denial is not None:
                 continue
-            read = await connection.call(calls.lookup(cached.service_id, "linearizable", None))
+            read = await connection.call(calls.lookup(cached.service_id, "linearizable", None, starts_watch=True))
             with self._runtime.lock:
                 cached.apply_read(read, read.revision or 0, None, self._runtime.clock())
 

@@ -103,6 +103,7 @@ def test_every_protocol_is_listed_with_its_services_and_interval(site, clock):
     [
         pytest.param([0], 0, None, False, id="one read"),
         pytest.param([0, 90], 0, 90_000, False, id="two lookups by hand"),
+        pytest.param([0, 88, 7], 0, 88_000, False, id="irregular lookups"),
         pytest.param([0, 2, 4, 3], 0, 4_000, True, id="jitter"),
         pytest.param([0, 35, 35, *[0.001] * 8], 0, 35_000, True, id="burst"),
         pytest.param([0, 200, *[1] * 5], 0, 1_000, True, id="past outage"),
@@ -113,6 +114,18 @@ def test_the_interval_is_the_longest_recent_gap(site, clock, gaps_s, silent_s, i
     poll(site, clock, LOOKUP, gaps_s)
     clock.now += silent_s
     assert [(row.get("interval_ms"), row["polling"]) for row in listed(site)] == [(interval_ms, polling)]
+
+
+@pytest.mark.parametrize("watches", [False, True])
+def test_a_python_client_that_starts_watches_is_no_poller(site, clock, watches):
+    for _ in range(3):
+        clock.now += 30
+        with site._connect() as client:
+            if watches:
+                next(iter(client.watch("orders")))
+            else:
+                client.lookup("orders")
+    assert [(row["watching"], row["polling"]) for row in listed(site)] == [(watches, not watches)]
 
 
 def test_a_poller_that_rotates_through_the_members_is_one_reader(clock):
@@ -221,7 +234,7 @@ def test_pull_out_names_the_slowest_poller_and_consul_readers_without_passing(si
     poller, consul, caveat = site.run(f"{PULL_OUT} --dry-run").removeprefix(without_readers).splitlines()
     assert site.stdout == without_readers
     assert "127.0.0.1 (eureka, token tests, spring), reads every 30s" in poller
-    assert consul.endswith("calling them: 127.0.0.1 (consul, token tests, careless).")
+    assert consul.endswith("checks themselves: 127.0.0.1 (consul, token tests, careless).")
     assert "There may be other readers" in caveat
     assert site.run(f"{PULL_OUT} --quiet") == ""
     assert "other-service), reads every 60s" in site.run("pull-out --zone a --reason patch")

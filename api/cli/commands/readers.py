@@ -43,7 +43,7 @@ def reader_table(readers: Sequence[Row]) -> Iterator[str]:
             each["protocol"],
             services_of(each),
             duration(each["age_ms"]),
-            "blocking" if each["blocking"] else _interval(each),
+            "watching" if each["watching"] else _interval(each),
             {True: "yes", False: "no", None: None}[each.get("passing")],
             each.get("user_agent"),
         )
@@ -92,7 +92,8 @@ def _advice(readers: Sequence[Row]) -> Iterator[str]:
     if names := sorted({_name(each) for each in readers if each.get("passing") is False}):
         more = " and others" if len(names) > READERS_NAMED else ""
         yield (
-            "Consul readers that ask without ?passing still get pulled-out instances, and may keep calling them: "
+            "Consul readers that ask without ?passing keep calling pulled-out instances, unless they evaluate the "
+            "checks themselves: "
             f"{', '.join(names[:READERS_NAMED])}{more}."
         )
 

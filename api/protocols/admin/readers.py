@@ -145,7 +145,7 @@ def _reader(sample: ReaderSample) -> Reader:
         age_ms=sample.ages_ms[0],
         interval_ms=sample.interval_ms,
         polling=sample.is_polling,
-        blocking=identity.blocking,
+        watching=identity.watching,
         passing=identity.passing,
     )
 
@@ -166,5 +166,6 @@ def _warnings(
         if table.is_full:
             yield ReadersWarning("table-full", f"Some readers of {node_id} are missing: its table is full.")
     if merged.observed_ms < 1000 * WINDOW_S:
-        text = f"A process started {merged.observed_ms // 1000} s ago, so earlier reads may be missing."
+        newest = min(sorted(by_member), key=lambda node_id: by_member[node_id].observed_ms)
+        text = f"A process of {newest} started {merged.observed_ms // 1000} s ago, so earlier reads may be missing."
         yield ReadersWarning("restarted", text)

@@ -141,8 +141,8 @@ class Reader(Struct, kw_only=True):
     service_count: int | None = None
     age_ms: Annotated[int, Meta(description="The time since its last read.")]
     interval_ms: Annotated[int | None, Meta(description="The longest gap between its last six reads.")] = None
-    polling: Annotated[bool, Meta(description="It has read repeatedly, and has not stopped.")]
-    blocking: Annotated[bool, Meta(description="It sends Consul's blocking queries, and so has no interval.")]
+    polling: Annotated[bool, Meta(description="It has read regularly, and has not stopped.")]
+    watching: Annotated[bool, Meta(description="Its reads start a watch, or are blocking queries of Consul.")]
     passing: Annotated[bool | None, Meta(description="For Consul: whether it asks only for passing instances.")] = None
 
 

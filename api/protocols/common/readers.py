@@ -15,19 +15,20 @@ def record_read(
     request: ApiRequest,
     protocol: ReaderProtocol,
     services: Iterable[str] | None,
-    blocking: bool = False,
+    watching: bool = False,
     passing: bool | None = None,
 ) -> None:
     """Record that the client reads the instances of ``services``, or of all. Call this once the read is authorized."""
     # Every lookup comes here, so this bypasses the properties of the request.
     scope = request.scope
+    headers = request.raw_headers
     client = scope.get("client")
     deps.layer.readers.record(
         None if client is None else client[0],
         scope.get(PRINCIPAL),
-        request.raw_headers.get(b"user-agent", b""),
+        headers.get(b"user-agent", b""),
         protocol,
         None if services is None else tuple(services),
-        blocking,
+        watching or b"x-artemis-watching" in headers,
         passing,
     )

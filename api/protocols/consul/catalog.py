@@ -133,7 +133,7 @@ class CatalogRoutes:
             async for lines in _service_checks(request, rows, None, wanted):
                 yield lines
 
-        record_read(self._deps, request, "consul", None, blocking=known_index(dict(request.query)) > 0)
+        record_read(self._deps, request, "consul", None, watching=known_index(dict(request.query)) > 0)
         name = ("checks", state) if state in ("any", "passing", "warning", "critical") else None
         return await self._list(request, name, lambda rows: joined(checks(rows)))
 

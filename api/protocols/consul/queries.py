@@ -183,7 +183,7 @@ class Queries:
         if service is not None:
             request.grant.follow((service,))
             # Before the wait, which may last for minutes.
-            record_read(self._deps, request, "consul", (service,), blocking=known > 0, passing=passing)
+            record_read(self._deps, request, "consul", (service,), watching=known > 0, passing=passing)
         index = self._consul_index(service, named)
         # An index from the future belongs to another cluster, and its client needs the current state.
         if index <= known <= self._index_of(self._catalog.revision):

@@ -644,7 +644,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             {
                 "readers": [],
                 "warnings": [
-                    {"code": "restarted", "text": "A process started 0 s ago, so earlier reads may be missing."}
+                    {"code": "restarted", "text": "A process of n1 started 0 s ago, so earlier reads may be missing."}
                 ],
             },
             ("readers:service", "limit", "readers:wait"),

@@ -52,8 +52,10 @@ class ReaderIdentity(Struct, frozen=True, array_like=True, gc=False):
     subject: str | None
     user_agent: str
     protocol: ReaderProtocol
-    blocking: bool
+    watching: bool
+    """The reader waits for changes, so the gaps between its reads are no delay."""
     passing: bool | None
+    """For Consul's lists of instances: whether the reader asks only for those that get traffic."""
     services: tuple[str, ...] | None
     """The first canonical ids. None for a list of all services."""
     service_count: int | None
@@ -69,19 +71,23 @@ class ReaderSample(Struct, gc=False):
     @property
     def interval_ms(self) -> int | None:
         """The longest gap between the reads. None after a single read, and for a reader that waits for changes."""
-        if self.identity.blocking:
+        if self.identity.watching:
             return None
-        return max([older - newer for newer, older in pairwise(self.ages_ms)], default=None)
+        return max(self._gaps_ms(), default=None)
+
+    def _gaps_ms(self) -> list[int]:
+        return [older - newer for newer, older in pairwise(self.ages_ms)]
 
     @property
     def is_polling(self) -> bool:
-        """Whether the reader has read repeatedly, and has not stopped."""
-        # People and starting programs use these two protocols for single lookups, so two reads say little there.
-        reads_min = 3 if self.identity.protocol in ("artemis", "consul") else 2
+        """Whether the reader has read regularly, and has not stopped."""
         interval_ms = self.interval_ms
-        if interval_ms is None or len(self.ages_ms) < reads_min:
+        if interval_ms is None or self.ages_ms[0] > 2 * interval_ms + POLL_GRACE_MS:
             return False
-        return self.ages_ms[0] <= 2 * interval_ms + POLL_GRACE_MS
+        if self.identity.protocol not in ("artemis", "consul"):
+            return True
+        # People and programs also use these two protocols for occasional lookups, so a single long gap says little.
+        return len([gap_ms for gap_ms in self._gaps_ms() if 2 * gap_ms >= interval_ms]) >= 2
 
 
 class _Row(Struct, gc=False):
@@ -122,10 +128,10 @@ class RecentReaders:
         user_agent: bytes,
         protocol: ReaderProtocol,
         services: tuple[str, ...] | None,
-        blocking: bool = False,
+        watching: bool = False,
         passing: bool | None = None,
     ) -> None:
-        """Record an authorized read of ``services``, or of all. The last two arguments describe a Consul query."""
+        """Record an authorized read of ``services``, or of all. The arguments are those of ``ReaderIdentity``."""
         token = subject = None
         if principal is not None:
             if (used := principal.token) is not None:
@@ -134,7 +140,7 @@ class RecentReaders:
                 subject = principal.subject.name
         if len(user_agent) > USER_AGENT_BYTES_MAX:
             user_agent = user_agent[:USER_AGENT_BYTES_MAX]
-        key = (address, token, subject, user_agent, protocol, blocking, passing, services)
+        key = (address, token, subject, user_agent, protocol, watching, passing, services)
         now = monotonic()
         row = self._rows.get(key)
         if row is None:
@@ -182,7 +188,7 @@ class RecentReaders:
         samples: list[ReaderSample] = []
         slicer = Slicer(MEDIUM_BATCH_SIZE)
         for key, row in self._rows.copy().items():
-            address, token, subject, user_agent, protocol, blocking, passing, services = key
+            address, token, subject, user_agent, protocol, watching, passing, services = key
             await slicer.spend(1 + len(services or ()) // 10)
             now = monotonic()
             if now - row.times[-1] > WINDOW_S:
@@ -199,7 +205,7 @@ class RecentReaders:
                 shown = tuple([each[:SERVICE_CHARACTERS_MAX] for each in first])
                 count = len(visible)
             agent = user_agent.decode(errors="replace")
-            identity = ReaderIdentity(address, token, subject, agent, protocol, blocking, passing, shown, count)
+            identity = ReaderIdentity(address, token, subject, agent, protocol, watching, passing, shown, count)
             samples.append(ReaderSample(identity, [round(1000 * (now - each)) for each in reversed(row.times)]))
         return samples
 
