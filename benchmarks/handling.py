@@ -168,7 +168,7 @@ class Server:
             HttpSettings(rate_limits={"register": 10_000_000, "heartbeat": 10_000_000}),
             now_ms=lambda: int(time.time() * 1000),
         )
-        self._config = uvicorn_config(
+        self.config = uvicorn_config(
             app,
             connections_max=1000,
             keep_alive_s=60,
@@ -177,7 +177,7 @@ class Server:
             clock=time.perf_counter,
             worked=time.thread_time,
         )
-        self._config.load()
+        self.config.load()
         self._left = 0
         self._failure = b""
         self._done = asyncio.Event()
@@ -194,7 +194,7 @@ class Server:
             raise click.ClickException(f"not a success: {self._failure!r}")
 
     def _connect(self, index: int) -> HttpProtocol:
-        protocol = HttpProtocol(config=self._config, server_state=ServerState(), app_state={})
+        protocol = HttpProtocol(config=self.config, server_state=ServerState(), app_state={})
 
         def answered(data: bytes) -> None:
             if not data.startswith(b"HTTP/1.1 200") or b'"status":"success"' not in data:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.cache import EncodedChanges, EncodedServices
 from artemis.api.http.options import OptionReader
+from artemis.api.http.readers import RecentReaders
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.processes import Processes
 from artemis.api.service.access.auth import Authorizer
@@ -36,6 +37,7 @@ class Dependencies:
         self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt, processes)
         self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources, filters, self.processes)
         self.options = OptionReader(settings)
+        self.readers = RecentReaders(self.layer.authorizer)
         self.filters = filters
         self.service_cache = EncodedServices(settings.cache_bytes_max, filters, self.layer.router)
         self.change_cache = EncodedChanges(settings.change_cache_bytes_max)

@@ -45,6 +45,8 @@ OPTION_HEADERS = (
     IF_NONE_MATCH,
 )
 
+USER_AGENT_BYTES_MAX = 80
+
 _JSON = b"application/json"
 _QUERY_FIELDS_MAX = 64
 
@@ -61,7 +63,18 @@ _INFLATE_SLICE_BYTES = 128 * 1024
 class HeaderSummary:
     """What the API derives from the headers of a request alone. Requests with the same cached head share one."""
 
-    __slots__ = ("accepts_json", "encoding", "is_from_browser", "is_json", "length", "read", "values", "write")
+    __slots__ = (
+        "accepts_json",
+        "encoding",
+        "is_from_browser",
+        "is_json",
+        "is_watching",
+        "length",
+        "read",
+        "user_agent",
+        "values",
+        "write",
+    )
 
     def __init__(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
         values = self.values = dict(headers)
@@ -76,6 +89,9 @@ class HeaderSummary:
         """The declared length of the body; 0 without one."""
         if declared.isdigit():
             self.length = int(declared) if len(declared) <= 18 else sys.maxsize
+        self.user_agent = values.get(b"user-agent", b"")[:USER_AGENT_BYTES_MAX]
+        self.is_watching = b"x-artemis-watching" in values
+        """Whether the client starts a watch from this read."""
         self.read: Any = None
         self.write: Any = None
         """``read`` and ``write``: the options of a request without a query, once ``OptionReader`` has parsed them."""

@@ -28,7 +28,6 @@ from artemis.api.service.discovery.consistency import ReadConsistency
 from artemis.api.service.discovery.feed import ChangeFeed
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.imports import ImportReads
-from artemis.api.service.discovery.readers import RecentReaders
 from artemis.api.service.discovery.routing import Router
 from artemis.api.service.discovery.service import DiscoveryService
 from artemis.api.service.discovery.watches import WatchService
@@ -89,7 +88,6 @@ class ServiceLayer:
         self.catalog = CatalogReads(node)
         self.router = Router(filters)
         self.discovery = DiscoveryService(node, self.consistency, placement, self.imports, self.authorizer)
-        self.readers = RecentReaders(self.authorizer)
         self.watches = WatchService(node, self.feed)
         self.traffic = TrafficService(node, self.consistency, self.clock, filters, self.authorizer, validator)
         self.rules = RuleService(node, self.traffic, filters, settings.region_id)

@@ -204,7 +204,7 @@ def _without_times(value: object) -> bytes:
 
 
 def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("artemis.api.service.discovery.readers.monotonic", lambda: 0.0)
+    monkeypatch.setattr("artemis.api.http.readers.monotonic", lambda: 0.0)
     api = Api(LoopbackCluster()["n1"], SETTINGS)
     unchecked = dict(OPERATIONS)
     _compare_examples_of_checks(unchecked)

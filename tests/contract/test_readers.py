@@ -8,8 +8,9 @@ import httpx
 import pytest
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.http import readers
+from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.deployment import of_http_settings
-from artemis.api.service.discovery import readers
 from artemis.consensus.queries import MemberQueries
 from tests.support.applying import Site
 from tests.support.http import ADMIN, Api
@@ -54,6 +55,10 @@ def listed(site, query="", headers=ADMIN):
 
 def warning_codes(site, query=""):
     return [each["code"] for each in site.get(f"status/readers?{query}")["warnings"]]
+
+
+def request_from(address, agent=b""):
+    return ApiRequest({"type": "http", "client": (address, 1), "headers": [(b"user-agent", agent)]}, None, None)
 
 
 def limited_to(site, service):
@@ -178,13 +183,16 @@ def test_read_limits_apply_to_the_viewer_and_to_the_reader(site, clock):
 def test_a_full_table_keeps_its_bound_and_its_readers_and_says_so(site, clock, monkeypatch, name_length):
     monkeypatch.setattr(readers, "BYTES_MAX", 200_000)
     poll(site, clock, "/eureka/apps")
-    table = site.api.app.state.deps.layer.readers
+    table = site.api.app.state.deps.readers
     tracemalloc.start()
     try:
         for number in range(6_000):
             clock.now += 0.001
             client = number % 1_000
-            table.record(f"2001:db8::{client}", None, b"agent" * client, "consul", (f"{client:0{name_length}}",))
+            table.record(
+                request_from(f"2001:db8::{client}", b"agent" * client), "consul", (f"{client:0{name_length}}",)
+            )
+        assert asyncio.run(table.samples(["orders"], None))
         assert tracemalloc.get_traced_memory()[0] <= readers.BYTES_MAX
     finally:
         tracemalloc.stop()
@@ -198,7 +206,7 @@ def test_a_full_table_keeps_its_bound_and_its_readers_and_says_so(site, clock, m
 
 def test_one_address_cannot_fill_the_table(site, clock):
     for number in range(20_000):
-        site.api.app.state.deps.layer.readers.record("192.0.2.1", None, b"", "consul", (str(number),))
+        site.api.app.state.deps.readers.record(request_from("192.0.2.1"), "consul", (str(number),))
     poll(site, clock, LOOKUP)
     assert len(listed(site, "service=orders")) == 1
 
@@ -220,16 +228,18 @@ def test_the_command_lists_readers_only_on_request_and_their_text_stays_text(sit
 def test_pull_out_names_the_slowest_poller_and_consul_readers_without_passing(site, clock):
     without_readers = site.run(f"{PULL_OUT} --dry-run")
     assert without_readers == site.stdout
-    start = clock.now
-    for path, gap_s, agent in [
+    pollers = [
         ("/api/discovery/prometheus", 60, "monitor"),
         ("/eureka/apps/billing", 60, "other-service"),
         (f"{HEALTH}?passing&index=1", 60, "blocking"),
         ("/eureka/apps/delta", 30, "spring"),
-        (HEALTH, 1, "careless"),
-    ]:
-        clock.now = start - 3 * gap_s
-        poll(site, clock, path, [gap_s] * 3, agent=agent)
+        (HEALTH, 10, "careless"),
+    ]
+    for elapsed_s in range(0, 121, 10):
+        clock.now += 10
+        for path, interval_s, agent in pollers:
+            if elapsed_s % interval_s == 0:
+                poll(site, clock, path, agent=agent)
 
     poller, consul, caveat = site.run(f"{PULL_OUT} --dry-run").removeprefix(without_readers).splitlines()
     assert site.stdout == without_readers

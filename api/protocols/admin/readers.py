@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number, read_parameters
+from artemis.api.http.readers import READS_KEPT, WINDOW_S, ReaderIdentity, ReaderSample
 from artemis.api.http.responses import ApiResponse
 from artemis.api.load.processes import CALL_SECONDS
 from artemis.api.protocols.admin.member_queries import QueryRouter, rows_for_reply
@@ -22,7 +23,6 @@ from artemis.api.protocols.admin.schemas import Reader, Readers, ReadersWarning
 from artemis.api.protocols.common.bodies import to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.discovery.readers import READS_KEPT, WINDOW_S, ReaderIdentity, ReaderSample
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
 from artemis.auth.scopes import ServiceScope
 from artemis.consensus.queries import TIMEOUT_SECONDS
@@ -77,7 +77,7 @@ class ReaderList:
         return respond(self._deps.node, request, {"readers": rows, "warnings": list(map(to_fields, found.warnings))})
 
     async def _of_process(self, query: ListReaders) -> ReaderTable:
-        readers = self._deps.layer.readers
+        readers = self._deps.readers
         samples = await readers.samples(query.service_ids, query.scope)
         table = await _merged([ReaderTable(samples, False, readers.is_full, readers.observed_ms)], query.limit)
         return _fitting_into_reply(table)

@@ -10,8 +10,8 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.api.http.readers import ReaderProtocol
 from artemis.api.protocols.common.watchers import Listener
-from artemis.api.service.discovery.readers import ReaderProtocol
 from artemis.api.service.history import ActorInfo
 from artemis.api.service.reports.health import HealthFinding
 from artemis.health.definitions import Outcome

@@ -14,7 +14,6 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey
-from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.consul import selectors
 from artemis.api.protocols.consul.encoding import Entry, Json
@@ -133,7 +132,7 @@ class CatalogRoutes:
             async for lines in _service_checks(request, rows, None, wanted):
                 yield lines
 
-        record_read(self._deps, request, "consul", None, watching=known_index(dict(request.query)) > 0)
+        self._deps.readers.record(request, "consul", None, watching=known_index(dict(request.query)) > 0)
         name = ("checks", state) if state in ("any", "passing", "warning", "critical") else None
         return await self._list(request, name, lambda rows: joined(checks(rows)))
 

@@ -21,7 +21,6 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey
 from artemis.api.protocols.common.long_poll import next_changes
-from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.responses import import_headers
 from artemis.api.protocols.common.selection import wait_for_read
 from artemis.api.protocols.common.targets import REGION
@@ -183,7 +182,7 @@ class Queries:
         if service is not None:
             request.grant.follow((service,))
             # Before the wait, which may last for minutes.
-            record_read(self._deps, request, "consul", (service,), watching=known > 0, passing=passing)
+            self._deps.readers.record(request, "consul", (service,), watching=known > 0, passing=passing)
         index = self._consul_index(service, named)
         # An index from the future belongs to another cluster, and its client needs the current state.
         if index <= known <= self._index_of(self._catalog.revision):

@@ -19,7 +19,6 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.list_cache import LineBatch, ListKey
-from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.selection import encode_lines, view_options, wait_for_read
 from artemis.api.protocols.common.single_writes import written
 from artemis.api.protocols.common.views import Views
@@ -196,7 +195,7 @@ class EurekaRoutes:
     ) -> ApiResponse:
         """Respond with the list that ``make`` builds from these applications, or from all. It is not cached."""
         scope = self._discovery.read_scope(request.principal, *apps)
-        record_read(self._deps, request, "eureka", apps or None)
+        self._deps.readers.record(request, "eureka", tuple(apps) or None)
         options = view_options(self._deps, request)
         read = await wait_for_read(self._deps, options)
         if apps:
@@ -219,7 +218,7 @@ class EurekaRoutes:
         any_age = options.accepts_any_age(read.level)
         media_type = self._lists(request).wire_format.media_type
         regions = read_regions(request.query, self._imports.regions)
-        record_read(self._deps, request, "eureka", None)
+        self._deps.readers.record(request, "eureka", None)
         scope = self._discovery.read_scope(request.principal)
         imports = self._imports.of_regions(regions, options.max_stale_ms, unnamed=self._imports.in_failover(scope))
         key = ListKey((name, media_type), regions, scope=scope)

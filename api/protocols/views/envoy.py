@@ -16,7 +16,6 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.selection import read_rule, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
@@ -66,7 +65,7 @@ async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> 
     if len(names) > NAMES_MAX:
         raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
     require_reads(deps.layer.authorizer, request.principal, names)
-    record_read(deps, request, "envoy", names)
+    deps.readers.record(request, "envoy", tuple(names))
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
     catalog, imports = deps.layer.catalog, deps.layer.imports

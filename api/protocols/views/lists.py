@@ -8,9 +8,9 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.readers import ReaderProtocol
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.selection import (
     as_http_errors,
@@ -20,7 +20,6 @@ from artemis.api.protocols.common.selection import (
 )
 from artemis.api.protocols.common.views import View, Views
 from artemis.api.protocols.views import prometheus, traefik
-from artemis.api.service.discovery.readers import ReaderProtocol
 from artemis.api.service.discovery.routing import NO_RULE
 
 LISTS = (
@@ -43,7 +42,7 @@ async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiR
     """Serve one of ``LISTS``. Raises ``HTTPException``."""
     selection = read_selection(deps, request.query, view.default_rule)
     scope = deps.layer.discovery.read_scope(request.principal, *selection.services or ())
-    record_read(deps, request, _PROTOCOLS[view.name], selection.services)
+    deps.readers.record(request, _PROTOCOLS[view.name], tuple(selection.services or ()) or None)
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
     imports = deps.layer.imports

@@ -17,7 +17,6 @@ from artemis.api.http.requests import TIMEOUT_MS, ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.streaming import collect
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
-from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.common.warnings import warning_header
@@ -72,7 +71,7 @@ class DiscoveryRoutes:
             permitted = [name for name in names if name not in denied] or names
             warnings = [warning_header(f"{shown(min(denied))}: is shown as empty, because the token may not read it.")]
         read, found = await self._discovery.lookup(options, permitted, body.region_id, body.zone_id)
-        record_read(self._deps, request, "artemis", permitted)
+        self._deps.readers.record(request, "artemis", tuple(permitted))
         encoder = dialect.revised_service if options.instance_revisions else dialect.service
         if len(names) == 1 and found:  # the usual case; the general one would add a tenth to its cost
             service = found[names[0]]
@@ -114,7 +113,7 @@ class DiscoveryRoutes:
         if service_id is None or is_blank(service_id):
             raise Refusal("bad-request", NO_CONFIG)
         read, found = await self._discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
-        record_read(self._deps, request, "artemis", (service_id,))
+        self._deps.readers.record(request, "artemis", (service_id,))
         service = found.get(service_id)
         if service is not None:
             encoder = dialect.revised_service if options.instance_revisions else dialect.service
@@ -141,7 +140,7 @@ class DiscoveryRoutes:
         await parse_scope(request, self._deps.settings)
         dialect = request.dialect
         read, services = await self._discovery.list_services(options, _regions(request))
-        record_read(self._deps, request, "artemis", None)
+        self._deps.readers.record(request, "artemis", None)
         encoder = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
         batches = self._services.many(
             encoder.with_rule(_rule(request)), services, _location_filter(self._deps, request)
@@ -153,7 +152,7 @@ class DiscoveryRoutes:
         options = self._deps.options.read(request, names_revision=True)
         body = await parse_scope(request, self._deps.settings)
         read, changes = await self._discovery.changes_since(options, body.version, _regions(request))
-        record_read(self._deps, request, "artemis", None)
+        self._deps.readers.record(request, "artemis", None)
         if isinstance(changes, Compacted):
             headers = [(b"x-artemis-compacted", b"%d" % changes.oldest)]
             raise Refusal("data-not-found", NO_DELTA, consistency=read.level, headers=headers)

@@ -15,7 +15,6 @@ import orjson
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.responses import ApiResponse, Code, Refusal
-from artemis.api.protocols.common.readers import record_read
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.dialects import ResponseKind
@@ -72,7 +71,7 @@ class SingleLookup:
         dialect = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         service_id = body.service_id or ""
         read, found = await self._deps.layer.discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
-        record_read(self._deps, request, "artemis", (service_id,))
+        self._deps.readers.record(request, "artemis", (service_id,))
         service = found.get(service_id)
         if service is None:
             raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=read.level)

@@ -1,6 +1,7 @@
 """The clients that have recently read instances from this process over HTTP.
 
-Every lookup records itself here, so that costs one dictionary access. All other work waits until someone asks.
+Every lookup records itself here, so it only appends to a list. The reads of a time slot then enter the table in one
+loop, which takes a fraction of the time that the same work takes between requests (``benchmarks/readers.py``).
 
 A full table drops new readers and keeps the known ones. Evicting the least recently used would drop exactly the slow
 pollers, which decide how long an instance must drain.
@@ -8,16 +9,17 @@ pollers, which decide how long an instance must drain.
 
 from __future__ import annotations
 
-from array import array
 from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
-from sys import getsizeof
+from math import inf
 from time import monotonic
-from typing import Any, Literal
+from typing import Literal
 
 from msgspec import Struct
 
+from artemis.api.http.auth import PRINCIPAL
+from artemis.api.http.requests import ApiRequest
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
@@ -29,15 +31,16 @@ WINDOW_S = 600
 BYTES_MAX = 8 * 1024 * 1024
 ADDRESS_BYTES_MAX = BYTES_MAX // 4
 """The share of one address, so that a client that scans all services leaves room for the others."""
-ROW_BYTES = 600
+ROW_BYTES = 680
 """Memory of a row without its service ids."""
+SERVICE_BYTES = 88
+"""Memory of a service id without its characters."""
 READS_KEPT = 6
-BURST_S = 0.1
+SLOT_S = 0.1
 """Reads within this time count as one, such as those of several threads whose shared cache has expired."""
 POLL_GRACE_MS = 5_000
 """A poller counts as stopped this long after it has missed two polls."""
 EXPIRY_INTERVAL_S = 60
-USER_AGENT_BYTES_MAX = 80
 SERVICES_SHOWN = 20
 SERVICE_CHARACTERS_MAX = 256
 
@@ -90,12 +93,16 @@ class ReaderSample(Struct, gc=False):
         return len([gap_ms for gap_ms in self._gaps_ms() if 2 * gap_ms >= interval_ms]) >= 2
 
 
-class _Row(Struct, gc=False):
-    times: array[float]
-    """Of the last reads, the oldest first."""
-    size: int
-    scope: ServiceScope | None = None
-    """For a list of all services: those that the reader's token lets it see."""
+_Key = tuple[
+    str | None,  # address
+    tuple[str | None, str | None] | None,  # token and subject
+    bytes,  # user agent
+    ReaderProtocol,
+    bool,  # watching
+    bool | None,  # passing
+    tuple[str, ...] | ServiceScope | None,  # the named services, or the read limit that applies to a list of all
+]
+"""The raw fields of a ``ReaderIdentity``. A plain tuple is the cheapest key to build."""
 
 
 class RecentReaders:
@@ -103,13 +110,16 @@ class RecentReaders:
 
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
-        self._rows: dict[tuple[Any, ...], _Row] = {}
-        """By the raw fields of a ``ReaderIdentity``. A plain tuple is the cheapest key to build."""
+        self._rows: dict[_Key, list[float]] = {}
+        """The times of each reader's last reads, the oldest first."""
+        self._slot: list[_Key] = []
+        """The reads that are not in the rows yet. They all get the time ``_slot_start``."""
+        self._slot_start = self._slot_end = -inf
         self._size = 0
         self._size_by_address = Counter[str | None]()
         self._started_at = monotonic()
         self._expired_at = self._started_at
-        self._dropped_at: float | None = None
+        self._dropped_at = -inf
 
     @property
     def observed_ms(self) -> int:
@@ -119,95 +129,122 @@ class RecentReaders:
     @property
     def is_full(self) -> bool:
         """Whether a reader was dropped that would still be listed."""
-        return self._dropped_at is not None and monotonic() - self._dropped_at < WINDOW_S
+        return monotonic() - self._dropped_at < WINDOW_S
 
     def record(
         self,
-        address: str | None,
-        principal: Principal | None,
-        user_agent: bytes,
+        request: ApiRequest,
         protocol: ReaderProtocol,
         services: tuple[str, ...] | None,
         watching: bool = False,
         passing: bool | None = None,
     ) -> None:
-        """Record an authorized read of ``services``, or of all. The arguments are those of ``ReaderIdentity``."""
-        token = subject = None
-        if principal is not None:
-            if (used := principal.token) is not None:
-                token = used.id
-            if principal.subject is not None:
-                subject = principal.subject.name
-        if len(user_agent) > USER_AGENT_BYTES_MAX:
-            user_agent = user_agent[:USER_AGENT_BYTES_MAX]
-        key = (address, token, subject, user_agent, protocol, watching, passing, services)
-        now = monotonic()
-        row = self._rows.get(key)
-        if row is None:
-            row = self._add(key, address, services, now)
-        elif (gap_s := now - row.times[-1]) < BURST_S:
-            return
-        else:
-            times = row.times
-            if gap_s > WINDOW_S:  # the row has expired, but was not removed yet
-                del times[:]
-            elif len(times) == READS_KEPT:
-                del times[0]
-            times.append(now)
-        if services is None and row is not None:
-            row.scope = self._authorizer.read_scope(principal)
+        """Record an authorized read of ``services``, or of all. ``ReaderIdentity`` explains the other arguments."""
+        if monotonic() >= self._slot_end:
+            self._start_slot()
+        # This bypasses the properties of the request, each of which would cost another call.
+        scope = request.scope
+        summary = request.summary
+        client = scope.get("client")
+        self._slot.append(
+            (
+                client and client[0],
+                _caller(scope[PRINCIPAL]) if PRINCIPAL in scope else None,
+                summary.user_agent,
+                protocol,
+                watching or summary.is_watching,
+                passing,
+                self._authorizer.read_scope(request.principal) if services is None else services,
+            )
+        )
 
-    def _add(
-        self, key: tuple[Any, ...], address: str | None, services: tuple[str, ...] | None, now: float
-    ) -> _Row | None:
+    def _start_slot(self) -> None:
+        self._store_slot()
+        now = monotonic()
+        self._slot_start = now
+        self._slot_end = now + SLOT_S
         if now - self._expired_at > EXPIRY_INTERVAL_S:
             self._expire(now)
-        room = min(BYTES_MAX - self._size, ADDRESS_BYTES_MAX - self._size_by_address[address])
-        size = ROW_BYTES
-        if services and size <= room:
-            size += getsizeof(services) + sum(map(getsizeof, services))
-        if size > room:
-            self._dropped_at = now
-            return None
+
+    def _store_slot(self) -> None:
+        rows = self._rows
+        at = self._slot_start
+        has_room = self._size + ROW_BYTES <= BYTES_MAX  # saves a call for each read of a fleet that does not fit
+        for key in self._slot:
+            times = rows.get(key)
+            if times is None:
+                if has_room:
+                    self._add(key, at)
+                else:
+                    self._dropped_at = at
+            elif times[-1] != at:
+                del times[0]
+                times.append(at)
+        self._slot.clear()
+
+    def _add(self, key: _Key, at: float) -> None:
+        address = key[0]
+        room = min(BYTES_MAX - self._size, ADDRESS_BYTES_MAX - self._size_by_address.get(address, 0))
+        if room < ROW_BYTES or room < (size := _size_of(key)):
+            self._dropped_at = at
+            return
         self._size += size
         self._size_by_address[address] += size
-        row = self._rows[key] = _Row(array("d", [now]), size)
-        return row
+        self._rows[key] = [-inf] * (READS_KEPT - 1) + [at]
 
     def _expire(self, now: float) -> None:
         self._expired_at = now
-        for key in [key for key, row in self._rows.items() if now - row.times[-1] > WINDOW_S]:
-            size = self._rows.pop(key).size
+        for key in [key for key, times in self._rows.items() if now - times[-1] > WINDOW_S]:
+            del self._rows[key]
+            size = _size_of(key)
             self._size -= size
             self._size_by_address[key[0]] -= size
         self._size_by_address = +self._size_by_address  # drops the addresses without rows
 
     async def samples(self, service_ids: Sequence[str], scope: ServiceScope | None) -> list[ReaderSample]:
         """The readers of any of these canonical ids, or of any service, as a caller with ``scope`` may see them."""
+        self._store_slot()
         wanted = frozenset(service_ids)
         samples: list[ReaderSample] = []
         slicer = Slicer(MEDIUM_BATCH_SIZE)
-        for key, row in self._rows.copy().items():
-            address, token, subject, user_agent, protocol, watching, passing, services = key
-            await slicer.spend(1 + len(services or ()) // 10)
-            now = monotonic()
-            if now - row.times[-1] > WINDOW_S:
-                continue
+        for key, times in self._rows.copy().items():
+            address, caller, user_agent, protocol, watching, passing, services = key
+            await slicer.spend(1 + len(services) // 10 if isinstance(services, tuple) else 1)
             shown = count = None
-            if services is None:
-                if not _list_concerns(row.scope, wanted, scope):
-                    continue
-            else:
+            if isinstance(services, tuple):
                 visible = {canonical(each) for each in services if scope is None or scope.covers(each)}
                 if not visible or (wanted and wanted.isdisjoint(visible)):
                     continue
                 first = [*sorted(visible & wanted), *sorted(visible - wanted)][:SERVICES_SHOWN]
                 shown = tuple([each[:SERVICE_CHARACTERS_MAX] for each in first])
                 count = len(visible)
-            agent = user_agent.decode(errors="replace")
-            identity = ReaderIdentity(address, token, subject, agent, protocol, watching, passing, shown, count)
-            samples.append(ReaderSample(identity, [round(1000 * (now - each)) for each in reversed(row.times)]))
+            elif not _list_concerns(services, wanted, scope):
+                continue
+            now = monotonic()
+            if now - times[-1] <= WINDOW_S:
+                token, subject = caller or (None, None)
+                agent = user_agent.decode(errors="replace")
+                identity = ReaderIdentity(address, token, subject, agent, protocol, watching, passing, shown, count)
+                ages_ms = [round(1000 * (now - each)) for each in reversed(times) if each > -inf]
+                samples.append(ReaderSample(identity, ages_ms))
         return samples
+
+
+def _caller(principal: Principal | None) -> tuple[str | None, str | None] | None:
+    """The names of a principal's token and subject."""
+    if principal is None:
+        return None
+    token = principal.policies[0].token
+    subject = principal.subject
+    return None if token is None else token.id, None if subject is None else subject.name
+
+
+def _size_of(key: _Key) -> int:
+    """An upper bound of the memory of a row."""
+    services = key[-1]
+    if not isinstance(services, tuple):
+        return ROW_BYTES
+    return ROW_BYTES + SERVICE_BYTES * len(services) + 4 * sum(map(len, services))
 
 
 def _list_concerns(reader: ServiceScope | None, wanted: frozenset[str], viewer: ServiceScope | None) -> bool:
