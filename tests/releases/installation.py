@@ -70,6 +70,9 @@ class Installation:
     def has_command(self, name):
         return f"command artemis {name}" in self.declared
 
+    def has_flag(self, command, flag):
+        return f"flag artemis {command} {flag}" in self.declared
+
     def replay(self, data_dir, node_id):
         """Apply the log of a stopped member to its snapshot, and describe the states (``replay.py``)."""
         done = self.run("python", Path(__file__).with_name("replay.py"), data_dir, node_id)

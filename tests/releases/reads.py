@@ -98,7 +98,7 @@ def status_reads(service):
     for path in ("node", "cluster", "leases", "legacy-leases", "config", "deployment"):
         yield f"status/{path}", None
         yield f"status/{path}", {}
-    for path in ("listeners", "report", "debug", "websocket/connection", "message/connections"):
+    for path in ("listeners", "readers", "report", "debug", "websocket/connection", "message/connections"):
         yield f"status/{path}", None
     yield "whoami", None
     for path in ("up-registry-nodes", "up-discovery-nodes"):
@@ -241,6 +241,7 @@ COMMANDS = (
     "why orders expired",
     "traffic",
     "listeners",
+    "listeners --readers",
     "wait orders --count 1",
     "member list",
     "token list",
@@ -251,9 +252,16 @@ COMMANDS = (
 )
 
 
+def is_supported(installation, line):
+    """Whether a version has the command and the flags of ``line``."""
+    command, *arguments = line.split()
+    flags = [word for word in arguments if word.startswith("--")]
+    return installation.has_command(command) and all(installation.has_flag(command, flag) for flag in flags)
+
+
 def run_commands(node, installation, *options):
     """Run the read commands of ``installation`` against a node."""
-    commands = [command for command in COMMANDS if installation.has_command(command.split()[0])]
+    commands = [command for command in COMMANDS if is_supported(installation, command)]
     lines = [" ".join((command, "--timeout=60s", *options)) for command in commands]
     done = installation.run("python", Path(__file__).with_name("command_runner.py"), *lines, **node.cli_environment)
     assert done.returncode == 0, done.stderr

@@ -340,6 +340,10 @@ class Writer:
         ):
             self.send("POST", "/api/pull-out", target | BY)
         self.send("POST", "/api/bring-back", {"instance": key(service, "back")} | BY)
+        if self.node.installation.has_flag("pull-out", "--min-available"):
+            self.register(instance(service, "spare"))
+            conditional = {"instance": key(service, "spare"), "min_available": 1}
+            self.send("POST", "/api/pull-out", conditional | BY, variant="minimum")
         self.manage("operate-instance", instanceKey=camel(key(service, "out")))
         self.manage("operate-server", serverKey={"regionId": "local", "serverId": ip})
         zone = {"regionId": "local", "serviceId": service, "zoneId": "z2"}
