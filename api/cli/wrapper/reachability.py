@@ -27,6 +27,9 @@ def warn_if_refused(instance: Instance, open_ip: str, open_port: int) -> None:
         remedy = f"make the program listen on {_address(wanted, port)}"
     else:
         remedy = f"pass --ip with the address at which port {port} is published"
+        # A given address is not tested, so this is the only chance to report a program on loopback.
+        if not ip_address(ip).is_loopback and not _has_listener(ip, open_port, open_ip):
+            remedy += f", and make the program listen on {_address(_wildcard(ip), open_port)}"
     warn(
         f"{instance.service_id} is registered at {_address(ip, port)}, which refuses connections, while"
         f" {_address(open_ip, open_port)} accepts them. Unless a proxy forwards the calls, {remedy}."
