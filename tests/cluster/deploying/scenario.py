@@ -76,7 +76,10 @@ class Scenario:
         """Install the guide's unit on a machine, and return its port. ``drain`` replaces the printed one."""
         place = self.place()
         unit = configparser.ConfigParser(interpolation=None)
-        unit.read_string(*place.snippets("Running an instance", GUIDE))
+        (text,) = programs.snippets("Running an instance", GUIDE)
+        members = enumerate(self.cluster.addresses.values(), 1)
+        unit.read_string(substitute(text, {f"10.0.0.{n}:8080": f"{HOST}:{each.http_port}" for n, each in members}))
+        assert unit["Install"]["WantedBy"] == "multi-user.target"  # ``_reboot`` starts the unit again
         service = unit["Service"]
         assert service["KillMode"] == "mixed"  # as in ``systemctl`` below, SIGTERM goes only to the main process
 
@@ -136,6 +139,10 @@ class Scenario:
             match shlex.split(line):
                 case ["systemctl", verb, unit]:
                     self.systemctl(verb, unit)
+                case ["systemctl", "enable", "--now", unit]:
+                    self.systemctl("start", unit)
+                case ["systemctl", "disable", "--now", unit]:
+                    self.systemctl("stop", unit)
                 case ["./patch-and-reboot", ip]:
                     self._reboot(ip)
                 case _:

@@ -6,6 +6,9 @@ client here: if it needs a setting, so do the manual's readers. ``pytest -s`` pr
 
 import contextlib
 import json
+import shlex
+import socketserver
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -15,8 +18,9 @@ from jepsen_lite.cluster import HOST
 from jepsen_lite.waiting import until
 from tests.cluster.deploying import callers
 from tests.cluster.deploying.load import Load
-from tests.cluster.deploying.scenario import GUIDE, Scenario
+from tests.cluster.deploying.scenario import GUIDE, Scenario, substitute
 from tests.support.backends import checked_backend
+from tests.support.programs import snippets
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -73,6 +77,28 @@ def test_spring_at_its_defaults_needs_the_long_drain(scenario):
             scenario.systemctl("stop", f"orders@{port}")
         load.wait_until_served_by(last)
     assert load.failures().keys() == of_orders.keys()
+
+
+@pytest.mark.needs("curl")
+def test_the_wait_for_a_restarted_instance_outlasts_its_errors():
+    """A starting server may close a connection without a response, and then respond with an error page."""
+    responses = [b"", b"HTTP/1.0 503 Starting\r\n\r\nnot yet", b"HTTP/1.0 200 OK\r\n\r\n"]
+
+    class Starting(socketserver.BaseRequestHandler):
+        def handle(self):
+            self.request.recv(4096)
+            self.request.sendall(responses.pop(0))
+
+    (script,) = snippets("Instances that register themselves", GUIDE)
+    (line,) = [line for line in script.splitlines() if line.startswith("curl ")]
+    with socketserver.TCPServer((HOST, 0), Starting) as server, ThreadPoolExecutor(1) as pool:
+        pool.submit(server.serve_forever)
+        try:
+            command = substitute(line, {"10.0.0.7:8080": f"{HOST}:{server.server_address[1]}"})
+            subprocess.run(shlex.split(command), check=True, timeout=60)
+        finally:
+            server.shutdown()
+    assert responses == []
 
 
 def deploy_billing(scenario, of_billing, ports):
