@@ -133,6 +133,16 @@ def test_a_python_client_that_starts_watches_is_no_poller(site, clock, watches):
     assert [(row["watching"], row["polling"]) for row in listed(site)] == [(watches, not watches)]
 
 
+@pytest.mark.parametrize(
+    ("gaps_s", "agent", "watching"),
+    [([0], "test", [True]), ([0], "another program", [False, True]), ([0, 5, 5], "test", [False, True])],
+)
+def test_a_blocking_consul_client_has_one_row_and_hides_no_other_reader(site, clock, gaps_s, agent, watching):
+    poll(site, clock, HEALTH, gaps_s, agent=agent)
+    poll(site, clock, f"{HEALTH}?index=1")
+    assert sorted(row["watching"] for row in listed(site)) == watching
+
+
 def test_a_poller_that_rotates_through_the_members_is_one_reader(clock):
     cluster = LoopbackCluster("n1", "n2", "n3")
     queries, apis = {}, {}
@@ -244,10 +254,19 @@ def test_pull_out_names_the_slowest_poller_and_consul_readers_without_passing(si
     poller, consul, caveat = site.run(f"{PULL_OUT} --dry-run").removeprefix(without_readers).splitlines()
     assert site.stdout == without_readers
     assert "127.0.0.1 (eureka, token tests, spring), reads every 30s" in poller
-    assert consul.endswith("checks themselves: 127.0.0.1 (consul, token tests, careless).")
+    assert consul.endswith("as Traefik does: 127.0.0.1 (consul, token tests, careless).")
     assert "There may be other readers" in caveat
+    assert site.run(f"{PULL_OUT} --dry-run --json") == site.stdout
     assert site.run(f"{PULL_OUT} --quiet") == ""
     assert "other-service), reads every 60s" in site.run("pull-out --zone a --reason patch")
+
+
+def test_the_advice_says_when_readers_are_missing(site, clock, monkeypatch):
+    poll(site, clock, "/eureka/apps/delta", [0, 1], agent="listed")
+    assert "incomplete" not in site.run(f"{PULL_OUT} --dry-run")
+    monkeypatch.setattr(readers, "BYTES_MAX", 0)
+    poll(site, clock, "/eureka/apps/delta", [1], agent="dropped")
+    assert "The list of readers is incomplete" in site.run(f"{PULL_OUT} --dry-run")
 
 
 @pytest.mark.parametrize("fault", ["timeout", "older node"])

@@ -61,7 +61,8 @@ def _interval(reader: Row) -> str | None:
 
 def advise_on_readers(service_ids: Sequence[str]) -> None:
     """Name the readers that may keep calling instances of these services after a pull-out. Never fails."""
-    if not service_ids or options().quiet:
+    # A program that asks for JSON may parse stderr too, because its errors arrive there.
+    if not service_ids or options().quiet or options().json:
         return
     named = service_ids if len(service_ids) <= QUERY_SERVICES_MAX else None
     try:
@@ -76,7 +77,11 @@ def advise_on_readers(service_ids: Sequence[str]) -> None:
     advice = list(_advice(readers))
     for line in advice:
         hint(printable(line))
-    if advice:
+    if not advice:
+        return
+    if any(warning["code"] in ("no-response", "table-full") for warning in found["warnings"]):
+        hint("The list of readers is incomplete, so there may be slower ones; see artemis listeners --readers.")
+    else:
         hint("There may be other readers; see artemis listeners --readers.")
 
 
@@ -93,8 +98,7 @@ def _advice(readers: Sequence[Row]) -> Iterator[str]:
         more = " and others" if len(names) > READERS_NAMED else ""
         yield (
             "Consul readers that ask without ?passing keep calling pulled-out instances, unless they evaluate the "
-            "checks themselves: "
-            f"{', '.join(names[:READERS_NAMED])}{more}."
+            f"checks themselves, as Traefik does: {', '.join(names[:READERS_NAMED])}{more}."
         )
 
 

@@ -6,7 +6,7 @@ A poller may reach another member or worker with each request. So its reads are 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from itertools import chain, zip_longest
 from operator import itemgetter
 
@@ -95,7 +95,10 @@ class ReaderList:
         )
         by_member[self._deps.node.status().node_id] = own
         table = await _merged(list(by_member.values()), query.limit)
-        rows = [_reader(each) async for some in slices(table.samples, MEDIUM_BATCH_SIZE) for each in some]
+        watchers = {sample.identity for sample in table.samples if sample.identity.watching}
+        rows = []
+        async for some in slices(table.samples, MEDIUM_BATCH_SIZE):
+            rows += [_reader(sample) for sample in some if not _is_start_of_watch(sample, watchers)]
         rows.sort(key=lambda row: (not row.polling, -(row.interval_ms or 0), row.age_ms))
         return Readers(rows, list(_warnings(table, by_member, missing)))
 
@@ -127,6 +130,13 @@ async def _merged(tables: Sequence[ReaderTable], limit: int) -> ReaderTable:
     )
 
 
+def _is_start_of_watch(sample: ReaderSample, watchers: Container[ReaderIdentity]) -> bool:
+    """Whether a sample is only the first read of a watcher. Consul's clients read once before they can block."""
+    if sample.identity.watching or len(sample.ages_ms) > 1:
+        return False
+    return replace(sample.identity, watching=True) in watchers
+
+
 def _fitting_into_reply(table: ReaderTable) -> ReaderTable:
     samples = rows_for_reply(table.samples)
     return replace(table, samples=samples, is_truncated=table.is_truncated or len(samples) < len(table.samples))
@@ -155,7 +165,7 @@ def _warnings(
 ) -> Iterator[ReadersWarning]:
     """Each reason why the list is incomplete."""
     if merged.is_truncated:
-        text = f"Only {len(merged.samples)} readers are shown, the slowest pollers first. Name a service to see others."
+        text = "Only some readers are shown, the slowest pollers first. Name a service to see others."
         yield ReadersWarning("truncated", text)
     if missing:
         text = f"The readers of {', '.join(missing)} are missing: no response, or a version before 0.7.0."

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import islice
-
 from artemis.api.service.errors import (
     BelowMinimum,
     ClaimConflict,
@@ -102,7 +100,7 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
 
 
 def _below_minimum(shortfall: Shortfall, minimum: int) -> BelowMinimum:
-    first = islice(shortfall.remaining.items(), SERVICES_SHOWN)
+    first = sorted(shortfall.remaining.items())[:SERVICES_SHOWN]
     services = ", ".join(f"{shown(service_id)} would keep {count}" for service_id, count in first)
     if shortfall.service_count > SERVICES_SHOWN:
         services += f", and {counted(shortfall.service_count - SERVICES_SHOWN, 'other service')} too few"
