@@ -22,18 +22,24 @@ def warn_if_refused(instance: Instance, open_ip: str, open_port: int) -> None:
     # The socket table comes first, so that a reachable program gets no second connection: some serve only a few.
     if _has_listener(ip, port, open_ip) or not _refuses(ip, port):
         return
-    if port == open_port:
-        wanted = ip if ip_address(ip).is_loopback else _wildcard(ip)  # do not advise exposing a local service
-        remedy = f"make the program listen on {_address(wanted, port)}"
-    else:
-        remedy = f"pass --ip with the address at which port {port} is published"
-        # A given address is not tested, so this is the only chance to report a program on loopback.
-        if not ip_address(ip).is_loopback and not _has_listener(ip, open_port, open_ip):
-            remedy += f", and make the program listen on {_address(_wildcard(ip), open_port)}"
+    remedy = _remedy(ip, port, open_ip, open_port)
     warn(
         f"{instance.service_id} is registered at {_address(ip, port)}, which refuses connections, while"
         f" {_address(open_ip, open_port)} accepts them. Unless a proxy forwards the calls, {remedy}."
     )
+
+
+def _remedy(ip: str, port: int, open_ip: str, open_port: int) -> str:
+    is_local_service = ip_address(ip).is_loopback
+    wanted = ip if is_local_service else _wildcard(ip)  # do not advise exposing a local service
+    listen = f"make the program listen on {_address(wanted, open_port)}"
+    if port == open_port:
+        return listen
+    publish = f"pass --ip with the address at which port {port} is published"
+    if is_local_service or _has_listener(ip, open_port, open_ip):
+        return publish
+    # An address from --ip is not tested, so this is the only chance to report a program on loopback.
+    return f"{publish}, and {listen}"
 
 
 def _has_listener(ip: str, port: int, open_ip: str) -> bool:
