@@ -35,7 +35,7 @@ def wan(target):
 def door(target):
     (port,) = free_ports(1)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(namespaces, "_enter", lambda _: None)
+        patch.setattr(namespaces, "enter", lambda _: None)
         with contextlib.closing(namespaces._Door("none", port)) as forwarder:
             forwarder._port = target  # within one namespace, the two ports must differ
             yield forwarder, port
