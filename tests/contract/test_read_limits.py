@@ -19,6 +19,7 @@ from artemis.api.config.settings import AccessSettings
 from artemis.api.console.actions import ACTIONS
 from artemis.api.console.pages import PAGES
 from artemis.api.console.site import FORMS, JSON_PATHS
+from artemis.api.http import readers
 from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.service.access.read_limits import has_narrowed
 from artemis.api.service.coordination import sessions
@@ -233,12 +234,15 @@ def test_no_list_names_another_service():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("token", ["team", "reader"])
-def test_no_read_tells_of_another_service(token):
+def test_no_read_tells_of_another_service(token, monkeypatch):
+    monkeypatch.setattr(readers, "monotonic", lambda: 1_000.0)  # so recent readers have the same ages on both nodes
     alone, shared = World(has_twins=False), World(has_twins=True)
     leaks, served, revealing, lacking = {}, [], [], []
 
     async def compare(request):
         unlimited = await shared.ask("unlimited", request)  # it also fills the caches
+        if not TRACE.search(repr(request)):
+            await alone.ask("unlimited", request)  # so only the twins have readers that the other node lacks
         limited, expected = await shared.ask(token, request), await alone.ask(token, request)
         if comparable(limited) != comparable(expected):
             leaks[str(request)] = difference(comparable(limited), comparable(expected))
