@@ -32,7 +32,9 @@ class Consul(System):
     name = "Consul"
     version_command = ("consul", "version")
 
-    def __init__(self, directory: Path, size: int) -> None:
+    def __init__(self, directory: Path, size: int, *, management_token: str | None = None) -> None:
+        """A ``management_token`` enables ACLs, with the default policy ``deny``."""
+        self._management_token = management_token
         self._gossip = dict(zip(("n1", "n2", "n3"), free_ports(3), strict=True))
         super().__init__(directory, size)
 
@@ -61,6 +63,10 @@ class Consul(System):
                 **({"grpc_tls": -1} if self._has_tls_port() else {}),
             },
         }
+        if self._management_token is not None:
+            tokens = {"master": self._management_token, "agent": self._management_token}
+            settings["primary_datacenter"] = "dc1"
+            settings["acl"] = {"enabled": True, "default_policy": "deny", "tokens": tokens}
         file = self.directory / f"{node}.json"
         file.write_bytes(orjson.dumps(settings))
         return ["consul", "agent", f"-config-file={file}"]
@@ -88,7 +94,7 @@ class Consul(System):
             yield Workload(name="local", method="PUT", path="/v1/agent/service/register", bodies=local)
         hosts: dict[str, list[int]] = {}
         for number in range(first, end):
-            hosts.setdefault(_host(number), []).append(number)
+            hosts.setdefault(host_of(number), []).append(number)
         operations = [
             [{"Node": {"Verb": "set", "Node": {"Node": host, "Address": "10.0.0.1"}}}]
             + [part for number in numbers for part in _operations(number)]
@@ -104,11 +110,11 @@ class Consul(System):
         bodies = [
             orjson.dumps(
                 {
-                    "Node": _host(number),
+                    "Node": host_of(number),
                     "Address": "10.0.0.1",
                     "SkipNodeUpdate": True,
-                    "Service": _service(number, turn),
-                    "Check": _check(number),
+                    "Service": service_of(number, turn),
+                    "Check": check_of(number),
                 }
             )
             for number, turn in registry_load.in_turn(self.size)
@@ -171,13 +177,13 @@ class _Poll(Listener):
             self.ready.set_result(None)
 
 
-def _host(number: int) -> str:
+def host_of(number: int) -> str:
     """Ten services have an instance each on one host."""
     service, position = divmod(number, INSTANCES_PER_SERVICE)
     return f"host-{service // 10}-{position}"
 
 
-def _service(number: int, turn: int = 0) -> dict[str, object]:
+def service_of(number: int, turn: int = 0) -> dict[str, object]:
     item = registry_load.instance_of(number, turn)
     return {
         "ID": f"{item['serviceId']}-{item['instanceId']}",
@@ -188,10 +194,10 @@ def _service(number: int, turn: int = 0) -> dict[str, object]:
     }
 
 
-def _check(number: int) -> dict[str, object]:
-    service = _service(number)
+def check_of(number: int) -> dict[str, object]:
+    service = service_of(number)
     return {
-        "Node": _host(number),
+        "Node": host_of(number),
         "CheckID": f"service:{service['ID']}",
         "Name": "ttl",
         "Status": "passing",
@@ -201,6 +207,6 @@ def _check(number: int) -> dict[str, object]:
 
 def _operations(number: int) -> list[dict[str, object]]:
     return [
-        {"Service": {"Verb": "set", "Node": _host(number), "Service": _service(number)}},
-        {"Check": {"Verb": "set", "Check": _check(number)}},
+        {"Service": {"Verb": "set", "Node": host_of(number), "Service": service_of(number)}},
+        {"Check": {"Verb": "set", "Check": check_of(number)}},
     ]

@@ -38,6 +38,11 @@ def processor_us(pid: int) -> float:
     return sum(int(thread.read_text().split()[0]) for thread in threads) / 1000
 
 
+def cluster_cpu_us(cluster: Cluster) -> float:
+    """CPU time of all nodes so far, in microseconds."""
+    return sum(processor_us(process.pid) for process in cluster.nodes.values())
+
+
 class Metrics:
     """One scrape."""
 

@@ -25,7 +25,7 @@ from benchmarks.consul import Consul
 from benchmarks.etcd import Etcd
 from benchmarks.etcd_grpc import EtcdGrpc
 from benchmarks.moments import failover, visibility
-from benchmarks.node_facts import memory_mb, processor_us
+from benchmarks.node_facts import cluster_cpu_us, memory_mb
 from benchmarks.registry_load import BATCH, INSTANCES_PER_SERVICE, Artemis
 from benchmarks.report import as_text, machine
 from benchmarks.scratch import RESULTS, scratch
@@ -228,9 +228,9 @@ class _Run:
         workload = OPERATIONS[name](cluster)
         if workload is None:
             return
-        before_us = _processor_us(cluster)
+        before_us = cluster_cpu_us(cluster)
         sample = cluster.drive(cluster.leader(), workload, connections, self._options.seconds)
-        spent_us = _processor_us(cluster) - before_us
+        spent_us = cluster_cpu_us(cluster) - before_us
         row = f"{name}: per s, {connections} connection{'s' if connections > 1 else ''}"
         self._add(row, cluster, sample.per_second * workload.units_per_request)
         if sample.generator > GENERATOR_MAX:
@@ -243,9 +243,9 @@ class _Run:
     def _rest(self, cluster: System, size: int) -> None:
         """Memory, and processor time of all nodes, while nobody asks."""
         time.sleep(SETTLE_S)
-        before_us, began = _processor_us(cluster), time.perf_counter()
+        before_us, began = cluster_cpu_us(cluster), time.perf_counter()
         time.sleep(self._options.idle_s)
-        busy = (_processor_us(cluster) - before_us) / 1e4 / (time.perf_counter() - began)
+        busy = (cluster_cpu_us(cluster) - before_us) / 1e4 / (time.perf_counter() - began)
         self._add(f"idle with {size:,} instances: % of a core, all nodes", cluster, busy)
         memory = max(memory_mb(process.pid) for process in cluster.nodes.values())
         self._add(f"memory of a node with {size:,} instances, MB", cluster, memory)
@@ -278,10 +278,6 @@ class _Run:
     def _add(self, row: str, system: System, *values: float) -> None:
         self.values.setdefault(row, {}).setdefault(system.name, []).extend(values)
         print(f"{system.name}: {row}: {' '.join(map(_number, values[:9]))}", file=sys.stderr, flush=True)
-
-
-def _processor_us(cluster: System) -> float:
-    return sum(processor_us(process.pid) for process in cluster.nodes.values())
 
 
 def _number(value: float) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.moments import Times
+from benchmarks.scratch import MEASURED
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +57,12 @@ def latency_table(rows: Mapping[str, Latency]) -> list[str]:
 def as_text(figures: msgspec.Struct) -> str:
     """JSON, one field per line."""
     return msgspec.json.format(msgspec.json.encode(figures), indent=1).decode()
+
+
+def store(name: str, figures: msgspec.Struct) -> None:
+    """Replace the stored result of the benchmark ``name``."""
+    MEASURED.mkdir(exist_ok=True)
+    (MEASURED / f"{name}.json").write_text(f"{as_text(figures)}\n", "utf-8")
 
 
 def machine(directory: Path, clients: str) -> str:

@@ -12,31 +12,23 @@ import statistics
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import NamedTuple
+from functools import partial
 
 import click
 import msgspec
 
 from benchmarks import peers, wrk
-from benchmarks.node_facts import processor_us
+from benchmarks.cpu_cost import alternate, sample
 from benchmarks.registry_load import Artemis
 from benchmarks.report import as_text, machine
 from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import send_all
-from benchmarks.wrk import BenchmarkError, Workload
+from benchmarks.wrk import BenchmarkError
 from jepsen_lite.process import ClusterError
 from tools.releases import Release, ReleaseUnavailable, git, releases
 
 OPERATIONS = ("look up 10, linearizable", "look up 10, stale", "heartbeat of one", "register one")
 """Keys of ``peers.OPERATIONS``. Registrations come last, because they empty the caches and cause snapshots."""
-
-
-class Cost(NamedTuple):
-    """One sample of one cluster."""
-
-    cpu_us: float
-    """For each request."""
-    per_second: float
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,23 +68,12 @@ def find_release(name: str) -> Release:
     return Release(git("rev-parse", "--verify", f"{name}^{{commit}}").decode().strip(), name)
 
 
-def sample(cluster: Artemis, workload: Workload, connections: int) -> Cost:
-    """Drive the leader for one second."""
-    leader, pids = cluster.leader(), [process.pid for process in cluster.nodes.values()]
-    before_us = sum(map(processor_us, pids))
-    found = cluster.drive(leader, workload, connections, 1)
-    return Cost((sum(map(processor_us, pids)) - before_us) / found.requests, found.per_second)
-
-
 def compare(earlier: Artemis, ours: Artemis, operation: str, connections: int, rounds: int) -> Row:
     """Sample both clusters ``rounds`` times. They take turns to go first."""
     workload = peers.OPERATIONS[operation](ours)
     assert workload is not None
-    pairs: list[tuple[Cost, Cost]] = []
-    for number in range(rounds):
-        order = (ours, earlier) if number % 2 else (earlier, ours)
-        costs = {cluster: sample(cluster, workload, connections) for cluster in order}
-        pairs.append((costs[earlier], costs[ours]))
+    samplers = [partial(sample, cluster, workload, connections, 1) for cluster in (earlier, ours)]
+    pairs = list(zip(*alternate(samplers, rounds), strict=True))
     ratios = [new.cpu_us / old.cpu_us for old, new in pairs]
     print(f"{operation}, {connections}:", *(f"{ratio:.2f}" for ratio in ratios), file=sys.stderr, flush=True)
     return Row(

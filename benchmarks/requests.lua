@@ -2,10 +2,13 @@
 --
 -- wrk -s requests.lua URL -- FILE: one "name: value" header per line of FILE, an empty line, and one request per line:
 -- method, path and body. Requests are encoded once, so that the script costs less than the server it measures.
+--
+-- The first UNIQUE in a request's path is replaced by a value that never repeats: a second argument, and a counter.
 
-local encoded, position = {}, 0
+local encoded, after_unique, position, sent, run = {}, {}, 0, 0, ""
 
 function init(args)
+   run = args[2] or ""
    local lines, headers = io.lines(args[1]), {}
    for line in lines do
       if line == "" then break end
@@ -14,12 +17,20 @@ function init(args)
    end
    for line in lines do
       local method, path, body = line:match("^(%S+) (%S+) (.*)$")
-      encoded[#encoded + 1] = wrk.format(method, path, headers, body)
+      local text = wrk.format(method, path, headers, method ~= "GET" and body or nil)
+      if path:find("UNIQUE", 1, true) then
+         text, after_unique[#encoded + 1] = text:match("^(.-)UNIQUE(.*)$")
+      end
+      encoded[#encoded + 1] = text
    end
 end
 
 function request()
    position = position % #encoded + 1
+   if after_unique[position] then
+      sent = sent + 1
+      return encoded[position] .. run .. sent .. after_unique[position]
+   end
    return encoded[position]
 end
 

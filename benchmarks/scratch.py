@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 RESULTS = Path(__file__).resolve().parent / "results"
+MEASURED = RESULTS.with_name("measured")
+"""The results that the manual is drawn from. Unlike ``RESULTS``, this directory is tracked by git."""
 
 
 @contextlib.contextmanager

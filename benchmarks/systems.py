@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import re
 import shutil
 import subprocess
@@ -35,9 +36,11 @@ class System(Cluster):
     arguments: ClassVar[Sequence[str]] = ()
     """Added to the command line of ``artemis-node``."""
 
-    def __init__(self, directory: Path, size: int, command: Sequence[str] | None = None) -> None:
-        """``command``: replaces the ``artemis-node`` of this environment."""
-        super().__init__(directory, command=command, arguments=self.arguments)
+    def __init__(
+        self, directory: Path, size: int, command: Sequence[str] | None = None, *, flags: Sequence[str] = ()
+    ) -> None:
+        """``command`` replaces the ``artemis-node`` of this environment, and ``flags`` follow ``arguments``."""
+        super().__init__(directory, command=command, arguments=[*self.arguments, *flags])
         self.size = size
 
     @classmethod
@@ -109,6 +112,23 @@ async def send_all(cluster: Cluster, node: str, workload: Workload, senders: int
     return time.perf_counter() - began
 
 
+async def send_first(cluster: Cluster, node: str, workload: Workload) -> Answer:
+    """Send the first request of ``workload``. Raises ``BenchmarkError`` unless the response is the expected one."""
+    connection = Connection(HOST, cluster.addresses[node].http_port)
+    try:
+        answer = await _ask(connection, workload, *next(workload.requests()))
+    finally:
+        await connection.aclose()
+    if not _is_right(answer, workload):
+        raise BenchmarkError(f"{workload.name}: {answer.status} {content_of(answer)[:300]!r}")
+    return answer
+
+
+def content_of(answer: Answer) -> bytes:
+    """The body of a response, decompressed if necessary."""
+    return gzip.decompress(answer.body) if answer.headers.get("content-encoding") == "gzip" else answer.body
+
+
 def acknowledged(cluster: Cluster, nodes: Sequence[str], workload: Workload) -> float:
     """Seconds until one of ``nodes`` has acknowledged the first request of ``workload``."""
     return asyncio.run(_acknowledged(cluster, nodes, workload))
@@ -167,13 +187,7 @@ class _Check:
 
     async def _probe(self) -> tuple[int | None, int]:
         """The revision, and the bytes on the wire of one right answer."""
-        connection = Connection(HOST, self._cluster.addresses[self._node].http_port)
-        try:
-            answer = await _ask(connection, self._workload, *next(self._workload.requests()))
-        finally:
-            await connection.aclose()
-        if not _is_right(answer, self._workload):
-            raise BenchmarkError(f"{self._workload.name}: {answer.status} {answer.body[:300]!r}")
+        answer = await send_first(self._cluster, self._node, self._workload)
         head = sum(len(name) + len(value) + 4 for name, value in answer.headers.items()) + len(
             "HTTP/1.1 200 OK\r\n\r\n"
         )
@@ -185,4 +199,4 @@ async def _ask(connection: Connection, workload: Workload, path: str, body: byte
 
 
 def _is_right(answer: Answer, workload: Workload) -> bool:
-    return answer.status == 200 and workload.expects in answer.body
+    return answer.status == workload.status and workload.expects in content_of(answer)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import secrets
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,6 +15,8 @@ import msgspec
 
 SCRIPT = Path(__file__).with_name("requests.lua")
 MARK = "RESULT "
+UNIQUE = "UNIQUE"
+"""In a path, stands for a value that is different in every request of every sample."""
 
 
 class BenchmarkError(Exception):
@@ -33,6 +36,8 @@ class Workload:
     headers: Mapping[str, str] = field(default_factory=dict)
     expects: bytes = b""
     """A part of every right answer."""
+    status: int = 200
+    """Of every correct response."""
     units_per_request: int = 1
     """What one request does that many times: a batch of 100 heartbeats counts as 100 renewals."""
 
@@ -73,16 +78,17 @@ def require() -> None:
 def drive(url: str, workload: Workload, *, connections: int, seconds: float, scratch: Path) -> Sample:
     """Drive ``url`` for ``seconds`` over ``connections`` keep-alive connections from one thread.
 
-    Raises ``BenchmarkError`` when wrk fails or any answer was not 2xx: a server that refuses quickly is not fast.
+    Raises ``BenchmarkError`` when wrk fails or any status was unexpected: a server that refuses quickly is not fast.
     """
     source = scratch / "requests.txt"
-    head = [*(f"{name}: {value}" for name, value in workload.headers.items()), "content-type: application/json", ""]
+    content_type = [] if workload.method == "GET" else ["content-type: application/json"]
+    head = [*(f"{name}: {value}" for name, value in workload.headers.items()), *content_type, ""]
     requests = [f"{workload.method} {path} ".encode() + body for path, body in workload.requests()]
     source.write_bytes(b"\n".join([*(line.encode() for line in head), *requests, b""]))
     command = ["wrk", "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout", "10s"]
     before_s = children_s()
     done = subprocess.run(
-        [*command, "-s", str(SCRIPT), url, "--", str(source)],
+        [*command, "-s", str(SCRIPT), url, "--", str(source), secrets.token_hex(4)],
         capture_output=True,
         text=True,
         timeout=seconds + 60,
@@ -94,7 +100,8 @@ def drive(url: str, workload: Workload, *, connections: int, seconds: float, scr
             f"{workload.name}: wrk ended with {done.returncode}: {done.stderr[-500:]}{done.stdout[-500:]}"
         )
     sample = msgspec.json.decode(line.removeprefix(MARK), type=Sample)
-    if sample.failed or sample.not_2xx or not sample.requests:
+    expected_errors = sample.requests if workload.status >= 400 else 0
+    if sample.failed or sample.not_2xx != expected_errors or not sample.requests:
         raise BenchmarkError(f"{workload.name} on {url}: {sample}")
     return msgspec.structs.replace(sample, generator=(children_s() - before_s) * 1e6 / sample.duration_us)
 

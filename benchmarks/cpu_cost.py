@@ -1,0 +1,104 @@
+"""CPU time per request, sampled in turns so that both sides of a comparison meet the same load on the machine."""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import textwrap
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from benchmarks.node_facts import cluster_cpu_us
+from benchmarks.systems import System
+from benchmarks.wrk import Workload
+
+T = TypeVar("T")
+
+
+class Cost(NamedTuple):
+    """One sample of one cluster."""
+
+    cpu_us: float
+    """Of all nodes, for each request."""
+    per_second: float
+    response_bytes: float
+    """On the wire."""
+
+
+class CostRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The CPU time of one kind of request in each run, and that of the baseline that it is compared with."""
+
+    name: str
+    cpu_us: list[float]
+    baseline_cpu_us: list[float]
+    response_bytes: int
+    baseline_response_bytes: int
+    target: float
+    """The highest acceptable ratio."""
+
+    @classmethod
+    def of(cls, name: str, ours: Sequence[Cost], baseline: Sequence[Cost], target: float) -> CostRow:
+        ratios = (f"{one.cpu_us / other.cpu_us:.2f}" for one, other in zip(ours, baseline, strict=True))
+        print(f"{name}:", *ratios, file=sys.stderr, flush=True)
+        return cls(
+            name=name,
+            cpu_us=[round(cost.cpu_us, 1) for cost in ours],
+            baseline_cpu_us=[round(cost.cpu_us, 1) for cost in baseline],
+            response_bytes=round(ours[-1].response_bytes),
+            baseline_response_bytes=round(baseline[-1].response_bytes),
+            target=target,
+        )
+
+    @property
+    def medians(self) -> tuple[float, float]:
+        """Of the request and of its baseline."""
+        return statistics.median(self.cpu_us), statistics.median(self.baseline_cpu_us)
+
+    @property
+    def ratio(self) -> float:
+        ours, baseline = self.medians
+        return ours / baseline
+
+
+class CostReport(msgspec.Struct, frozen=True, kw_only=True):
+    about: str
+    baseline: str
+    """The name of the baseline, such as ``Consul 1.7.3``."""
+    size: int
+    """Registered instances."""
+    connections: int
+    rows: list[CostRow]
+
+    def table(self) -> str:
+        lines = [
+            textwrap.fill(f"{self.about}; {self.size:,} instances, {self.connections} connections", 120),
+            "",
+            f"| CPU µs per request | Artemis | {self.baseline} | ratio | target | response bytes |",
+            "|---|---|---|---|---|---|",
+        ]
+        for row in self.rows:
+            ours, baseline = row.medians
+            target = f"{row.target:g}{'' if row.ratio <= row.target else ', missed'}"
+            sizes = f"{row.response_bytes:,} / {row.baseline_response_bytes:,}"
+            lines.append(f"| {row.name} | {ours:,.0f} | {baseline:,.0f} | {row.ratio:.2f} | {target} | {sizes} |")
+        return "\n".join(lines)
+
+
+def sample(cluster: System, workload: Workload, connections: int, seconds: float) -> Cost:
+    """Drive the leader with wrk."""
+    leader = cluster.leader()
+    before_us = cluster_cpu_us(cluster)
+    found = cluster.drive(leader, workload, connections, seconds)
+    return Cost((cluster_cpu_us(cluster) - before_us) / found.requests, found.per_second, found.bytes_per_answer)
+
+
+def alternate(samplers: Sequence[Callable[[], T]], runs: int) -> list[list[T]]:
+    """Call each sampler ``runs`` times, in the opposite order in every second run. Returns the samples of each."""
+    samples: list[list[T]] = [[] for _ in samplers]
+    turns = list(zip(samplers, samples, strict=True))
+    for run in range(runs):
+        for sampler, taken in reversed(turns) if run % 2 else turns:
+            taken.append(sampler())
+    return samples
