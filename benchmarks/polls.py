@@ -35,7 +35,7 @@ PROMETHEUS_HEADERS = {
     "X-Prometheus-Refresh-Interval-Seconds": "60",
 }
 ENVOY_HEADERS = {"x-envoy-internal": "true", "x-forwarded-for": "127.0.0.1", "x-envoy-expected-rq-timeout-ms": "1000"}
-ENVOY_EXTENSIONS = 490
+ENVOY_EXTENSIONS = 520
 """Envoy lists its extensions in every request. About three in four have a type URL."""
 ENVOY_SERVICES_MAX = 100
 """Envoy's polls ask for this many services in turn, which bounds the size of wrk's input."""
@@ -85,7 +85,7 @@ def polls(size: int) -> list[Poll]:
         Poll(traefik("Traefik, one service", named), INSTANCES_PER_SERVICE),
         Poll(traefik("Traefik, all services", [""]), size),
         Poll(envoy("Envoy, small request", services, 0), INSTANCES_PER_SERVICE),
-        Poll(envoy("Envoy, request of 75 kB", services, ENVOY_EXTENSIONS), INSTANCES_PER_SERVICE),
+        Poll(envoy("Envoy, request of 77 kB", services, ENVOY_EXTENSIONS), INSTANCES_PER_SERVICE),
         Poll(prometheus("Prometheus, one service", named), INSTANCES_PER_SERVICE),
         Poll(prometheus("Prometheus, all services", [""]), size),
     ]

@@ -3,6 +3,8 @@
 Two clusters of three nodes run side by side, one of each version. wrk sends the requests of ``peers`` to their leaders
 in turn, one second at a time, so that both meet the same load on the machine. The CPU time is that of all three nodes,
 including the kernel's. Each ratio is the median over the pairs of samples.
+
+``--only miss`` measures the reads that a cache of responses can only slow down, because no query is sent twice.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from functools import partial
 import click
 import msgspec
 
-from benchmarks import peers, wrk
+from benchmarks import cache_misses, consul_load, peers, wrk
 from benchmarks.cpu_cost import alternate, sample
 from benchmarks.registry_load import Artemis
 from benchmarks.report import as_text, machine
@@ -27,8 +29,10 @@ from benchmarks.wrk import BenchmarkError
 from jepsen_lite.process import ClusterError
 from tools.releases import Release, ReleaseUnavailable, git, releases
 
+WORKLOADS = {**peers.OPERATIONS, **cache_misses.OPERATIONS}
 OPERATIONS = ("look up 10, linearizable", "look up 10, stale", "heartbeat of one", "register one")
-"""Keys of ``peers.OPERATIONS``. Registrations come last, because they empty the caches and cause snapshots."""
+"""The default. Registrations come last, because they empty the caches and cause snapshots."""
+WARM_UP_S = 3
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,8 +74,11 @@ def find_release(name: str) -> Release:
 
 def compare(earlier: Artemis, ours: Artemis, operation: str, connections: int, rounds: int) -> Row:
     """Sample both clusters ``rounds`` times. They take turns to go first."""
-    workload = peers.OPERATIONS[operation](ours)
+    workload = WORKLOADS[operation](ours)
     assert workload is not None
+    if operation in cache_misses.OPERATIONS:
+        for cluster in (earlier, ours):  # fills the caches, so that the samples include evictions
+            sample(cluster, workload, connections, WARM_UP_S)
     samplers = [partial(sample, cluster, workload, connections, 1) for cluster in (earlier, ours)]
     pairs = list(zip(*alternate(samplers, rounds), strict=True))
     ratios = [new.cpu_us / old.cpu_us for old, new in pairs]
@@ -88,26 +95,31 @@ def compare(earlier: Artemis, ours: Artemis, operation: str, connections: int, r
 
 @click.command()
 @click.option("--against", metavar="VERSION", required=True, help="An earlier release, such as 0.2.0, or a commit.")
-@click.option("--only", default="", help="Measure only the operations that have this text in their name.")
+@click.option("--only", default="", help="Measure only the operations that have this text in their name, such as miss.")
 @click.option("--connections", type=click.IntRange(1), multiple=True, default=(1, peers.CPU_AT), show_default=True)
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True, help="Pairs of samples for each row.")
 @click.option("--size", type=click.IntRange(100), default=10_000, show_default=True, help="Instances.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def main(against: str, only: str, connections: Sequence[int], rounds: int, size: int, as_json: bool) -> None:
     """Compare the CPU time of single requests on real nodes with that of an earlier release."""
-    operations = [name for name in OPERATIONS if only in name]
+    known = (*cache_misses.OPERATIONS, *OPERATIONS)
+    operations = [name for name in known if only in name] if only else OPERATIONS
     if not operations:
-        raise click.BadParameter(f"one of: {'; '.join(OPERATIONS)}; or a part of one", param_hint="--only")
+        raise click.BadParameter(f"one of: {'; '.join(known)}; or a part of one", param_hint="--only")
+    has_misses = any(name in cache_misses.OPERATIONS for name in operations)
+    flags = ["--consul"] if has_misses else []
     try:
         wrk.require()
         program = find_release(against).install() / "artemis-node"
         about = machine(RESULTS, "wrk with one thread, at the leader")
         with ExitStack() as stack:
             directory = stack.enter_context(scratch("request-cost"))
-            earlier = stack.enter_context(Artemis(directory / "earlier", size, [str(program)]))
-            ours = stack.enter_context(Artemis(directory / "ours", size))
+            earlier = stack.enter_context(Artemis(directory / "earlier", size, [str(program)], flags=flags))
+            ours = stack.enter_context(Artemis(directory / "ours", size, flags=flags))
             for cluster in (earlier, ours):
                 cluster.grow(0, size)
+                if has_misses:
+                    asyncio.run(send_all(cluster, cluster.leader(), consul_load.fill_keys({})))
                 # Fill the cache of encoded services.
                 asyncio.run(send_all(cluster, cluster.leader(), cluster.lookup("stale")))
             rows = [compare(earlier, ours, name, count, rounds) for name in operations for count in connections]
