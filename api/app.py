@@ -101,6 +101,7 @@ def create_app(
             node,
             guard,
             deps.resources,
+            deps.responses,
             now_ms,
             observe,
             settings.request_timeout_ms_max,

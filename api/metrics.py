@@ -367,7 +367,7 @@ def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> It
 
 def client_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
     """What one process counts about its clients. With workers, ``metric_totals`` adds it up."""
-    cache_bytes = deps.service_cache.size_bytes + views.size_bytes
+    cache_bytes = deps.responses.size_bytes + deps.service_cache.size_bytes + views.line_cache.size_bytes
     yield from _gauges(("artemis_http_cache_bytes", "Size of the response caches.", cache_bytes))
     text = "Times a node-wide or per-client (client_percent_max) limit was reached."
     reached = CounterMetricFamily("artemis_limit_reached", text, labels=("setting", "of"))

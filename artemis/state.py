@@ -139,6 +139,12 @@ class RegistryState(State):
         # A single set is passed on as it is, because caches compare the same object fastest.
         return view.with_held(held[0] if len(held) == 1 else frozenset[int]().union(*held))
 
+    @property
+    def has_holds(self) -> bool:
+        """Whether any view may have something in ``held``."""
+        copies, leases, checks = self._copies, self._leases.table.held, self.health.census.held_records
+        return bool(leases.until_ms_by_id or checks.until_ms_by_id or copies.stale_regions or copies.held_counts)
+
     def service_ids(self) -> list[str]:
         """The canonical ids of all services. Unlike ``services``, this does not make the next writes copy them."""
         ids = self._index.ids()

@@ -32,7 +32,7 @@ from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
 from artemis.api.console.pages import PAGES
 from artemis.api.console.viewer import COOKIE, Viewer, bearer_header, identify_viewer
 from artemis.api.http.auth import authorize, grant_of
-from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
+from artemis.api.http.compression import COMPRESSED_BYTES_MIN, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.load.limits import LimitReached, ResourceLimit
@@ -109,7 +109,7 @@ class Console:
         self._resources = deps.resources
         self._guard = deps.layer.guard
         self._streams = streams
-        self._compressor = Compressor()
+        self._responses = deps.responses
         self._renders: dict[tuple[object, ...], asyncio.Future[bytes]] = {}
         self._files = {
             path.name: path.read_bytes() for path in (PACKAGE_DIR / "static").iterdir() if path.suffix in MEDIA_TYPES
@@ -228,7 +228,7 @@ class Console:
         headers = {**HEADERS, "vary": "accept-encoding"}
         if len(body) >= COMPRESSED_BYTES_MIN and accepts_gzip(request.headers.get("accept-encoding", "").encode()):
             headers["content-encoding"] = "gzip"
-            body = await self._compressor.compressed(body)
+            body = await self._responses.compressed([body])
         return Response(body, status, headers, "text/html")
 
     async def _error_page(self, request: Request, error: ConsoleError) -> Response:

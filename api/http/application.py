@@ -1,6 +1,6 @@
 """The Starlette application of a node, and the fast path in front of its middleware and router.
 
-Lookups, heartbeats and registrations are nearly all requests, and the middleware and router would add half to their
+Lookups, heartbeats and registrations are nearly all requests, and the middleware and router would up to double their
 cost. Their frames would also stay in memory for as long as a WebSocket is open. The fast path finds these routes in a
 dictionary, or in a short list if their path has parameters, and serves them as the router would. It takes only requests
 that no middleware would touch, so switching it off changes nothing but speed and memory.
@@ -76,10 +76,17 @@ class Application(Starlette):
         declared = list(walk(tree))
         self.api_routes = {path: route for path, route in declared if isinstance(route, ApiRoute) and "{" not in path}
         """The API routes without path parameters, by their full path."""
-        self._has_fast_path = settings.fast_path
         self._fast_routes = {
             path: route for path, route in self.api_routes.items() if route.fast and settings.fast_path
         }
+        self._fast_patterns: dict[str, list[tuple[str, int, ApiRoute]]] = {}
+        """By method, the fast routes with path parameters. Each has its path up to the first parameter, and the length
+        of the path of the mounts above it."""
+        for path, route in declared:
+            if isinstance(route, ApiRoute) and route.fast and settings.fast_path and "{" in path:
+                pattern = path.partition("{")[0], len(path) - len(route.path_format), route
+                for method in route.methods:
+                    self._fast_patterns.setdefault(method, []).append(pattern)
         self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
         self._fast_sockets = self._socket_routes if settings.fast_path else {}
         self._kinds: dict[tuple[str, str], Kind] = {}
@@ -123,15 +130,13 @@ class Application(Starlette):
             await rejection(scope, receive, send)
 
     def _fast_route_with_parameters(self, scope: Scope) -> ApiRoute | None:
-        """Find a fast route whose path names what it renews, and put its parameters into the scope."""
+        """Find a fast route with path parameters, and put them into the scope."""
         path = scope["path"]
-        if not self._has_fast_path or "//" in path or (found := self._match(scope.get("method", ""), path)) is None:
-            return None
-        route, match = found
-        if not isinstance(route, ApiRoute) or not route.fast:
-            return None
-        scope["path_params"] = match.groupdict()
-        return route
+        for prefix, start, route in self._fast_patterns.get(scope.get("method", ""), ()):
+            if path.startswith(prefix) and "//" not in path and (match := route.path_regex.match(path[start:])):
+                scope["path_params"] = match.groupdict()
+                return route
+        return None
 
     def _match(self, method: str, path: str) -> tuple[ApiRoute | SocketRoute, re.Match[str]] | None:
         """Match a normalized path against the routes of heartbeats and registrations that have path parameters."""

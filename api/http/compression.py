@@ -1,25 +1,22 @@
 """gzip for clients that accept it, as every Java client does (``java-http.md`` 1.3).
 
 This replaces Starlette's ``GZipMiddleware`` for two reasons. Compressing a lookup of ten instances costs more than
-serving it, but the same body is sent many times, so results are cached by content. And large bodies are compressed in
-slices, so that they do not block the event loop.
+serving it, so the ``ResponseCache`` keeps the results. And large bodies are compressed in slices, so that they do not
+block the event loop.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
-from artemis.api.http.cache import cached_header_test, trimmed
-from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
+from artemis.api.http.cache import cached_header_test
 from artemis.api.service.work import hold, pause
 
 COMPRESSED_BYTES_MIN = 1024
 """Shorter responses fit into one packet anyway."""
-CACHED_BODY_BYTES_MAX = 64 * 1024
-"""Longer bodies are not cached. Also the size of a slice: about 1 ms of work."""
-CACHE_BYTES_MAX = 16 * 1024 * 1024
-"""Size of the cache, counting both bodies and their compressed forms."""
+SLICE_BYTES = 64 * 1024
+"""Bytes that are compressed in one event-loop iteration: about 1 ms of work."""
 DECOMPRESS_SLICE_BYTES = 64 * 1024
 """Bytes that are decompressed in one event-loop iteration."""
 COMPRESSOR_BYTES = 256 * 1024
@@ -32,43 +29,29 @@ _LEVEL = 1
 _GZIP = zlib.MAX_WBITS | 16
 
 
-class Compressor:
-    """Compresses bodies and caches the results."""
+async def compress(pieces: Sequence[bytes]) -> bytes:
+    """Compress a body, yielding to the event loop within a long one."""
+    if sum(map(len, pieces)) <= SLICE_BYTES:
+        return zlib.compress(b"".join(pieces), _LEVEL, _GZIP)
+    hold(COMPRESSOR_BYTES)
+    stream = GzipStream()
+    for piece in pieces:
+        await stream.add(piece)
+    return stream.end()
 
-    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
-        self._cache: BoundedCache[bytes, bytes] = BoundedCache(
-            bytes_max, lambda body, packed: len(body) + len(packed) + ENTRY_OVERHEAD_BYTES
-        )
 
-    @property
-    def size_bytes(self) -> int:
-        """The current size of the cache."""
-        return self._cache.size_bytes
-
-    async def compressed(self, body: bytes, *rest: bytes) -> bytes:
-        """Compress ``body`` followed by ``rest``, yielding to the event loop within a long body."""
-        short = not rest and len(body) <= CACHED_BODY_BYTES_MAX
-        cached = self._cache.get(body) if short else None
-        if cached is not None:
-            return cached
-        if not short:
-            hold(COMPRESSOR_BYTES)
-        stream = GzipStream()
-        for piece in (body, *rest):
-            await stream.add(piece)
-        packed = stream.end()
-        if short:
-            self._cache.put(trimmed(body), packed)
-        return packed
+def decompress(packed: bytes) -> bytes:
+    """Decompress in one step. Only for output of ``compress`` that is known to be short."""
+    return zlib.decompress(packed, _GZIP)
 
 
 class GzipStream:
-    """Compresses many pieces into one gzip stream, yielding to the event loop after each ``CACHED_BODY_BYTES_MAX``."""
+    """Compresses many pieces into one gzip stream, yielding to the event loop after each ``SLICE_BYTES``."""
 
     def __init__(self) -> None:
         self._compressor = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP)
         self._parts: list[bytes] = []
-        self._left = CACHED_BODY_BYTES_MAX
+        self._left = SLICE_BYTES
         """Bytes until the next yield."""
         self.size = 0
         """Compressed bytes so far."""
@@ -78,7 +61,7 @@ class GzipStream:
         while len(piece) > self._left:
             self._compress(memoryview(piece)[: self._left])
             piece = memoryview(piece)[self._left :]
-            self._left = CACHED_BODY_BYTES_MAX
+            self._left = SLICE_BYTES
             await pause()
         self._compress(piece)
         self._left -= len(piece)

@@ -8,6 +8,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http.cache import EncodedChanges, EncodedServices
 from artemis.api.http.options import OptionReader
 from artemis.api.http.readers import RecentReaders
+from artemis.api.http.response_cache import ResponseCache
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.processes import Processes
 from artemis.api.service.access.auth import Authorizer
@@ -39,5 +40,6 @@ class Dependencies:
         self.options = OptionReader(settings)
         self.readers = RecentReaders(self.layer.authorizer)
         self.filters = filters
+        self.responses = ResponseCache(self.layer.catalog, self.layer.imports, filters)
         self.service_cache = EncodedServices(settings.cache_bytes_max, filters, self.layer.router)
         self.change_cache = EncodedChanges(settings.change_cache_bytes_max)

@@ -21,10 +21,11 @@ from starlette.types import Message, Scope, Send
 
 from artemis.api.http.admission import Admission
 from artemis.api.http.auth import PRINCIPAL, authorize, grant_of, verify, while_granted
-from artemis.api.http.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS, Compressor, accepts_gzip
+from artemis.api.http.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS
 from artemis.api.http.errors import ValidationError, error_body
 from artemis.api.http.repeats import Repeater
 from artemis.api.http.requests import REQUEST_ID, ApiRequest
+from artemis.api.http.response_cache import ResponseCache
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, ApiResponse, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
 from artemis.api.load.limits import LimitReached, ResourceLimits
@@ -51,6 +52,7 @@ class Dispatcher:
         node: ReplicatedRegistry,
         guard: Guard,
         resources: ResourceLimits,
+        responses: ResponseCache,
         now_ms: Callable[[], int],
         observe: Callable[[str, str, float], None],
         work_timeout_ms: int,
@@ -66,7 +68,7 @@ class Dispatcher:
         self._now_ms = now_ms
         self._observe = observe
         self._headers = ResponseHeaders(node)
-        self._compressor = Compressor()
+        self._responses = responses
 
     async def serve(self, route: ApiRoute, request: ApiRequest, send: Send) -> None:
         """Serve one request. An unexpected exception gets HTTP 500 and is raised again, so that the server logs it."""
@@ -88,10 +90,11 @@ class Dispatcher:
             # The handler runs in this frame: a further coroutine would add to the cost of every request.
             endpoint = route.endpoint if is_admitted else route.on_rate_limit
             try:
-                if grant is None:
+                if grant is not None:
+                    request.grant = grant
+                if grant is None or not route.may_wait(request):
                     response = await endpoint(request)
                 else:
-                    request.grant = grant
                     response = await while_granted(self._guard, grant, endpoint(request))
             except (ArtemisError, Refusal) as exc:
                 response = self._refusal_response(route, request, exc, is_admitted=is_admitted)
@@ -99,8 +102,8 @@ class Dispatcher:
             revision = response.revision
             headers = response.raw_headers
 
-            encodings = request.raw_headers.get(b"accept-encoding")
-            if encodings is not None and response.size >= COMPRESSED_BYTES_MIN and accepts_gzip(encodings):
+            may_compress = request.summary.accepts_gzip and GZIP_HEADERS[0] not in headers
+            if may_compress and response.size >= COMPRESSED_BYTES_MIN:
                 await self._compress(response)
 
             # A read may have waited, if only for this node to catch up with the deletion of its token.
@@ -154,10 +157,9 @@ class Dispatcher:
         return response
 
     async def _compress(self, response: ApiResponse) -> None:
-        if GZIP_HEADERS[0] in response.raw_headers:
-            return
         if response.stream is None:
-            response.body, response.rest = await self._compressor.compressed(response.body, *response.rest), ()
+            response.body = await self._responses.compressed((response.body, *response.rest), response.identity)
+            response.rest = ()
         else:
             response.compress_stream()
         response.raw_headers += GZIP_HEADERS

@@ -100,6 +100,10 @@ class OptionReader:
             options = request.summary.read = self._read(request, names_revision, default)
         return options.by(scope[PRINCIPAL]) if scope.get(PRINCIPAL) is not None else options
 
+    def of_view(self, request: ApiRequest) -> ReadOptions:
+        """Parse the options of a read whose default is ``stale``, without its caller. Raises like ``read``."""
+        return self._read(request, False, "stale")
+
     def _read(self, request: ApiRequest, names_revision: bool, default: Consistency | None) -> ReadOptions:
         unnamed = self._read_default if default is None else self._by_level[default.encode()]
         headers, scope = request.raw_headers, request.scope

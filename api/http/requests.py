@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 from starlette.exceptions import HTTPException
@@ -15,6 +15,7 @@ from starlette.types import Receive, Scope
 
 from artemis.api.http.auth import PRINCIPAL
 from artemis.api.http.cache import cached_header_test
+from artemis.api.http.compression import accepts_gzip
 from artemis.api.http.errors import bad_request, too_large
 from artemis.api.http.json_bounds import VALUES_PER_ITEM, BoundedJson, bounded
 from artemis.api.http.origins import BROWSER_HEADERS
@@ -45,6 +46,8 @@ OPTION_HEADERS = (
     IF_NONE_MATCH,
 )
 
+T = TypeVar("T")
+
 USER_AGENT_BYTES_MAX = 80
 
 _JSON = b"application/json"
@@ -61,15 +64,17 @@ _INFLATE_SLICE_BYTES = 128 * 1024
 
 
 class HeaderSummary:
-    """What the API derives from the headers of a request alone. Requests with the same cached head share one."""
+    """What the API derives from the head of a request alone. Requests with the same cached head share one."""
 
     __slots__ = (
+        "accepts_gzip",
         "accepts_json",
         "encoding",
         "is_from_browser",
         "is_json",
         "is_watching",
         "length",
+        "parsed",
         "read",
         "user_agent",
         "values",
@@ -81,6 +86,7 @@ class HeaderSummary:
         self.is_from_browser = not BROWSER_HEADERS.isdisjoint(values)
         accept, content_type = values.get(b"accept", _JSON), values.get(b"content-type", b"")
         self.accepts_json = accept == _JSON or _accepts_json(accept)
+        self.accepts_gzip = b"accept-encoding" in values and accepts_gzip(values[b"accept-encoding"])
         self.is_json = content_type == _JSON or _is_json(content_type)
         self.encoding = values.get(b"content-encoding")
         # A number with more than 18 digits is too large, and slow to convert.
@@ -95,13 +101,14 @@ class HeaderSummary:
         self.read: Any = None
         self.write: Any = None
         """``read`` and ``write``: the options of a request without a query, once ``OptionReader`` has parsed them."""
+        self.parsed: dict[Callable[[ApiRequest], Any], Any] = {}
+        """The results of ``ApiRequest.parsed``."""
 
 
 class ApiRequest(Request):
     """A Starlette request whose query and body are read within limits. Starlette's ``body`` would not decompress it,
     nor count its memory."""
 
-    _query: list[tuple[str, str]] | None = None
     call: CallContext | None = None
     """Set by ``call_context``. The audit line has the fields that the service layer describes in it."""
     grant: Grant
@@ -128,12 +135,26 @@ class ApiRequest(Request):
         """The values of ``path_params`` in order, decoded. Routing leaves percent escapes in place."""
         return tuple(map(unquote, self.path_params.values()))
 
+    def parsed(self, parse: Callable[[ApiRequest], T]) -> T:
+        """Return ``parse(self)``, which is computed once for all requests with the same cached head.
+
+        So it must depend only on the path, the query, the headers and fixed settings, and nobody may modify it.
+        """
+        results = self.summary.parsed
+        if parse not in results:
+            results[parse] = parse(self)
+        result: T = results[parse]
+        return result
+
     @property
-    def query(self) -> list[tuple[str, str]]:
+    def query(self) -> Sequence[tuple[str, str]]:
         """The query parameters in order. Raises ``HTTPException`` (400) for too many parameters."""
-        if self._query is None:
-            self._query = query_of(self.scope)
-        return self._query
+        return self.parsed(_parse_query)
+
+    @property
+    def parameters(self) -> Mapping[str, str]:
+        """The last value of each query parameter. Raises like ``query``."""
+        return self.parsed(_last_values)
 
     @property
     def address(self) -> str | None:
@@ -240,6 +261,14 @@ class ApiRequest(Request):
             return found[0] if len(found) == 1 else b"".join(found)
         finally:
             memory.release(client, size)
+
+
+def _parse_query(request: ApiRequest) -> Sequence[tuple[str, str]]:
+    return query_of(request.scope)
+
+
+def _last_values(request: ApiRequest) -> Mapping[str, str]:
+    return dict(request.query)
 
 
 def query_of(scope: Scope) -> list[tuple[str, str]]:

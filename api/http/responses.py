@@ -6,7 +6,7 @@ with the term, the leader or protection, so they are encoded once.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Literal
 
@@ -73,6 +73,8 @@ class ApiResponse(Response):
     """Encoded headers that precede ``raw_headers``."""
     renewed: RenewedLeases | None = None
     """The same request gets the same body for as long as renewing these leases succeeds (``repeats.py``)."""
+    identity: tuple[Hashable, Hashable] | None = None
+    """The key and the version under which the ``ResponseCache`` keeps the compressed body."""
 
     def __init__(
         self,

@@ -64,6 +64,11 @@ async def too_many_requests(_request: ApiRequest) -> NoReturn:
     raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, LIMITED)
 
 
+def always(_request: ApiRequest) -> bool:
+    """The default of ``may_wait``."""
+    return True
+
+
 class ApiRoute(Route):
     """A route whose requests go through the ``Dispatcher``: permission, rate limit, compression, metrics and audit."""
 
@@ -83,13 +88,15 @@ class ApiRoute(Route):
         on_rate_limit: Handler = too_many_requests,
         json_only: bool = True,
         fast: bool = False,
+        may_wait: Callable[[ApiRequest], bool] = always,
     ) -> None:
         """
         ``on_refusal``: makes the response when the endpoint raises ``Refusal`` or a domain error.
         ``validation_status``: the HTTP status of a ``ValidationError``.
         ``on_rate_limit``: runs instead of the endpoint when the rate limit is exceeded.
         ``json_only``: reject clients that do not accept JSON.
-        ``fast``: serve it on the fast path too. Only a heartbeat or registration may have path parameters.
+        ``fast``: serve it on the fast path too. If it has path parameters, no earlier route may match its paths.
+        ``may_wait``: for an operation that waits, whether this request asks to. Only then is its grant monitored.
         """
         super().__init__(path, endpoint, methods=methods, name=operation.name)
         self.operation = operation
@@ -99,6 +106,7 @@ class ApiRoute(Route):
         self.on_rate_limit = on_rate_limit
         self.json_only = json_only
         self.fast = fast
+        self.may_wait = may_wait
         self.path_methods = self.methods
         """The methods of all routes with this path. Set by ``route_tree``."""
 

@@ -15,10 +15,11 @@ HEAD_END: Final = b"\r\n\r\n"
 TOKEN_HEADERS: Final = (b"authorization", b"x-consul-token")
 CACHED_HEAD_BYTES_MAX: Final = 1024
 """Longer heads are parsed each time."""
-CACHE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Room for about 1,200 heads. Each content length makes a different one."""
+CACHE_BYTES_MAX: Final = 5 * 1024 * 1024
+"""Room for about 1,300 heads. Each content length makes a different one."""
 _HEADER_OVERHEAD_BYTES: Final = 200
-_SCOPE_OVERHEAD_BYTES: Final = 1500
+_SCOPE_OVERHEAD_BYTES: Final = 1800
+_VALUE_OVERHEAD_BYTES: Final = 250
 _HEAD_KEYS: Final = (
     "type",
     "asgi",
@@ -50,7 +51,10 @@ class ParsedHead(NamedTuple):
 
 def size_of(sent: bytes, head: ParsedHead) -> int:
     """Estimate the memory of one cache entry."""
-    return 2 * len(sent) + _HEADER_OVERHEAD_BYTES * len(head.scope["headers"]) + _SCOPE_OVERHEAD_BYTES
+    size = 2 * len(sent) + _HEADER_OVERHEAD_BYTES * len(head.scope["headers"]) + _SCOPE_OVERHEAD_BYTES
+    if query := head.scope["query_string"]:  # the application keeps it in parsed form, with its lists split
+        size += 3 * len(query) + _VALUE_OVERHEAD_BYTES * (2 + query.count(b"&") + query.count(b",") + query.count(b"%"))
+    return size
 
 
 def is_head_and_body(data: bytes, body_bytes: int) -> bool:

@@ -4,13 +4,30 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from sys import getsizeof
 from typing import TypeVar
+
+from msgspec import Struct
+from msgspec.structs import astuple
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 ENTRY_OVERHEAD_BYTES = 400
 """Memory that an entry takes in addition to its payload: key, tuple and its share of the tables."""
+
+
+def deep_size(value: object) -> int:
+    """The memory of a key or version, including that of the tuples, sets and structs in it."""
+    size, pending = 0, [value]
+    while pending:
+        each = pending.pop()
+        size += getsizeof(each)
+        if isinstance(each, (tuple, frozenset)):
+            pending += each
+        elif isinstance(each, Struct):
+            pending += astuple(each)
+    return size
 
 
 class BoundedCache(OrderedDict[K, V]):
@@ -38,7 +55,13 @@ class BoundedCache(OrderedDict[K, V]):
             return
         self[key], self._sizes[key] = value, size
         self.size_bytes += size
-        while self.size_bytes > self._bytes_max:
+        if self.size_bytes > self._bytes_max:
+            self.resize(self._bytes_max)
+
+    def resize(self, bytes_max: int) -> None:
+        """Set the size limit, and evict the entries that exceed it."""
+        self._bytes_max = bytes_max
+        while self.size_bytes > bytes_max:
             oldest, _ = self.popitem(last=False)
             self.size_bytes -= self._sizes.pop(oldest)
 

@@ -58,11 +58,11 @@ BUGS = {
         "TraefikOnConsul",
     ),
     "a blocking query wakes for every change": (
-        ("api.protocols.consul.digests:ResponseDigests.of", 'name == "filter" for name, _ in query', "[True]"),
+        ("api.protocols.consul.queries:Queries._wait_for_other_body", '"filter" in request.parameters', "True"),
         "ConsulQueries",
     ),
     "a blocking query sleeps through a change": (
-        ("api.protocols.consul.digests:_digest_of", "digest.update(piece)", "pass"),
+        ("api.http.response_cache:ResponseCache.digest", "blake2b(data, ", "blake2b("),
         "PrometheusOnConsul",
     ),
     "the first registration leaves the index at 1": (

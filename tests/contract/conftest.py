@@ -12,12 +12,14 @@ from artemis.api.http.application import Application
 REPEATED = (
     "test_golden.py::test_the_answer_is_the_one_in_the_file",
     # Routes with ``fast=True``, and WebSockets
+    "test_http_consul*",
     "test_http_discovery.py::*",
     "test_http_keys.py::*",
     "test_http_locks.py::*",
     "test_http_reads.py::*",
     "test_http_registry_*",
     "test_http_rust_camel.py::*",
+    "test_http_views.py::*",
     "test_watch_*",
     "test_ws_*",
     # What the middleware and the dispatcher do for those routes

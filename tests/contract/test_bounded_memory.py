@@ -11,6 +11,7 @@ import orjson
 import pytest
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.http import response_cache
 from artemis.api.protocols.dns import responder
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, SlowlyFreedList
@@ -70,7 +71,8 @@ def test_the_caches_without_a_setting_stay_within_the_bound_in_the_manual():
     api = Api(LoopbackCluster("n1")["n1"], settings)
     assert api.get("/v1/catalog/services").is_success
     sizes = [cache._bytes_max for key, cache in caches().items() if key not in before]
-    assert 100 * MB < sum(sizes) + responder.CACHE_BYTES_MAX <= (64 + 200) * MB
+    total = sum(sizes) - response_cache.LISTS_BYTES_MAX  # the lists are a part of the response cache
+    assert 100 * MB < total + responder.CACHE_BYTES_MAX <= (64 + 200) * MB
 
 
 def large_service(instances):

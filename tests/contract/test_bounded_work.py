@@ -16,8 +16,7 @@ import orjson
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http import streaming
-from artemis.api.protocols.common import list_cache
+from artemis.api.http import response_cache, streaming
 from artemis.api.protocols.consul import filtering
 from artemis.api.service import work
 from jepsen_lite.waiting import until_async
@@ -192,7 +191,8 @@ def test_a_streamed_response_equals_a_collected_one(path, monkeypatch):
             expected = await get(site.port, path, accept="application/json")
             assert "content-length" in expected.headers
         monkeypatch.setattr(streaming, "COLLECTED_BYTES_MAX", 1_100)
-        monkeypatch.setattr(list_cache, "LIST_BYTES_MAX", -1)
+        monkeypatch.setattr(response_cache, "LIST_BYTES_MAX", -1)
+        monkeypatch.setattr(response_cache, "BODY_BYTES_MAX", -1)
         async with serving(node, CONSUL) as site:
             for encoding in ("gzip", "identity"):
                 found = await get(site.port, path, accept="application/json", **{"accept-encoding": encoding})

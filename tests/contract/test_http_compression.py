@@ -8,7 +8,7 @@ import gzip
 import httpx
 import pytest
 
-from artemis.api.http.compression import CACHED_BODY_BYTES_MAX, Compressor, accepts_gzip
+from artemis.api.http.compression import SLICE_BYTES, accepts_gzip, compress
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -49,30 +49,17 @@ def test_short_answers_are_not_worth_it() -> None:
     assert "content-encoding" not in api_with(1).get(SERVICE, accept_encoding="gzip").headers
 
 
-def test_what_was_compressed_is_kept_within_its_bound() -> None:
-    bodies = [b"%d" % number * 1000 for number in range(100, 120)]
-    compressor = Compressor(bytes_max=10_000)
-    first = asyncio.run(compressor.compressed(bodies[0]))
-    assert asyncio.run(compressor.compressed(bytes(bytearray(bodies[0])))) is first
-    for body in bodies:
-        assert gzip.decompress(asyncio.run(compressor.compressed(body))) == body
-        assert compressor.size_bytes <= 10_000
-    assert asyncio.run(compressor.compressed(bodies[0])) is not first
-
-
 def test_a_large_answer_is_compressed_in_turns() -> None:
     body = b"".join(b"%d," % number for number in range(60_000))
     turns = 0
 
     async def run() -> bytes:
         nonlocal turns
-        packing = asyncio.ensure_future(compressor.compressed(body))
+        packing = asyncio.ensure_future(compress([body]))
         while not packing.done():
             await asyncio.sleep(0)
             turns += 1
         return await packing
 
-    compressor = Compressor()
     assert gzip.decompress(asyncio.run(run())) == body
-    assert turns > len(body) // CACHED_BODY_BYTES_MAX
-    assert compressor.size_bytes == 0
+    assert turns > len(body) // SLICE_BYTES

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.protocols.common import list_cache
+from artemis.api.http import response_cache
 from jepsen_lite.waiting import until_async
 from tests.support.examples import examples
 from tests.support.hostile import HOSTILE
@@ -211,6 +211,24 @@ def test_a_query_waits_for_the_next_change_of_its_service(api: Api) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("path", ["health/service/orders?passing", "catalog/services?stale"])
+def test_the_queries_that_a_change_wakes_share_one_build(api, path, monkeypatch):
+    builds, collect = [], response_cache.collect
+    monkeypatch.setattr(response_cache, "collect", lambda pieces: builds.append(path) or collect(pieces))
+
+    async def run():
+        index = (await api.sending("GET", f"/v1/{path}", content=None, headers={})).headers["x-consul-index"]
+        targets = [f"/v1/{path}&index={index}&wait={number}m" for number in range(1, 21)]
+        waiting = asyncio.gather(*[api.sending("GET", target, content=None, headers={}) for target in targets])
+        await until_async(lambda: api.app.state.deps.layer.feed.subscriptions == 20)
+        body = orjson.dumps({"instances": [snake_instance("orders", "o3", metadata={"tags": "third"})]})
+        await api.sending("POST", "/api/registry/register", content=body, headers={"content-type": "application/json"})
+        assert all("third" in response.text for response in await waiting)
+
+    asyncio.run(run())
+    assert len(builds) == 2
+
+
 def test_who_waits_for_a_large_list_is_not_told_of_each_change(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     async def get(path: str) -> Any:
         return await api.sending("GET", f"/v1/{path}", content=None, headers={})
@@ -227,8 +245,8 @@ def test_who_waits_for_a_large_list_is_not_told_of_each_change(api: Api, monkeyp
         assert not waiting.done()
         waiting.cancel()
 
-    monkeypatch.setattr(list_cache, "LARGE_REGISTRY", 0)
-    monkeypatch.setattr(list_cache, "MAX_AGE_FACTOR", 1e9)
+    monkeypatch.setattr(response_cache, "LARGE_REGISTRY", 0)
+    monkeypatch.setattr(response_cache, "MAX_AGE_FACTOR", 1e9)
     asyncio.run(run())
 
 

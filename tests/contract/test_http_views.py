@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http import cache
-from artemis.api.protocols.common import list_cache, selection
+from artemis.api.http import cache, response_cache
+from artemis.api.protocols.common import selection
 from artemis.api.protocols.views import envoy
 from artemis.api.service.endpoints import _NAME
 from tests.support.examples import examples
@@ -203,8 +203,8 @@ def test_nobody_is_sent_to_an_instance_that_is_out_of_traffic() -> None:
 
 def test_readers_of_a_large_list_share_one_that_may_be_older(monkeypatch: pytest.MonkeyPatch) -> None:
     _, api = registered(GOOD)
-    monkeypatch.setattr(list_cache, "LARGE_REGISTRY", 0)
-    monkeypatch.setattr(list_cache, "MAX_AGE_FACTOR", 1e9)
+    monkeypatch.setattr(response_cache, "LARGE_REGISTRY", 0)
+    monkeypatch.setattr(response_cache, "MAX_AGE_FACTOR", 1e9)
 
     async def get_many() -> set[bytes]:
         answers = [api.sending("GET", PROMETHEUS, content=None, headers={}) for _ in range(3)]

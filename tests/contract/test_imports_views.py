@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from artemis.api.protocols.common import list_cache
+from artemis.api.http import response_cache
 from artemis.api.service.native.eureka import EurekaFields, PortInfo, data_center
 from artemis.part import StateLimits
 from artemis.regions.commands import DeleteImport, RemotePut
@@ -223,8 +223,8 @@ def test_prometheus_labels_imported_targets():
 
 @played
 async def test_a_cached_list_states_the_age_of_its_own_content(monkeypatch):
-    monkeypatch.setattr(list_cache, "LARGE_REGISTRY", 1)
-    monkeypatch.setattr(list_cache, "MAX_AGE_FACTOR", 10**9)
+    monkeypatch.setattr(response_cache, "LARGE_REGISTRY", 1)
+    monkeypatch.setattr(response_cache, "MAX_AGE_FACTOR", 10**9)
     linked = three_regions()
 
     async def count_and_age(**headers):
@@ -246,7 +246,7 @@ async def test_a_cached_list_states_the_age_of_its_own_content(monkeypatch):
 def test_remote_churn_does_not_rebuild_local_lists(monkeypatch):
     linked = three_regions()
     before = linked.api.get("/eureka/apps")
-    monkeypatch.delattr(list_cache.ListCache, "_build")
+    monkeypatch.delattr(response_cache.ResponseCache, "_build_list")
     linked.add(at("eu", "orders", 2))
     after = linked.api.get("/eureka/apps")
     assert (after.text, after.headers["x-artemis-revision"]) == (before.text, str(linked.revision))

@@ -192,7 +192,7 @@ def test_the_memory_for_heads_is_bounded() -> None:
     requests = [b"GET /%d HTTP/1.1\r\na: b\r\n\r\n" % number for number in range(1_000)]
     for data in requests:
         heads.put(data, scope, 0)
-    assert 50 <= sum(heads.find(data) is not None for data in requests) <= 100
+    assert 40 <= sum(heads.find(data) is not None for data in requests) <= 100
     long = b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * CACHED_HEAD_BYTES_MAX)
     heads.put(long, scope, 0)
     assert heads.find(long) is None

@@ -10,9 +10,11 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import Consistency
 from artemis.api.http.auth import denial_error
+from artemis.api.http.compression import GZIP_HEADERS
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import denied_service_header, error_body
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import ResponseBody
 from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Headers, Refusal, write_failed
 from artemis.api.protocols.dialects import ResponseKind
 from artemis.api.protocols.dialects.java import Java
@@ -54,6 +56,23 @@ def read_response(
     if read.imports:
         headers = [*headers, *import_headers(read.imports)]
     return ApiResponse(body, "success", read.status, read.revision, read.level, headers, rest=rest)
+
+
+def body_response(read: ReadResult, found: ResponseBody, media_type: bytes = b"application/json") -> ApiResponse:
+    """A success with a body from the ``ResponseCache``. An outdated list states its own revision and imports."""
+    imports = read.imports if found.imports is None else found.imports
+    headers = GZIP_HEADERS if found.is_compressed else []
+    return ApiResponse(
+        found.body,
+        "success",
+        read.status,
+        read.revision if found.revision is None else found.revision,
+        read.level,
+        headers + import_headers(imports) if imports else headers,
+        media_type=media_type,
+        rest=found.rest,
+        stream=found.stream,
+    )
 
 
 def import_headers(imports: ImportStatuses) -> Headers:

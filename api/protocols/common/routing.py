@@ -7,7 +7,7 @@ likely to call it, and so select the dialect when the spelling of the request do
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from http import HTTPStatus
@@ -17,8 +17,9 @@ from starlette.routing import Mount
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import Refusal
-from artemis.api.http.routing import ApiRoute, Handler
+from artemis.api.http.routing import ApiRoute, Handler, always
 from artemis.api.protocols.common.responses import error_response, status_response
 from artemis.api.protocols.dialects import DialectPolicy, ResponseKind
 from artemis.api.protocols.dialects.java import JAVA
@@ -46,6 +47,8 @@ class RouteSpec:
     """The dialects without a prefix, if they differ from ``dialects_at``."""
     fast: bool = False
     """Serve it on the fast path too."""
+    may_wait: Callable[[ApiRequest], bool] = always
+    """As in ``ApiRoute``."""
 
 
 def prefixes(settings: HttpSettings) -> tuple[str, ...]:
@@ -101,7 +104,8 @@ def foreign_routes(deps: Dependencies, specs: Iterable[RouteSpec]) -> Iterator[A
 
 def _route(spec: RouteSpec, suffix: str, **options: Any) -> ApiRoute:
     path = spec.path + suffix
-    return ApiRoute(path, spec.handler, methods=spec.methods, operation=spec.operation, fast=spec.fast, **options)
+    options |= {"fast": spec.fast, "may_wait": spec.may_wait}
+    return ApiRoute(path, spec.handler, methods=spec.methods, operation=spec.operation, **options)
 
 
 async def _refuse_rate_limited(deps: Dependencies, spec: RouteSpec, request: DialectRequest) -> NoReturn:

@@ -9,8 +9,7 @@ An unknown parameter is HTTP 400, because a misspelled filter would otherwise se
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterable, Sequence
 from http import HTTPStatus
 from itertools import groupby
 from typing import NamedTuple
@@ -22,7 +21,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
-from artemis.api.protocols.common.list_cache import LineBatch
+from artemis.api.protocols.common.lists import LineBatch
 from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
@@ -50,33 +49,29 @@ async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, refusal_for(deps, exc).message) from exc
 
 
-@contextmanager
-def as_http_errors() -> Iterator[None]:
-    """Turn the errors of ``ImportReads`` into HTTP 400 and 503. A view must not report them with HTTP 200."""
-    try:
-        yield
-    except InvalidInput as exc:
-        raise bad_request(exc.message) from exc
-    except Unavailable as exc:
-        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from exc
+def view_error(exc: InvalidInput | Unavailable) -> HTTPException:
+    """HTTP 400 or 503 for an error of ``ImportReads``. A view must not report it with HTTP 200."""
+    if isinstance(exc, InvalidInput):
+        return bad_request(exc.message)
+    return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message)
 
 
 def view_options(deps: Dependencies, request: ApiRequest) -> ReadOptions:
     """Parse the read options of a view. The default is ``stale``: monitoring and load balancers are needed most when
     the cluster has no quorum."""
-    return deps.options.read(request, default="stale")
+    return request.parsed(deps.options.of_view)
 
 
 class Selection(NamedTuple):
     """The instances that a request asks for."""
 
-    services: Sequence[str] | None
+    services: tuple[str, ...] | None
     """In the spelling of the request. None selects all services that have instances."""
     wanted: Wanted | None
     """None selects every instance of those services."""
     healthy: bool | None
     """True selects the instances that get traffic, False the others, and None both."""
-    regions: Sequence[str] = ()
+    regions: tuple[str, ...] = ()
     """Without ``services``: select the services that are imported from these regions instead of the local ones."""
     rule: str = CANARY
     """The canonical name of the route rule that gives the weights."""
@@ -121,7 +116,8 @@ def read_selection(deps: Dependencies, query: Sequence[tuple[str, str]], default
     metadata = [(key, value) for key, _, value in pairs]
     wanted = deps.layer.discovery.instance_filter(given["region"], given["zone"], metadata)
     healthy = None if "true" in given["all"] else True
-    return Selection(tuple(services.values()) or None, wanted, healthy, given["from"], read_rule(query, default_rule))
+    rule = read_rule(query, default_rule)
+    return Selection(tuple(services.values()) or None, wanted, healthy, tuple(given["from"]), rule)
 
 
 async def encode_lines(

@@ -8,17 +8,8 @@ from typing import NamedTuple
 
 from artemis.api.http.cache import EncodedServices, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.streaming import Piece
-from artemis.api.protocols.common.list_cache import (
-    EncodedList,
-    LineBatch,
-    ListCache,
-    ListKey,
-    ServiceFrame,
-    join_list,
-    no_frame,
-)
+from artemis.api.protocols.common.lists import LineBatch, ServiceFrame, join_list, no_frame
 from artemis.api.protocols.common.selection import (
     Selection,
     encode_lines,
@@ -59,17 +50,12 @@ class Views:
 
     def __init__(self, deps: Dependencies, skipped: SkippedInstances) -> None:
         self.skipped = skipped
-        self.lists = ListCache(deps.layer.catalog, deps.layer.imports, deps.filters)
         self.line_cache = EncodedServices(LINES_BYTES_MAX, deps.filters, deps.layer.router)
         self._discovery = deps.layer.discovery
         self._catalog = deps.layer.catalog
         self._imports = deps.layer.imports
         self._router = deps.layer.router
         self._encoders: dict[tuple[View, bool | None], ServiceEncoder] = {}
-
-    @property
-    def size_bytes(self) -> int:
-        return self.line_cache.size_bytes + self.lists.size_bytes
 
     async def lines(self, view: View, selection: Selection) -> AsyncIterator[LineBatch]:
         """Encode the selected services at one revision, one batch per event-loop iteration.
@@ -111,7 +97,7 @@ class Views:
             for import_id in import_ids:
                 if rule is not None and (imported := self._catalog.service(import_id)) is not None:
                     standbys.append((name, import_id, imported.frozen(), rule))
-        service_ids = [service_id for tier in tiers.values() for service_id in tier]
+        service_ids = tuple([service_id for tier in tiers.values() for service_id in tier])
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
         async for batch in self.lines(view, Selection(service_ids, None, healthy=True, rule=rule_name)):
             for service_id, part in batch:
@@ -129,19 +115,9 @@ class Views:
         records = await self.line_cache.visible_records(imported, None)
         return await self._encoder(view, True).encode_in_slices(imported.service_id, records, table)
 
-    async def find(
-        self, request: ApiRequest, view: View, selection: Selection, *, any_age: bool = False
-    ) -> EncodedList:
-        """Encode a selection as one list. Only unfiltered lists are cached, because many clients request those."""
-
-        def make() -> AsyncIterator[Piece]:
-            return join_list(view.before, self.lines(view, selection), view.frame, view.after, empty=view.empty)
-
-        is_cached = selection.services is None and selection.wanted is None and selection.rule == view.default_rule
-        key = ListKey(
-            (view, selection.healthy), tuple(selection.regions), has_local=not selection.regions, scope=selection.scope
-        )
-        return await self.lists.find(request, key if is_cached else None, make, any_age=any_age)
+    def joined(self, view: View, selection: Selection) -> AsyncIterator[Piece]:
+        """Encode a selection as one list."""
+        return join_list(view.before, self.lines(view, selection), view.frame, view.after, empty=view.empty)
 
     def _encoder(self, view: View, healthy: bool | None) -> ServiceEncoder:
         """The encoder of a view. It is created once, because its identity is part of the cache key."""

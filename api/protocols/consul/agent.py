@@ -12,9 +12,9 @@ import orjson
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import uncached
 from artemis.api.http.responses import ApiResponse
-from artemis.api.http.streaming import Piece, collect
-from artemis.api.protocols.common.list_cache import EncodedList
+from artemis.api.http.streaming import Piece
 from artemis.api.protocols.consul import selectors
 from artemis.api.protocols.consul.encoding import NODE_META, VERSION, Entry, Json, node_id
 from artemis.api.protocols.consul.filtering import Filters, RowFilter
@@ -75,10 +75,10 @@ class AgentRoutes:
 
     async def members(self, request: ApiRequest) -> ApiResponse:
         """The members of the cluster. There is no WAN pool."""
-        if dict(request.query).get("filter"):
+        if request.parameters.get("filter"):
             raise bad_request("filter: is not supported for members")
         result, encoder = await self._queries.local(request), self._rows.current().encoder
-        members = [] if dict(request.query).get("wan") else list(map(encoder.gossip_member, encoder.members))
+        members = [] if request.parameters.get("wan") else list(map(encoder.gossip_member, encoder.members))
         return result.response(orjson.dumps(members))
 
     async def services(self, request: ApiRequest) -> ApiResponse:
@@ -103,7 +103,7 @@ class AgentRoutes:
 
     async def service(self, request: ApiRequest) -> ApiResponse:
         """One service. With ``?hash=`` of its current content, wait until that changes."""
-        service_id, query, clock = path_name(request, "a service id"), dict(request.query), asyncio.get_running_loop()
+        service_id, query, clock = path_name(request, "a service id"), request.parameters, asyncio.get_running_loop()
         deadline = clock.time() + self._queries.wait_ms(query) / 1000
         result, may_wait = await self._queries.local(request), True
         while (entry := self._resolve(request, service_id)) is not None:
@@ -115,7 +115,7 @@ class AgentRoutes:
             request.grant.follow((service["Service"],))
             wait_ms = max(int((deadline - clock.time()) * 1000), 0)
             may_wait = await self._queries.wait_for_change(request, [canonical(service["Service"])], wait_ms)
-            result = result._replace(read=await self._queries.read_again(request))
+            result = result._replace(read=await self._queries.read_again())
         raise self._agents.not_found(self._hosts.of(request), "service", service_id, request.grant.read_scope)
 
     async def health_by_id(self, request: ApiRequest) -> ApiResponse:
@@ -165,10 +165,7 @@ def _local(checks: list[Json]) -> list[Json]:
 async def _respond(
     result: BlockingRead, pieces: AsyncIterator[Piece], status_code: int = HTTPStatus.OK, *extra: tuple[bytes, bytes]
 ) -> ApiResponse:
-    body = await collect(pieces)
-    return result.response(
-        EncodedList(b"", body.pieces, [], result.read.revision, stream=body.stream), status_code, *extra
-    )
+    return result.response(await uncached(pieces), status_code, *extra)
 
 
 def _summary(entry: Entry) -> Json:
@@ -185,7 +182,7 @@ async def _health_response(
     status_code = HTTPStatus.NOT_FOUND if status is None else _STATUS_CODES[status]
     text = (status or "not found").encode()
     accept = request.raw_headers.get(b"accept", b"")
-    if dict(request.query).get("format", "text" if accept.startswith(b"text/plain") else "") == "text":
+    if request.parameters.get("format", "text" if accept.startswith(b"text/plain") else "") == "text":
         response = result.response(text, status_code, (b"x-consul-reason", text))
         response.content_type = b"text/plain; charset=utf-8"
         return response

@@ -11,21 +11,35 @@ import orjson
 from artemis.api.config.addresses import Url
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import Content, SharedList
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
-from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.consul import selectors
-from artemis.api.protocols.consul.encoding import Entry, Json
+from artemis.api.protocols.consul.encoding import MEMBERS_SERVICE, Entry, Json
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
-from artemis.api.protocols.consul.queries import BlockingRead, Queries, known_index, path_name
-from artemis.api.protocols.consul.rows import Lines, Rows, RowSource, Shape, decoded, encoded, joined, selected
+from artemis.api.protocols.consul.queries import Describe, Queries, body_key, known_index, path_name
+from artemis.api.protocols.consul.rows import (
+    Lines,
+    Rows,
+    RowSource,
+    Shape,
+    decoded,
+    encoded,
+    joined,
+    pieces_of,
+    selected,
+)
 from artemis.api.service.consul.catalog import node_name_of
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.work import hold
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import covers
 from artemis.model import canonical
+
+NodeBody = Callable[[Json | None, list[Json], AsyncIterator[Entry]], AsyncIterator[Piece]]
+"""(a node if it exists, its own checks, its instances) -> the body of a response."""
 
 
 def _health(entry: Entry) -> Iterable[Json]:
@@ -51,41 +65,36 @@ def _name_and_tags(entry: Entry) -> Iterable[Json]:
 class CatalogRoutes:
     """Handlers of the reads of the catalog. They raise ``HTTPException``."""
 
-    def __init__(
-        self, deps: Dependencies, queries: Queries, rows: RowSource, filters: Filters, lists: ListCache
-    ) -> None:
+    def __init__(self, deps: Dependencies, queries: Queries, rows: RowSource, filters: Filters) -> None:
         self._deps = deps
         self._catalog = deps.layer.catalog
         self._nodes = deps.layer.consul.nodes
-        self._imports = deps.layer.imports
         self._queries = queries
         self._rows = rows
         self._filters = filters
-        self._lists = lists
 
-    def _rows_for(self, request: ApiRequest, region: str | None) -> Rows:
-        return self._rows.current(region).with_rule(read_rule(request.query)).within(request.grant.read_scope)
+    def _rows_for(self, region: str | None, request: ApiRequest, scope: ServiceScope | None) -> Rows:
+        return self._rows.current(region).with_rule(read_rule(request.query)).within(scope)
+
+    async def _serve(
+        self, request: ApiRequest, describe: Describe, service: str | None = None, passing: bool | None = None
+    ) -> ApiResponse:
+        result = await self._queries.blocking(request, service, describe=describe, passing=passing)
+        content = describe(result.region, result.service_id)
+        return result.response(await self._deps.responses.get(content, gzip=request.summary.accepts_gzip))
 
     # One service
 
     async def health_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service with their node and checks."""
-        only_passing = boolean_of("passing", dict(request.query).get("passing", "false") or "true")
-        wanted = await self._filters.of(
-            request,
-            selectors.HEALTH,
-            _has_tags(request, lambda row: row["Service"]["Tags"]),
-            _has_node_meta(request, lambda row: row["Node"]["Meta"]),
-        )
+        only_passing = boolean_of("passing", request.parameters.get("passing", "false") or "true")
+        wanted = await self._filters.of(request, selectors.HEALTH, *request.parsed(_health_conditions))
         return await self._of_service(request, _passing if only_passing else _health, wanted)
 
     async def catalog_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service, without checks."""
-        tags = _has_tags(request, lambda row: row["ServiceTags"])
-        node_meta = _has_node_meta(request, lambda row: row["NodeMeta"])
-        return await self._of_service(
-            request, _catalog, await self._filters.of(request, selectors.CATALOG, tags, node_meta)
-        )
+        wanted = await self._filters.of(request, selectors.CATALOG, *request.parsed(_catalog_conditions))
+        return await self._of_service(request, _catalog, wanted)
 
     async def _of_service(self, request: ApiRequest, shape: Shape, wanted: RowFilter) -> ApiResponse:
         return await self._about_service(
@@ -110,11 +119,20 @@ class CatalogRoutes:
     ) -> ApiResponse:
         """Serve the ``lines`` of the service that the path names."""
 
-        def body(region: str | None, service_id: str | None) -> AsyncIterator[Piece]:
-            return joined(lines(self._rows_for(request, region), service_id))
+        def describe(region: str | None, service_id: str | None) -> Content:
+            # The read limit is not in the key, because it either allows the whole service or refuses the request.
+            return Content(
+                (request.parsed(body_key), region),
+                lambda: self._service_version(region, service_id or ""),
+                lambda: joined(lines(self._rows_for(region, request, None), service_id)),
+            )
 
-        result = await self._queries.blocking(request, path_name(request, "a service name"), body=body, passing=passing)
-        return result.response(await self._lists.find(request, None, lambda: body(result.region, result.service_id)))
+        return await self._serve(request, describe, request.parsed(_service_name), passing)
+
+    def _service_version(self, region: str | None, service_id: str) -> Hashable:
+        # A change of a node gives its services new revisions, but the members are not a service of the registry.
+        nodes = self._nodes.revision("any") if canonical(service_id) == MEMBERS_SERVICE else 0
+        return self._catalog.service_version(service_id), self._rows.current(region).version, nodes
 
     # The whole catalog
 
@@ -132,7 +150,7 @@ class CatalogRoutes:
             async for lines in _service_checks(request, rows, None, wanted):
                 yield lines
 
-        self._deps.readers.record(request, "consul", None, watching=known_index(dict(request.query)) > 0)
+        self._deps.readers.record(request, "consul", None, watching=known_index(request.parameters) > 0)
         name = ("checks", state) if state in ("any", "passing", "warning", "critical") else None
         return await self._list(request, name, lambda rows: joined(checks(rows)))
 
@@ -170,64 +188,84 @@ class CatalogRoutes:
     async def _list(
         self, request: ApiRequest, name: Hashable, make: Callable[[Rows], AsyncIterator[Piece]]
     ) -> ApiResponse:
-        """Serve a list of the whole catalog. It is cached under ``name``, unless the request filters it."""
-        is_cached = name is not None and not any(key in ("filter", "node-meta", "rule") for key, _ in request.query)
+        """Serve a list of the whole catalog. All clients share it under ``name``, unless the request filters it."""
+        is_shared = name is not None and request.parameters.keys().isdisjoint(("filter", "node-meta", "rule"))
 
-        def key(region: str | None) -> ListKey | None:
-            versioned = "consul", name, self._rows.current(region).version, 0 if region else self._nodes.revision("any")
-            regions = (region,) if region else ()
-            return (
-                ListKey(versioned, regions, has_local=not region, scope=request.grant.read_scope) if is_cached else None
-            )
+        def describe(region: str | None, _service_id: str | None) -> Content:
+            return self._of_catalog(request, region, make, name if is_shared else None)
 
-        def body(region: str | None, _service_id: str | None = None) -> AsyncIterator[Piece]:
-            return make(self._rows_for(request, region))
+        return await self._serve(request, describe)
 
-        dc = canonical(dict(request.query).get("dc"))
-        listed = key(dc if dc in self._imports.regions else None)
-        result = await self._queries.blocking(request, listed=listed, body=body)
-        return result.response(await self._lists.find(request, key(result.region), lambda: body(result.region)))
+    def _of_catalog(
+        self, request: ApiRequest, region: str | None, make: Callable[[Rows], AsyncIterator[Piece]], name: Hashable
+    ) -> Content:
+        """A body that may show any service and any node. ``name``: that of a shared list, or None."""
+        regions, scope = (region,) if region else (), request.grant.read_scope
+
+        def version() -> Hashable:
+            nodes = 0 if region else self._nodes.revision("any")
+            return self._catalog.list_version(regions), self._rows.current(region).version, nodes
+
+        return Content(
+            ("consul", name or request.parsed(body_key), region, scope),
+            version,
+            lambda: make(self._rows_for(region, request, scope)),
+            None if name is None else SharedList(regions, has_local=not region, scope=scope),
+        )
 
     # One node
 
     async def catalog_node(self, request: ApiRequest) -> ApiResponse:
         """A node and its services by id; null if there is no such node."""
         wanted = await self._filters.of(request, selectors.SERVICE)
-        name, result = path_name(request, "a node name"), await self._queries.blocking(request)
-        node, _, entries = await self._on_node(request, name, result)
-        if node is None:
-            return result.response(b"null")
-        lines = encoded((entry.service async for entry in entries), wanted, "ID")
-        return result.response(await self._body(request, lines, b'{"Node":%b,"Services":{' % orjson.dumps(node), b"}}"))
+
+        def body(node: Json | None, _checks: list[Json], entries: AsyncIterator[Entry]) -> AsyncIterator[Piece]:
+            if node is None:
+                return pieces_of(b"null")
+            lines = encoded((entry.service async for entry in entries), wanted, "ID")
+            return joined(lines, b'{"Node":%b,"Services":{' % orjson.dumps(node), b"}}")
+
+        return await self._about_node(request, body)
 
     async def catalog_node_services(self, request: ApiRequest) -> ApiResponse:
         """A node and the list of its services."""
         wanted = await self._filters.of(request, selectors.SERVICE)
-        name, result = path_name(request, "a node name"), await self._queries.blocking(request)
-        node, _, entries = await self._on_node(request, name, result)
-        lines = encoded((entry.service async for entry in entries), wanted)
-        return result.response(await self._body(request, lines, b'{"Node":%b,"Services":[' % orjson.dumps(node), b"]}"))
+
+        def body(node: Json | None, _checks: list[Json], entries: AsyncIterator[Entry]) -> AsyncIterator[Piece]:
+            lines = encoded((entry.service async for entry in entries), wanted)
+            return joined(lines, b'{"Node":%b,"Services":[' % orjson.dumps(node), b"]}")
+
+        return await self._about_node(request, body)
 
     async def health_node(self, request: ApiRequest) -> ApiResponse:
         """The checks of a node and of its services."""
         wanted = await self._filters.of(request, selectors.CHECK)
-        name, result = path_name(request, "a node name"), await self._queries.blocking(request)
-        _, node_checks, entries = await self._on_node(request, name, result)
 
-        async def checks() -> AsyncIterator[Json]:
+        async def checks(node_checks: list[Json], entries: AsyncIterator[Entry]) -> AsyncIterator[Json]:
             for check in node_checks:
                 yield check
             async for entry in entries:
                 for check in entry.service_checks:
                     yield check
 
-        return result.response(await self._body(request, encoded(checks(), wanted), b"[", b"]"))
+        return await self._about_node(
+            request, lambda _node, own, entries: joined(encoded(checks(own, entries), wanted))
+        )
 
-    async def _on_node(
-        self, request: ApiRequest, name: str, result: BlockingRead
-    ) -> tuple[Json | None, list[Json], AsyncIterator[Entry]]:
-        """A node, its own checks, and its instances."""
-        rows, name = self._rows_for(request, result.region), canonical(name)
+    async def _about_node(self, request: ApiRequest, body: NodeBody) -> ApiResponse:
+        """Serve the ``body`` of the node that the path names. A blocking query wakes for any change of the catalog."""
+        name = canonical(path_name(request, "a node name"))
+
+        async def make(rows: Rows) -> AsyncIterator[Piece]:
+            async for piece in body(*await self._on_node(rows, name)):
+                yield piece
+
+        result = await self._queries.blocking(request)
+        content = self._of_catalog(request, result.region, make, None)
+        return result.response(await self._deps.responses.get(content, gzip=request.summary.accepts_gzip))
+
+    async def _on_node(self, rows: Rows, name: str) -> tuple[Json | None, list[Json], AsyncIterator[Entry]]:
+        """The node with a canonical name, its own checks, and its instances."""
         node, node_checks = rows.registered_node(name) or (None, [])
         first = [each for each in rows.member_entries() if canonical(each.node["Node"]) == name]
         on_node = rows.entries(wanted=lambda each: canonical(node_name_of(each)) == name)
@@ -254,9 +292,6 @@ class CatalogRoutes:
 
         return node, node_checks, entries()
 
-    async def _body(self, request: ApiRequest, lines: AsyncIterator[Lines], before: bytes, after: bytes) -> EncodedList:
-        return await self._lists.find(request, None, lambda: joined(lines, before, after))
-
     # The cluster
 
     async def datacenters(self, request: ApiRequest) -> ApiResponse:
@@ -265,17 +300,30 @@ class CatalogRoutes:
 
     async def leader(self, request: ApiRequest) -> ApiResponse:
         """The address of the leader; empty if none is known."""
-        self._queries.require_datacenter(dict(request.query).get("dc"))
+        self._queries.require_datacenter(request.parameters.get("dc"))
         result = await self._queries.local(request)
         member = self._catalog.members.get(result.read.status.leader_id or "")
         return result.response(orjson.dumps((member and Url(member.url).address) or ""))
 
     async def peers(self, request: ApiRequest) -> ApiResponse:
         """The addresses of all members."""
-        self._queries.require_datacenter(dict(request.query).get("dc"))
+        self._queries.require_datacenter(request.parameters.get("dc"))
         result = await self._queries.local(request)
         members = self._catalog.members.values()
         return result.response(orjson.dumps([Url(member.url).address for member in members]))
+
+
+def _service_name(request: ApiRequest) -> str:
+    return path_name(request, "a service name")
+
+
+def _health_conditions(request: ApiRequest) -> tuple[Predicate | None, ...]:
+    tags = _has_tags(request, lambda row: row["Service"]["Tags"])
+    return tags, _has_node_meta(request, lambda row: row["Node"]["Meta"])
+
+
+def _catalog_conditions(request: ApiRequest) -> tuple[Predicate | None, ...]:
+    return _has_tags(request, lambda row: row["ServiceTags"]), _has_node_meta(request, lambda row: row["NodeMeta"])
 
 
 def _has_tags(request: ApiRequest, tags_of: Callable[[Any], Iterable[str]]) -> Predicate | None:

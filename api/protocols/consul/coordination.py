@@ -91,7 +91,7 @@ class Coordination:
     # Patience
 
     def _deadline(self, request: ApiRequest, elapsed: Callable[[], float] | None = None) -> Deadline:
-        named_ms = self._deps.options.named_timeout_ms(request)
+        named_ms = request.parsed(self._deps.options.named_timeout_ms)
         if named_ms is not None:
             return Deadline(named_ms, elapsed).started()
         settings, status = self._deps.settings, self._deps.node.status()
@@ -123,7 +123,7 @@ class Coordination:
     def write(self, request: ApiRequest, body: bytes = b"", host: str = "") -> Write:
         """Parse what all writes have in common."""
         reject_unsupported(request)
-        self._queries.require_writable(dict(request.query).get("dc"))
+        self._queries.require_writable(request.parameters.get("dc"))
         options = self._deps.options.write(request)
         key = None
         if options.expected_revision is not None:
@@ -149,8 +149,7 @@ class Coordination:
 
         ``may_fall_back``: as for the catalog, a read that names no consistency is served without a quorum too.
         """
-        reject_unsupported(request)
-        options, deadline = self._queries.read_options(dict(request.query)), self._deadline(request)
+        options, deadline = request.parsed(self._queries.read_options), self._deadline(request)
         falls_back = may_fall_back and options.may_fall_back
 
         async def attempt() -> ReadResult:
@@ -164,7 +163,7 @@ class Coordination:
         self, request: ApiRequest, look: Callable[[], V], *, may_fall_back: bool = False
     ) -> tuple[BlockingRead, V]:
         """Return the result of ``look`` once its index exceeds that of the request, or the wait is over."""
-        query = dict(request.query)
+        query = request.parameters
         known, wait_s = known_index(query), self._queries.wait_ms(query) / 1000
         read, view = await self.read(request, may_fall_back=may_fall_back), look()
         # A client of the former cluster may have seen writes that the backup lacks.

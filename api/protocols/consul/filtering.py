@@ -19,6 +19,7 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.load.queue import Client
 from artemis.api.protocols.consul.selectors import Schema
+from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
 from artemis.api.service.work import WorkStopped, hold, wait_for
@@ -34,6 +35,9 @@ COST_MAX = 100_000_000
 """About one second at worst. A pattern of 100 instructions may search the longest value that can be stored."""
 PATTERN_BYTES_MAX = 64 * 1024
 """Memory for one compiled regular expression."""
+BYTES_PER_CHARACTER = 200
+"""Memory for the rest of a compiled expression, for each character of its text."""
+COMPILED_BYTES_MAX = 2 * 1024 * 1024
 
 
 class SharedThread:
@@ -127,20 +131,30 @@ class Filters:
         self._deps = deps
         self._compiler = SharedThread("consul-filter")
         self._matcher = SharedThread("consul-regex")
+        self._compiled: BoundedCache[tuple[str, int], Expression] = BoundedCache(COMPILED_BYTES_MAX, _compiled_bytes)
+        """By text and by the identity of the schema, which is a constant."""
 
     async def of(self, request: ApiRequest, schema: Schema, *conditions: Predicate | None) -> RowFilter:
         """The filter expression of a request, if any, together with ``conditions``. Raises ``HTTPException`` (400)."""
         given = [each for each in conditions if each is not None]
-        text = dict(request.query).get("filter")
+        text = request.parameters.get("filter")
         if not text:
             return RowFilter(given)
         client = self._deps.resources.client_of(request.scope)
         # A blocking query keeps its patterns while it waits. The first is free, like the rest of a request.
         hold(max(0, text.count("matches") - 1) * PATTERN_BYTES_MAX)
-        expression = await self._compiler.run(client, partial(_compile, text, schema))
-        timeout_ms = self._deps.options.named_timeout_ms(request) or self._deps.settings.request_timeout_ms
+        expression = self._compiled.get((text, id(schema)))
+        if expression is None:
+            expression = await self._compiler.run(client, partial(_compile, text, schema))
+            self._compiled.put((text, id(schema)), expression)
+        timeout_ms = request.parsed(self._deps.options.named_timeout_ms) or self._deps.settings.request_timeout_ms
         evaluation = Evaluation(self._matcher, client, timeout_ms)
         return RowFilter(given, lambda row: expression(row, evaluation))
+
+
+def _compiled_bytes(key: tuple[str, int], _expression: Expression) -> int:
+    text, _ = key
+    return ENTRY_OVERHEAD_BYTES + len(text) * BYTES_PER_CHARACTER + text.count("matches") * PATTERN_BYTES_MAX
 
 
 def _compile(text: str, schema: Schema) -> Expression:

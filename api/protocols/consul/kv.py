@@ -12,13 +12,14 @@ import orjson
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import Content
 from artemis.api.http.responses import ApiResponse, Headers
-from artemis.api.protocols.common.list_cache import ListCache
+from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.warnings import warning_header
 from artemis.api.protocols.consul.coordination import Coordination, internal_error
 from artemis.api.protocols.consul.decoding import UUID
 from artemis.api.protocols.consul.encoding import Json
-from artemis.api.protocols.consul.queries import Queries
+from artemis.api.protocols.consul.queries import Queries, body_key
 from artemis.api.protocols.consul.rows import Lines, joined
 from artemis.api.protocols.consul.sessions import UNBOUNDED
 from artemis.api.service.consul.keys import EMPTY_INDEX, ConsulKeys, KeyView
@@ -64,22 +65,18 @@ class KeyRoutes:
         deps: Dependencies,
         queries: Queries,
         coordination: Coordination,
-        lists: ListCache,
         keys: ConsulKeys,
         sessions: ConsulSessions,
     ) -> None:
         self._authorizer = deps.layer.authorizer
         self._queries = queries
         self._coordination = coordination
-        self._lists = lists
+        self._responses = deps.responses
         self._keys = keys
         self._sessions = sessions
 
     async def get(self, request: ApiRequest) -> ApiResponse:
-        query, name = dict(request.query), _key_of(request)
-        topic = Topic("prefix" if "keys" in query or "recurse" in query else "key", name)
-        if topic == ("key", ""):
-            raise bad_request("Missing key name")
+        query, topic = request.parameters, request.parsed(_topic_of)
         region = self._queries.region_of(query.get("dc"))
 
         def look() -> KeyView:
@@ -91,19 +88,26 @@ class KeyRoutes:
         is_blank = region is not None or self._keys.is_blank(request.principal)
         result, view = await self._coordination.blocking(request, look, may_fall_back=is_blank)
         headers: Headers = [] if view.denial is None else [_FILTERED, warning_header(view.denial)]
-        if not view.entries and not ("keys" in query and not name):
+        if not view.entries:
+            if "keys" in query and not topic.name:
+                return result.response(b"[]", HTTPStatus.OK, *headers)
             return result.response(b"", HTTPStatus.NOT_FOUND, *headers)
         if topic.kind == "key" and "raw" in query:
             response = result.response(view.entries[0].value, HTTPStatus.OK, *_RAW_HEADERS)
             response.content_type = b"text/plain"
             return response
-        hold(8 * len(view.entries))
-        separator = query.get("separator", query.get("seperator", ""))
-        lines = _names(view.entries, len(name), separator) if "keys" in query else _rows(view.entries)
-        return result.response(await self._lists.find(request, None, lambda: joined(lines)), HTTPStatus.OK, *headers)
+
+        def build() -> AsyncIterator[Piece]:
+            hold(8 * len(view.entries))
+            separator = query.get("separator", query.get("seperator", ""))
+            return joined(_names(view.entries, len(topic.name), separator) if "keys" in query else _rows(view.entries))
+
+        content = Content((request.parsed(body_key), view.prefixes), lambda: view.consul_index, build)
+        body = await self._responses.get(content, gzip=request.summary.accepts_gzip)
+        return result.response(body, HTTPStatus.OK, *headers)
 
     async def put(self, request: ApiRequest) -> ApiResponse:
-        query, key = dict(request.query), _key_of(request)
+        query, key = request.parameters, _key_of(request)
         if not key:
             raise bad_request("Missing key name")
         given = _one_of(query, "cas", "acquire", "release")
@@ -114,7 +118,7 @@ class KeyRoutes:
         return await self._write(request, KeyVerb(verb, key, value, flags, index, session_id))
 
     async def delete(self, request: ApiRequest) -> ApiResponse:
-        query, key = dict(request.query), _key_of(request)
+        query, key = request.parameters, _key_of(request)
         given = _one_of(query, "recurse", "cas")
         if not key and given != "recurse":
             raise bad_request("Missing key name")
@@ -134,6 +138,15 @@ class KeyRoutes:
         response = self._coordination.respond(b"true" if succeeded else b"false", headers, revision)
         response.outcome = "success" if succeeded else "condition-failed"
         return response
+
+
+def _topic_of(request: ApiRequest) -> Topic:
+    """The key or the prefix that a read names."""
+    query = request.parameters
+    topic = Topic("prefix" if "keys" in query or "recurse" in query else "key", _key_of(request))
+    if topic == ("key", ""):
+        raise bad_request("Missing key name")
+    return topic
 
 
 def _key_of(request: ApiRequest) -> str:

@@ -7,25 +7,24 @@ keep what they had. ``?dc=`` names this cluster's region, or an imported one, wh
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from http import HTTPStatus
 from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.auth import verify
+from artemis.api.http.compression import GZIP_HEADERS
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import Content, ResponseBody
 from artemis.api.http.responses import ApiResponse
-from artemis.api.http.streaming import Piece
-from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey
 from artemis.api.protocols.common.long_poll import next_changes
 from artemis.api.protocols.common.responses import import_headers
 from artemis.api.protocols.common.selection import wait_for_read
 from artemis.api.protocols.common.targets import REGION
 from artemis.api.protocols.consul.decoding import NO_CONNECT, NO_NAMESPACES
-from artemis.api.protocols.consul.digests import INSTANCES_MAX, Digest, ResponseDigests
 from artemis.api.protocols.consul.fields import nanoseconds_of
 from artemis.api.service.context import Deadline
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
@@ -40,8 +39,14 @@ STALE = ReadOptions("stale", 0, None, Deadline(1))
 INDEX_FORMAT = 7
 """From this log format on, an index is a revision plus 1."""
 
-Body = Callable[[str | None, str | None], AsyncIterator[Piece]]
-"""(``BlockingRead.region``, ``BlockingRead.service_id``) -> the response in the applied state."""
+DIGEST_INSTANCES_MAX = 5_000
+"""A blocking query wakes for every change if its response is made from more instances. Most changes concern it."""
+_READ_OPTIONS = frozenset(("index", "wait", "token", "stale", "consistent", "cached", "max_stale"))
+"""Parameters that decide when and for whom a body is read, but not what it contains."""
+_LEVELS = {"linearizable": b"consistent", "stale": b"stale"}
+
+Describe = Callable[[str | None, str | None], Content]
+"""(``BlockingRead.region``, ``BlockingRead.service_id``) -> the body of the response."""
 
 
 class BlockingRead(NamedTuple):
@@ -56,21 +61,19 @@ class BlockingRead(NamedTuple):
     """The id in the registry of the service that the request names: ``orders@eu`` for ``orders?dc=eu``."""
 
     def response(
-        self, body: bytes | EncodedList, status_code: int = HTTPStatus.OK, *extra: tuple[bytes, bytes]
+        self, body: bytes | ResponseBody, status_code: int = HTTPStatus.OK, *extra: tuple[bytes, bytes]
     ) -> ApiResponse:
         """A response with ``body``, Consul's headers and ``extra`` ones."""
-        found = body if isinstance(body, EncodedList) else EncodedList(body, (), [], self.read.revision)
-        level = {"linearizable": b"consistent", "stale": b"stale"}[self.read.level]
+        found, read = body if isinstance(body, ResponseBody) else ResponseBody(body), self.read
         headers = [
             (b"x-consul-index", b"%d" % self.consul_index),
-            (b"x-consul-knownleader", b"true" if self.read.status.known_leader else b"false"),
-            (b"x-consul-lastcontact", b"%d" % self.read.status.apply_lag_ms),
-            (b"x-consul-effective-consistency", level),
-            *import_headers(self.read.imports),
-            *found.headers,
+            (b"x-consul-knownleader", b"true" if read.status.known_leader else b"false"),
+            (b"x-consul-lastcontact", b"%d" % read.status.apply_lag_ms),
+            (b"x-consul-effective-consistency", _LEVELS[read.level]),
+            *(import_headers(read.imports) if read.imports else ()),
+            *(GZIP_HEADERS if found.is_compressed else ()),
             *extra,
         ]
-        read = self.read
         return ApiResponse(
             found.body,
             "success",
@@ -94,9 +97,21 @@ def path_name(request: ApiRequest, what: str) -> str:
     return name
 
 
+def body_key(request: ApiRequest) -> Hashable:
+    """The path and the parameters that may select a body, as part of a key in the ``ResponseCache``."""
+    return request.scope["raw_path"], *[pair for pair in request.query if pair[0] not in _READ_OPTIONS]
+
+
+def asks_to_wait(request: ApiRequest) -> bool:
+    """Whether a read may be a blocking query."""
+    return "index" in request.parameters or "hash" in request.parameters
+
+
 def known_index(query: Mapping[str, str]) -> int:
     """The index that a blocking query names, or 0. Raises ``HTTPException`` (400)."""
-    known = whole_number(query.get("index") or "0")
+    if "index" not in query:
+        return 0
+    known = whole_number(query["index"] or "0")
     if known is None:
         raise bad_request(f"index: must be a whole number, not {shown(query['index'])}")
     return known
@@ -104,7 +119,7 @@ def known_index(query: Mapping[str, str]) -> int:
 
 def reject_unsupported(request: ApiRequest) -> None:
     """Raise ``HTTPException`` (400) for parameters and headers that ask for another part of Consul."""
-    query = dict(request.query)
+    query = request.parameters
     for name in ("X-Consul-Namespace", "X-Consul-Partition"):
         if request.raw_headers.get(name.lower().encode(), b"") not in (b"", b"default"):
             raise bad_request(f"{name}: {NO_NAMESPACES}")
@@ -119,10 +134,9 @@ def reject_unsupported(request: ApiRequest) -> None:
 class Queries:
     """Waits until the state may be read. The methods raise ``HTTPException``."""
 
-    def __init__(self, deps: Dependencies, lists: ListCache) -> None:
+    def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
-        self._lists = lists
-        self._digests = ResponseDigests()
+        self._responses = deps.responses
         self._catalog = deps.layer.catalog
         self._imports = deps.layer.imports
         self.datacenter = deps.settings.region_id or REGION
@@ -133,6 +147,8 @@ class Queries:
 
     def region_of(self, name: str | None) -> str | None:
         """The imported region with this name, or None for this datacenter."""
+        if name is None:
+            return None
         if canonical(name) in self._imports.regions:
             return canonical(name)
         self.require_datacenter(name)
@@ -149,29 +165,30 @@ class Queries:
 
     async def local(self, request: ApiRequest) -> BlockingRead:
         """A read that an agent would serve from its own state: it ignores the datacenter, and does not block."""
-        reject_unsupported(request)
-        read = await wait_for_read(self._deps, self.read_options(dict(request.query)).by(request.principal))
+        return BlockingRead(await self._wait_for_read(request), self._consul_index(None, None))
+
+    async def _wait_for_read(self, request: ApiRequest) -> ReadResult:
+        read = await wait_for_read(self._deps, request.parsed(self.read_options))
         verify(request.grant)  # the wait may have brought a new read limit
-        return BlockingRead(read, self._consul_index(None, None))
+        return read
 
     async def blocking(
         self,
         request: ApiRequest,
         service: str | None = None,
         *,
-        listed: ListKey | None = None,
-        body: Body | None = None,
+        describe: Describe | None = None,
         passing: bool | None = None,
     ) -> BlockingRead:
         """A read of the catalog. If the request names the current index, it waits for a change first.
 
         ``service``: wait only for changes of this service and of nodes.
-        ``listed``: the cache key of the list that the caller will serve. ``body``: keep waiting through changes that
-        leave this the same. ``passing``: for a list of instances, whether it omits those that get no traffic.
+        ``describe``: keep waiting through changes that leave this body the same.
+        ``passing``: for a list of instances, whether it omits those that get no traffic.
         """
-        query = dict(request.query)
+        query = request.parameters
         wait_ms, known = self.wait_ms(query), known_index(query)
-        read = (await self.local(request)).read
+        read = await self._wait_for_read(request)
         region = self.region_of(query.get("dc"))
         if service is not None and region is not None:
             service = f"{service}@{region}"
@@ -186,8 +203,8 @@ class Queries:
         index = self._consul_index(service, named)
         # An index from the future belongs to another cluster, and its client needs the current state.
         if index <= known <= self._index_of(self._catalog.revision):
-            await self._wait_for_other_body(request, service, region, wait_ms, listed, body)
-            read = await self.read_again(request)
+            await self._wait_for_other_body(request, service, region, wait_ms, describe)
+            read = await self.read_again()
             verify(request.grant)
             self.region_of(query.get("dc"))  # the import may have been removed during the wait
             index = self._consul_index(service, named)
@@ -206,10 +223,13 @@ class Queries:
         service: str | None,
         region: str | None,
         wait_ms: int,
-        listed: ListKey | None,
-        body: Body | None,
+        describe: Describe | None,
     ) -> None:
-        """Wait until a service, or the whole catalog, has changed in a way that ``body`` shows."""
+        """Wait until a service, or the whole catalog, has changed in a way that the body shows.
+
+        An index moves with every change of a service or of the catalog, but ``?passing``, ``?tag=`` and the list of
+        service names show only a few of those. A digest only saves responses: whenever there is none, the query wakes.
+        """
         named = region or self._imports.region_named_by(service)
         watched, nodes = None if service is None else [canonical(service)], _node_topic(service, named)
         clock = asyncio.get_running_loop().time
@@ -218,12 +238,17 @@ class Queries:
         def index() -> int:
             return self._consul_index(service, named)
 
-        async def digest() -> Digest:
-            if body is None or self._size_of(service, region) > INSTANCES_MAX:
-                return Digest(None)
-            return await self._digests.of(request, index, lambda: body(region, service))
+        async def digest() -> bytes | None:
+            # A filter may be expensive, so it runs only within the limits of a request.
+            if describe is None or "filter" in request.parameters:
+                return None
+            if self._size_of(service, region) > DIGEST_INSTANCES_MAX:
+                return None
+            return await self._responses.digest(describe(region, service))
 
         seen, before = index(), await digest()
+        if index() != seen:
+            before = None  # the body may mix several states
         while True:
             if index() == seen:  # else the state has changed while a digest was computed
                 left_ms = max(0, round((deadline - clock()) * 1000))
@@ -231,11 +256,10 @@ class Queries:
                 if not has_changes and index() == seen:
                     break
             seen = index()
-            is_comparable = before.value is not None and before.is_exact and clock() < deadline
-            if not is_comparable or (await digest()).value != before.value:
+            if before is None or clock() >= deadline or await digest() != before:
                 break
-        if listed is not None:
-            await self._lists.wait_until_expired(listed)
+        if describe is not None:
+            await self._responses.wait_until_expired(describe(region, service))
 
     def _size_of(self, service: str | None, region: str | None) -> int:
         """The number of instances that a response is made from, or more."""
@@ -244,7 +268,7 @@ class Queries:
         return len(self._catalog.whole_service(service) or ())
 
     def wait_ms(self, query: Mapping[str, str]) -> int:
-        asked_ns = nanoseconds_of("wait", query.get("wait") or "0")
+        asked_ns = nanoseconds_of("wait", query["wait"]) if query.get("wait") else 0
         return min(asked_ns // 1_000_000 if asked_ns > 0 else WAIT_MS, self._deps.settings.watch_wait_ms_max)
 
     async def wait_for_change(
@@ -268,12 +292,14 @@ class Queries:
                 subscription.interrupt_on_nodes(nodes)
             return bool(getattr(await next_changes(subscription, request, wait_ms), "changes", True))
 
-    async def read_again(self, request: ApiRequest) -> ReadResult:
+    async def read_again(self) -> ReadResult:
         """Read after a wait. That needs no second barrier: the state was current, and has only advanced since."""
-        return await wait_for_read(self._deps, STALE.by(request.principal))
+        return await wait_for_read(self._deps, STALE)
 
-    def read_options(self, query: Mapping[str, str]) -> ReadOptions:
-        """Translate Consul's consistency modes. The default serves ``cached`` and ``max_stale`` as well."""
+    def read_options(self, request: ApiRequest) -> ReadOptions:
+        """Check a read, and translate its consistency mode. The default serves ``cached`` and ``max_stale`` as well."""
+        reject_unsupported(request)
+        query = request.parameters
         for name in ("stale", "cached"):
             if name in query and "consistent" in query:
                 raise bad_request(f"{name}: cannot be combined with consistent")

@@ -14,8 +14,8 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import uncached
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.list_cache import ListCache
 from artemis.api.protocols.common.warnings import WarningCollector, warning_headers
 from artemis.api.protocols.consul.coordination import Coordination, internal_error
 from artemis.api.protocols.consul.decoding import UUID, require_default_namespace
@@ -55,14 +55,12 @@ class SessionRoutes:
         deps: Dependencies,
         queries: Queries,
         coordination: Coordination,
-        lists: ListCache,
         hosts: Hosts,
         sessions: ConsulSessions,
     ) -> None:
         self._deps = deps
         self._queries = queries
         self._coordination = coordination
-        self._lists = lists
         self._hosts = hosts
         self._sessions = sessions
 
@@ -112,10 +110,10 @@ class SessionRoutes:
     async def _list(self, request: ApiRequest, node: str | None) -> ApiResponse:
         result = await self._blocking(request)
         sessions = await self._sessions.visible(self._deps.layer.authorizer.refreshed(request.principal), node)
-        return result.response(await self._lists.find(request, None, lambda: joined(_rows(sessions))))
+        return result.response(await uncached(joined(_rows(sessions))))
 
     async def _blocking(self, request: ApiRequest) -> BlockingRead:
-        self._queries.require_datacenter(dict(request.query).get("dc"))
+        self._queries.require_datacenter(request.parameters.get("dc"))
         return (await self._coordination.blocking(request, lambda: _SessionsView(self._sessions.consul_index)))[0]
 
 

@@ -12,7 +12,7 @@ from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Mount
 
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import ApiResponse
+from artemis.api.http.responses import ApiResponse, Headers
 from artemis.api.http.routing import DELETE, GET, POST, PUT, Handler
 from artemis.api.protocols.common.routing import RouteSpec, foreign_routes
 from artemis.api.protocols.common.warnings import warning_header
@@ -23,13 +23,14 @@ from artemis.api.protocols.consul.coordination import Coordination
 from artemis.api.protocols.consul.filtering import Filters
 from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.kv import KeyRoutes
-from artemis.api.protocols.consul.queries import Queries
+from artemis.api.protocols.consul.queries import Queries, asks_to_wait
 from artemis.api.protocols.consul.rows import RowSource
 from artemis.api.protocols.consul.sessions import SessionRoutes
 from artemis.api.protocols.consul.txn import TransactionRoutes
 from artemis.api.protocols.consul.writes import WriteRoutes
 from artemis.api.service import operations
 from artemis.api.service.native.consul import Status
+from artemis.api.service.operations import Operation
 
 NAME = "/{name:path}"
 """Names and ids may contain slashes."""
@@ -56,7 +57,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     views = components.views
     consul = deps.layer.consul
     hosts = Hosts(deps.settings.consul_trusted_proxies)
-    queries = Queries(deps, views.lists)
+    queries = Queries(deps)
     filters = Filters(deps)
     rows = RowSource(deps, views, queries.datacenter)
     coordination = Coordination(deps, queries, consul.keys.predates_restore)
@@ -64,12 +65,12 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         *_writes(WriteRoutes(deps, queries, hosts, consul.agents, consul.catalog)),
         *_coordination(
             coordination,
-            KeyRoutes(deps, queries, coordination, views.lists, consul.keys, consul.sessions),
-            SessionRoutes(deps, queries, coordination, views.lists, hosts, consul.sessions),
+            KeyRoutes(deps, queries, coordination, consul.keys, consul.sessions),
+            SessionRoutes(deps, queries, coordination, hosts, consul.sessions),
             TransactionRoutes(deps, queries, coordination, consul.transactions),
         ),
         *_reads(
-            CatalogRoutes(deps, queries, rows, filters, views.lists),
+            CatalogRoutes(deps, queries, rows, filters),
             AgentRoutes(deps, queries, rows, filters, hosts, consul.agents),
         ),
         RouteSpec(PUT + POST + DELETE, NAME, _unsupported, operations.CONSUL_UNSUPPORTED_WRITE),
@@ -119,7 +120,7 @@ def _coordination(
         (PUT, "/txn", transactions.run, operations.CONSUL_TRANSACTION),
     ):
         served = partial(coordination.serve, handler)
-        yield RouteSpec(methods, path, partial(_read, served) if methods == GET else served, operation)
+        yield _read_spec(path, served, operation) if methods == GET else RouteSpec(methods, path, served, operation)
 
 
 def _reads(catalog: CatalogRoutes, agent: AgentRoutes) -> Iterator[RouteSpec]:
@@ -144,14 +145,22 @@ def _reads(catalog: CatalogRoutes, agent: AgentRoutes) -> Iterator[RouteSpec]:
         "/status/leader": catalog.leader,
         "/status/peers": catalog.peers,
     }.items():
-        yield RouteSpec(GET, path, partial(_read, handler), operations.CONSUL_READ)
+        yield _read_spec(path, handler, operations.CONSUL_READ)
+
+
+def _read_spec(path: str, handler: Handler, operation: Operation) -> RouteSpec:
+    return RouteSpec(GET, path, partial(_read, handler), operation, fast=True, may_wait=asks_to_wait)
 
 
 async def _read(handler: Handler, request: ApiRequest) -> ApiResponse:
     """Serve a read, with a warning for each parameter that has no effect."""
     response = await handler(request)
-    response.raw_headers += [IGNORED_PARAMETERS[name] for name in dict(request.query) if name in IGNORED_PARAMETERS]
+    response.raw_headers += request.parsed(_warnings)
     return response
+
+
+def _warnings(request: ApiRequest) -> Headers:
+    return [IGNORED_PARAMETERS[name] for name in request.parameters if name in IGNORED_PARAMETERS]
 
 
 async def _unsupported(request: ApiRequest) -> NoReturn:

@@ -80,7 +80,7 @@ class WriteRoutes:
     async def report(self, status: Status | None, request: ApiRequest) -> ApiResponse:
         """Report to a TTL check. Without a ``status`` from the path, the body has it."""
         check_id = path_name(request, "a check id")
-        note = dict(request.query).get("note", "")
+        note = request.parameters.get("note", "")
         shortened = check_id
         if check_name(check_id) != check_id:  # only a default id is shortened, and its prefix may be left out
             shortened = check_name(CHECK_PREFIX + check_id.removeprefix(CHECK_PREFIX))
@@ -135,7 +135,7 @@ class WriteRoutes:
 
     def _catalog_write(self, request: ApiRequest, datacenter: str, body: bytes, node: str, service_id: str) -> Write:
         reject_unsupported(request)
-        self._queries.require_writable(datacenter or dict(request.query).get("dc"))
+        self._queries.require_writable(datacenter or request.parameters.get("dc"))
         return _described(self._write(request, body, ""), node, service_id)
 
     def _write(self, request: ApiRequest, body: bytes, host: str) -> Write:
@@ -179,10 +179,10 @@ def _parsed(body: bytes) -> object:
 def _replaces_checks(request: ApiRequest) -> bool:
     """Whether a registration removes the former checks of its service. The parameter needs no value."""
     name = "replace-existing-checks"
-    return boolean_of(name, dict(request.query).get(name, "false") or "true")
+    return boolean_of(name, request.parameters.get(name, "false") or "true")
 
 
 def _maintenance_reason(request: ApiRequest) -> str | None:
     """The reason if the request enables maintenance mode, and None if it disables it."""
-    query = dict(request.query)
+    query = request.parameters
     return query.get("reason", "") if boolean_of("enable", query.get("enable", "")) else None

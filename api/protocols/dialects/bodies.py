@@ -294,7 +294,7 @@ def read_scope(body: BoundedJson) -> ServiceBody:
     return ServiceBody(None, top.text("region_id"), top.text("zone_id"), document.naming, version)
 
 
-def read_query(query: list[tuple[str, str]]) -> ServiceBody:
+def read_query(query: Sequence[tuple[str, str]]) -> ServiceBody:
     """Parse ``?serviceId=…&regionId=…&zoneId=…`` in either spelling."""
     document = JsonDocument()
     fields = document.fields(dict(query), "")
@@ -309,7 +309,7 @@ def read_leases(body: BoundedJson) -> LeasesBody:
     return LeasesBody(tuple(top.plain_texts("service_ids")), document.naming)
 
 
-def read_leases_query(query: list[tuple[str, str]]) -> LeasesBody:
+def read_leases_query(query: Sequence[tuple[str, str]]) -> LeasesBody:
     """Parse ``?appIds=a,b``, which may be repeated or spelled ``serviceIds``. Empty elements are ignored."""
     document = JsonDocument()
     service_ids: list[str] = []

@@ -17,7 +17,7 @@ import orjson
 from artemis.api.http.cache import EncodeRows, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
-from artemis.api.protocols.common.list_cache import LineBatch, ServiceFrame, join_list
+from artemis.api.protocols.common.lists import LineBatch, ServiceFrame, join_list
 from artemis.api.protocols.common.selection import encode_lines
 from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, without_region
 from artemis.api.protocols.common.views import Views

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 
 from artemis.api.http.cache import EncodedServices, ServiceEncoder
-from artemis.api.protocols.common.list_cache import LineBatch
+from artemis.api.protocols.common.lists import LineBatch
 from artemis.api.protocols.common.selection import encode_lines
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.catalog.services import ServiceView

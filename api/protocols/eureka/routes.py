@@ -6,7 +6,7 @@ registers again. After any other error it tries the next node.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from http import HTTPStatus
 
 from starlette.exceptions import HTTPException
@@ -16,9 +16,11 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context, option_named
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import Content, SharedList
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
-from artemis.api.protocols.common.list_cache import LineBatch, ListKey
+from artemis.api.protocols.common.lists import LineBatch
+from artemis.api.protocols.common.responses import body_response
 from artemis.api.protocols.common.selection import encode_lines, view_options, wait_for_read
 from artemis.api.protocols.common.single_writes import written
 from artemis.api.protocols.common.views import Views
@@ -50,6 +52,7 @@ class EurekaRoutes:
         self._deps = deps
         self._views = views
         self._writes = deps.layer.eureka
+        self._catalog = deps.layer.catalog
         self._discovery = deps.layer.discovery
         self._imports = deps.layer.imports
         self._json = Applications(deps, views, JSON)
@@ -140,14 +143,14 @@ class EurekaRoutes:
 
         async def lines() -> AsyncIterator[LineBatch]:
             is_empty = True
-            async for batch in self._matching(request, None, name):
+            async for batch in self._matching(request, None, None, name):
                 is_empty = is_empty and not any(found for _, found in batch)
                 yield batch
             if is_empty:
                 raise HTTPException(HTTPStatus.NOT_FOUND, f"{name}: has no instance")
 
         before, after = lists.wire_format.alone("application")
-        return await self._list(request, lambda: lists.joined(before, lines(), after), [name])
+        return await self._list(request, lambda _scope: lists.joined(before, lines(), after), [name])
 
     async def instance(self, request: ApiRequest) -> ApiResponse:
         """One instance, by application and id or by its id alone."""
@@ -155,8 +158,8 @@ class EurekaRoutes:
         wanted = canonical(instance_id)
         wire_format = self._lists(request).wire_format
 
-        async def found() -> AsyncIterator[Piece]:
-            async for batch in self._matching(request, lambda each: canonical(each.instance_id) == wanted, *app):
+        async def found(scope: ServiceScope | None) -> AsyncIterator[Piece]:
+            async for batch in self._matching(request, scope, lambda each: canonical(each.instance_id) == wanted, *app):
                 for _, lines in batch:
                     yield wire_format.one("instance", lines.splitlines(keepends=True)[0])
                     return
@@ -174,15 +177,13 @@ class EurekaRoutes:
 
     async def _by_address(self, request: ApiRequest, *, secure: bool) -> ApiResponse:
         name = canonical(request.path_values[0])
-        scope = self._discovery.read_scope(request.principal)
-        return await self._list(request, lambda: self._lists(request).with_address(name, scope, secure=secure))
+        return await self._list(request, lambda scope: self._lists(request).with_address(name, scope, secure=secure))
 
     async def _matching(
-        self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
+        self, request: ApiRequest, scope: ServiceScope | None, wanted: Wanted | None, app: str | None = None
     ) -> AsyncIterator[LineBatch]:
-        """Encode the ``wanted`` instances of one application, or of all."""
+        """Encode the ``wanted`` instances of one application, or of all in ``scope``."""
         if app is None:
-            scope = self._discovery.read_scope(request.principal)
             services = await self._discovery.services_with_pulled_out(scope=scope)
         else:
             service = self._discovery.service_with_pulled_out(app)
@@ -191,9 +192,12 @@ class EurekaRoutes:
             yield batch
 
     async def _list(
-        self, request: ApiRequest, make: Callable[[], AsyncIterator[Piece]], apps: Sequence[str] = ()
+        self, request: ApiRequest, make: Callable[[ServiceScope | None], AsyncIterator[Piece]], apps: Sequence[str] = ()
     ) -> ApiResponse:
-        """Respond with the list that ``make`` builds from these applications, or from all. It is not cached."""
+        """Respond with the list that ``make`` builds from these applications, or from all.
+
+        ``make`` gets the caller's read limit.
+        """
         scope = self._discovery.read_scope(request.principal, *apps)
         self._deps.readers.record(request, "eureka", tuple(apps) or None)
         options = view_options(self._deps, request)
@@ -202,8 +206,16 @@ class EurekaRoutes:
             imports = self._imports.of_services(apps, options.max_stale_ms)
         else:
             imports = self._imports.of_list((), scope=scope)
-        found = await self._views.lists.find(request, None, make)
-        return found.response(read.with_imports(imports), self._lists(request).wire_format.media_type)
+
+        def version() -> Hashable:
+            return tuple(map(self._catalog.service_version, apps)) if apps else self._catalog.list_version()
+
+        media_type = self._lists(request).wire_format.media_type
+        content = Content(
+            (request.scope["raw_path"], media_type, None if apps else scope), version, lambda: make(scope)
+        )
+        found = await self._deps.responses.get(content, gzip=request.summary.accepts_gzip)
+        return body_response(read.with_imports(imports), found, media_type)
 
     async def _shared_list(
         self,
@@ -212,20 +224,23 @@ class EurekaRoutes:
         make: Callable[[Regions, ServiceScope | None], AsyncIterator[Piece]],
         seconds: float | None = None,
     ) -> ApiResponse:
-        """Respond with a list that all clients fetch, cached under ``name``. See ``ListCache.find`` for ``seconds``."""
+        """Respond with a list that all clients fetch, cached under ``name``. See ``SharedList`` for ``seconds``."""
         options = view_options(self._deps, request)
         read = await wait_for_read(self._deps, options)
         any_age = options.accepts_any_age(read.level)
         media_type = self._lists(request).wire_format.media_type
-        regions = read_regions(request.query, self._imports.regions)
+        regions = read_regions(request.query, self._imports.regions) if request.query else ()
         self._deps.readers.record(request, "eureka", None)
         scope = self._discovery.read_scope(request.principal)
         imports = self._imports.of_regions(regions, options.max_stale_ms, unnamed=self._imports.in_failover(scope))
-        key = ListKey((name, media_type), regions, scope=scope)
-        found = await self._views.lists.find(
-            request, key, lambda: make(regions, scope), any_age=any_age, seconds=seconds
+        content = Content(
+            ("eureka", name, media_type, regions, scope),
+            lambda: self._catalog.list_version(regions),
+            lambda: make(regions, scope),
+            SharedList(regions, True, scope, any_age, seconds),
         )
-        response = found.response(read.with_imports(imports), media_type)
+        found = await self._deps.responses.get(content, gzip=request.summary.accepts_gzip)
+        response = body_response(read.with_imports(imports), found, media_type)
         if request.raw_headers.get(b"x-eureka-accept", b"").lower() == b"compact":
             response.raw_headers = [*response.raw_headers, _NOT_COMPACT]
         return response

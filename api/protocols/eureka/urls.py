@@ -18,9 +18,9 @@ INSTANCE = "/apps/{app}/{id}"
 def routes(components: Components) -> Iterator[BaseRoute]:
     eureka = EurekaRoutes(components.deps, components.views)
     specs = (
-        RouteSpec(GET, "/apps", eureka.applications, operations.EUREKA_APPS),
-        RouteSpec(GET, "/apps/delta", eureka.changed, operations.EUREKA_DELTA),
-        RouteSpec(GET, "/apps/{app}", eureka.application, operations.EUREKA_APP),
+        RouteSpec(GET, "/apps", eureka.applications, operations.EUREKA_APPS, fast=True),
+        RouteSpec(GET, "/apps/delta", eureka.changed, operations.EUREKA_DELTA, fast=True),
+        RouteSpec(GET, "/apps/{app}", eureka.application, operations.EUREKA_APP, fast=True),
         RouteSpec(POST, "/apps/{app}", eureka.register, operations.EUREKA_REGISTER),
         RouteSpec(GET, INSTANCE, eureka.instance, operations.EUREKA_INSTANCE),
         RouteSpec(PUT, INSTANCE, eureka.renew, operations.EUREKA_RENEW, fast=True),
@@ -29,8 +29,8 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(DELETE, f"{INSTANCE}/status", eureka.remove_override, operations.EUREKA_SET_STATUS),
         RouteSpec(PUT, f"{INSTANCE}/metadata", eureka.put_metadata, operations.EUREKA_SET_METADATA),
         RouteSpec(GET, "/instances/{id}", eureka.instance, operations.EUREKA_INSTANCE),
-        RouteSpec(GET, "/vips/{vip}", eureka.by_vip, operations.EUREKA_VIP),
-        RouteSpec(GET, "/svips/{vip}", eureka.by_secure_vip, operations.EUREKA_VIP),
+        RouteSpec(GET, "/vips/{vip}", eureka.by_vip, operations.EUREKA_VIP, fast=True),
+        RouteSpec(GET, "/svips/{vip}", eureka.by_secure_vip, operations.EUREKA_VIP, fast=True),
     )
     declared = list(foreign_routes(components.deps, specs))
     yield Mount("/eureka", routes=declared)

@@ -6,34 +6,25 @@ Envoy rejects the whole response if one host is not an IP address, or if a reque
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Hashable, Iterable, Sequence
 
-import msgspec
 import orjson
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
-from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import Content
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.responses import read_response
+from artemis.api.http.streaming import Piece
+from artemis.api.protocols.common.responses import body_response
 from artemis.api.protocols.common.selection import read_rule, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
+from artemis.api.protocols.views.envoy_requests import DiscoveryRequests
 from artemis.api.service.access.read_limits import require_reads
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint
-from artemis.api.service.json_depth import decode_json
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 
 TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
-NAMES_MAX = 1_000
-"""Envoy requests each cluster separately, so this is generous."""
-
-
-class DiscoveryRequest(msgspec.Struct, frozen=True):
-    """The only field that is used. Envoy also sends a 77 kB description of itself with every request."""
-
-    resource_names: list[str]
 
 
 def line(target: Endpoint) -> bytes:
@@ -51,33 +42,38 @@ def line(target: Endpoint) -> bytes:
     return b"%d\t%b\t%b\n" % (weight, orjson.dumps(locality), orjson.dumps(endpoint))
 
 
-_decoder = msgspec.json.Decoder(DiscoveryRequest)
 VIEW = View("envoy", line, Requirement.IP_AND_PORT)
 
 
-async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> ApiResponse:
+async def serve_envoy(
+    deps: Dependencies, views: Views, requests: DiscoveryRequests, request: ApiRequest
+) -> ApiResponse:
     """List the endpoints of each requested service. Raises ``HTTPException``."""
-    content = await request.read_body(deps.settings.body_bytes_max)
-    try:
-        names = decode_json(_decoder.decode, bounded(content, NAMES_MAX).content).resource_names
-    except (msgspec.DecodeError, UnicodeDecodeError) as exc:
-        raise bad_request(f"body: must be a discovery request: {exc}") from exc
-    if len(names) > NAMES_MAX:
-        raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
+    names = requests.resource_names(await request.read_body(deps.settings.body_bytes_max))
     require_reads(deps.layer.authorizer, request.principal, names)
-    deps.readers.record(request, "envoy", tuple(names))
+    deps.readers.record(request, "envoy", names)
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
     catalog, imports = deps.layer.catalog, deps.layer.imports
-    imports.of_services(names, options.max_stale_ms)  # only the regions that the request names are bounded
-    service_ids = [service_id for name in names for service_id in imports.by_priority(name)]
-    read = read.with_imports(imports.of_services(service_ids))
-    versions = [service.revision for service in map(catalog.service, service_ids) if service is not None]
-    tiers = await views.lines_by_priority(VIEW, names, read_rule(request.query))
+    if imports.regions:
+        imports.of_services(names, options.max_stale_ms)  # only the regions that the request names are bounded
+        read = read.with_imports(imports.of_services([each for name in names for each in imports.by_priority(name)]))
+    rule = read_rule(request.query)
+
+    def version() -> Hashable:
+        return tuple([(each, catalog.service_version(each)) for name in names for each in imports.by_priority(name)])
+
+    content = Content(("envoy", names, rule), version, lambda: _response(deps, views, names, rule))
+    return body_response(read, await deps.responses.get(content, gzip=request.summary.accepts_gzip))
+
+
+async def _response(deps: Dependencies, views: Views, names: Sequence[str], rule: str) -> AsyncIterator[Piece]:
+    service_ids = [service_id for name in names for service_id in deps.layer.imports.by_priority(name)]
+    versions = [service.revision for service in map(deps.layer.catalog.service, service_ids) if service is not None]
+    tiers = await views.lines_by_priority(VIEW, names, rule)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     resources = [await _assignment(name, tiers[name], slicer) for name in names]
-    body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
-    return read_response(read, body)
+    yield orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
 
 
 async def _assignment(name: str, tiers: Iterable[list[bytes]], slicer: Slicer) -> dict[str, object]:

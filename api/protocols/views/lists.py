@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from http import HTTPStatus
 
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.options import option_named
 from artemis.api.http.readers import ReaderProtocol
 from artemis.api.http.requests import ApiRequest
+from artemis.api.http.response_cache import Content, SharedList
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.responses import read_response
-from artemis.api.protocols.common.selection import (
-    as_http_errors,
-    read_selection,
-    view_options,
-    wait_for_read,
-)
+from artemis.api.protocols.common.responses import body_response, read_response
+from artemis.api.protocols.common.selection import Selection, read_selection, view_error, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
 from artemis.api.protocols.views import prometheus, traefik
 from artemis.api.service.discovery.routing import NO_RULE
+from artemis.errors import InvalidInput, Unavailable
 
 LISTS = (
     # A canary is monitored even while it has no share.
@@ -38,24 +37,63 @@ LISTS = (
 _PROTOCOLS: dict[str, ReaderProtocol] = {"prometheus": "prometheus", "traefik": "traefik"}
 
 
-async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiRequest) -> ApiResponse:
-    """Serve one of ``LISTS``. Raises ``HTTPException``."""
-    selection = read_selection(deps, request.query, view.default_rule)
-    scope = deps.layer.discovery.read_scope(request.principal, *selection.services or ())
-    deps.readers.record(request, _PROTOCOLS[view.name], tuple(selection.services or ()) or None)
-    options = view_options(deps, request)
-    read = await wait_for_read(deps, options)
-    imports = deps.layer.imports
-    if not view.names_imports and (selection.regions or any(map(imports.region_named_by, selection.services or ()))):
-        raise bad_request(f"{view.name} cannot name an imported service; set a failover policy for its ordinary name")
-    with as_http_errors():
+class ListRoute:
+    """The handler of one of ``LISTS``."""
+
+    def __init__(self, deps: Dependencies, views: Views, view: View) -> None:
+        self._deps = deps
+        self._views = views
+        self._view = view
+
+    async def serve(self, request: ApiRequest) -> ApiResponse:
+        """Raises ``HTTPException``."""
+        deps, view, imports = self._deps, self._view, self._deps.layer.imports
+        selection = request.parsed(self._selection)
+        services, regions = selection.services, selection.regions
+        scope = deps.layer.discovery.read_scope(request.principal, *services or ())
+        deps.readers.record(request, _PROTOCOLS[view.name], services)
+        options = view_options(deps, request)
+        read = await wait_for_read(deps, options)
+        if not view.names_imports and (regions or any(map(imports.region_named_by, services or ()))):
+            raise bad_request(
+                f"{view.name} cannot name an imported service; set a failover policy for its ordinary name"
+            )
+        try:
+            if services is None:
+                regions = imports.require("from", regions) if regions else ()
+                read = read.with_imports(imports.of_list(regions, options.max_stale_ms, scope))
+            else:
+                read, scope = read.with_imports(imports.of_services(services, options.max_stale_ms)), None
+        except (InvalidInput, Unavailable) as exc:
+            raise view_error(exc) from exc
+
+        shared = None
+        if services is None and selection.wanted is None and selection.rule == view.default_rule:
+            shared = SharedList(regions, not regions, scope, options.accepts_any_age(read.level))
+        content = Content(
+            (view.name, request.parsed(_filters) if shared is None else selection.healthy, regions, scope),
+            lambda: self._version(selection),
+            lambda: self._views.joined(view, selection._replace(regions=regions, scope=scope)),
+            shared,
+        )
+        return body_response(read, await deps.responses.get(content, gzip=request.summary.accepts_gzip))
+
+    def _selection(self, request: ApiRequest) -> Selection:
+        return read_selection(self._deps, request.query, self._view.default_rule)
+
+    def _version(self, selection: Selection) -> Hashable:
+        catalog = self._deps.layer.catalog
+        version: Hashable
         if selection.services is None:
-            selection = selection._replace(regions=imports.require("from", selection.regions), scope=scope)
-            read = read.with_imports(imports.of_list(selection.regions, options.max_stale_ms, scope))
+            version = catalog.list_version(selection.regions)
         else:
-            read = read.with_imports(imports.of_services(selection.services, options.max_stale_ms))
-    found = await views.find(request, view, selection, any_age=options.accepts_any_age(read.level))
-    return found.response(read)
+            version = tuple(map(catalog.service_version, selection.services))
+        return version if selection.wanted is None else (version, catalog.regions_version)
+
+
+def _filters(request: ApiRequest) -> Hashable:
+    """The parameters that select what a list shows."""
+    return tuple([pair for pair in request.query if option_named(pair[0]) is None])
 
 
 async def serve_members(deps: Dependencies, request: ApiRequest) -> ApiResponse:

@@ -11,7 +11,8 @@ from artemis.api.http.routing import GET, POST
 from artemis.api.protocols.common.routing import BARE, RouteSpec, api_mounts, foreign_routes
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.views.envoy import serve_envoy
-from artemis.api.protocols.views.lists import LISTS, serve_list, serve_members
+from artemis.api.protocols.views.envoy_requests import DiscoveryRequests
+from artemis.api.protocols.views.lists import LISTS, ListRoute, serve_members
 from artemis.api.service import operations
 
 LIST_OPERATIONS = {"prometheus": operations.PROMETHEUS, "traefik": operations.TRAEFIK}
@@ -23,14 +24,16 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(
             GET,
             f"/{view.name}",
-            partial(serve_list, deps, views, view),
+            ListRoute(deps, views, view).serve,
             LIST_OPERATIONS[view.name],
             response="services",
+            fast=True,
         )
         for view in LISTS
     ]
     yield from api_mounts(deps, "/discovery", lists, (BARE,))
     members = RouteSpec(GET, "/prometheus", partial(serve_members, deps), operations.PROMETHEUS, response="nodes")
     yield from api_mounts(deps, "/cluster", [members], (BARE,))
-    envoy = RouteSpec(POST, "/discovery:endpoints", partial(serve_envoy, deps, views), operations.ENVOY)
+    serve = partial(serve_envoy, deps, views, DiscoveryRequests())
+    envoy = RouteSpec(POST, "/discovery:endpoints", serve, operations.ENVOY, fast=True)
     yield Mount("/v3", routes=list(foreign_routes(deps, [envoy])))

@@ -34,6 +34,8 @@ class KeyView(NamedTuple):
     """The changes that may alter the view. None if the reader may see no key at all."""
     denial: str | None = None
     """Why keys may be missing from ``entries``."""
+    prefixes: tuple[str, ...] = ()
+    """For a listing, the prefixes that ``entries`` come from. Together with the index, they identify the entries."""
 
 
 class _Listing(NamedTuple):
@@ -69,12 +71,13 @@ class ConsulKeys:
             return KeyView((), latest, ANY_KEY, denial)
         entries: list[KeyEntry] = []
         index = 0
-        for prefix in _outermost([each for each in granted if topic.covers(each)]) if denial else [topic.name]:
+        prefixes = tuple(_outermost([each for each in granted if topic.covers(each)])) if denial else (topic.name,)
+        for prefix in prefixes:
             listing = self._listing(prefix)
             entries += listing.entries
             index = max(index, listing.last_change)
         # Spring watches its prefixes one after the other. An empty one must not hold up the news of the next.
-        return KeyView(entries, index, topic, denial) if entries else KeyView((), latest, ANY_KEY, denial)
+        return KeyView(entries, index, topic, denial, prefixes) if entries else KeyView((), latest, ANY_KEY, denial)
 
     def _listing(self, prefix: str) -> _Listing:
         """List a prefix. That cannot be sliced, so the watchers that one write wakes share a large listing."""

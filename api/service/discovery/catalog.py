@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import NamedTuple
 
 from artemis.api.service.discovery.imports import service_ids_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
-from artemis.catalog.services import ServiceView
-from artemis.changes import LOCAL, Change, RoutesChange, Sources
+from artemis.catalog.services import ServiceView, Version
+from artemis.changes import ALL_SOURCES, LOCAL, Change, RoutesChange, Sources
 from artemis.leases.table import LeaseTerm, renewed_ms
 from artemis.management.part import Management
 from artemis.management.routing import ScopedName
@@ -38,12 +38,32 @@ class CatalogReads:
         return self._node.registry.revision
 
     @property
+    def applied_index(self) -> int:
+        """A value that changes with every entry, including renewals."""
+        return self._node.registry.applied_index
+
+    @property
     def log_format(self) -> int:
         return self._node.registry.log_format
 
     def newest_revision(self, sources: Sources = LOCAL) -> int:
         """The revision of the last change of ``sources``: a cache key that other changes do not move."""
         return self._node.registry.newest_revision(sources)
+
+    def service_version(self, service_id: str) -> Version | None:
+        """A value that changes whenever one service may be shown differently. None if it does not exist."""
+        service = self._node.registry.whole_service(service_id)
+        return None if service is None else service.version
+
+    def list_version(self, regions: Collection[str] = ()) -> int:
+        """A value that changes with any local service and, with ``regions``, any import. It ignores what is held."""
+        return self._node.registry.newest_revision(ALL_SOURCES if regions else LOCAL)
+
+    @property
+    def regions_version(self) -> Hashable:
+        """A value that changes whenever an instance without a region may count as being in another one."""
+        registry = self._node.registry
+        return registry.log_format, registry.management.home_regions
 
     @property
     def members(self) -> Mapping[str, Member]:

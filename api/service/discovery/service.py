@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from itertools import chain
 
 from artemis.api.service.access.auth import Authorizer
@@ -98,15 +98,20 @@ class DiscoveryService:
 
     async def list_services(
         self, options: ReadOptions, regions: Sequence[str] = ()
-    ) -> tuple[ReadResult, Iterable[ServiceView]]:
-        """Frozen views of all services, without pulled-out instances. Raises ``InvalidInput`` for an unknown region."""
+    ) -> tuple[ReadResult, Iterable[ServiceView], Hashable]:
+        """Frozen views of all services, without pulled-out instances, and a version of the state that they show.
+
+        Raises ``InvalidInput`` for an unknown region.
+        """
         read = await self._consistency.wait(options)
         registry, regions = self._node.registry, self._imports.require("from", regions)
         # The list freezes all regions now, not as the caller gets to them.
         services = chain(*[registry.services(region) for region in regions]) if regions else registry.services()
         scope = self._authorizer.read_scope(options.principal)
         read = read.with_imports(self._imports.of_list(regions, options.max_stale_ms, scope))
-        return read, services if scope is None else await readable(scope, list(services))
+        # Holding or releasing an instance takes no revision.
+        version = read.revision, registry.applied_index if registry.has_holds else None
+        return read, services if scope is None else await readable(scope, list(services)), version
 
     def check_region(self, region_id: str | None) -> None:
         """Raise ``PermissionDenied`` unless this node serves the region."""

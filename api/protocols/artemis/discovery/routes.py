@@ -14,10 +14,11 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.http.requests import TIMEOUT_MS, ApiRequest
+from artemis.api.http.response_cache import Content
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.streaming import collect
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
-from artemis.api.protocols.common.responses import read_response
+from artemis.api.protocols.common.responses import body_response, read_response
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.common.warnings import warning_header
 from artemis.api.protocols.dialects import DataMap, Dialect
@@ -77,14 +78,23 @@ class DiscoveryRoutes:
             service = found[names[0]]
             if service.routed:
                 encoder = encoder.with_rule(_rule(request))
+            version = self._services.version(service) if request.summary.accepts_gzip else None
             fragment = await self._services.one(encoder, service)
             if len(fragment) < BATCH_BYTES:
-                return read_response(read, dialect.encode_only_service(fragment))
-            return read_response(read, *dialect.encode_services([fragment]))
+                response = read_response(read, dialect.encode_only_service(fragment))
+            else:
+                response = read_response(read, *dialect.encode_services([fragment]))
+            if version is not None:
+                response.identity = ("lookup", encoder, service.service_id), version
+            return response
         services = {service.service_id: service for service in found.values()}
         if len(names) > LIGHT_BATCH_SIZE:
             await Slicer().spend(len(names))
-        batches = self._services.many(encoder.with_rule(_rule(request)), services.values())
+        encoder, identity = encoder.with_rule(_rule(request)), None
+        if request.summary.accepts_gzip:
+            versions = tuple([self._services.version(found[name]) if name in found else None for name in names])
+            identity = ("lookup", encoder, tuple(names), () if permitted is names else tuple(permitted)), versions
+        batches = self._services.many(encoder, services.values())
         encoded = dict(zip(services, [fragment async for batch in batches for fragment in batch], strict=True))
         fragments = [
             encoded[found[name].service_id] if name in found else dialect.unknown_service(name) for name in names
@@ -95,8 +105,10 @@ class DiscoveryRoutes:
                 raise Refusal("bad-request", REPEATED)
         pieces = dialect.encode_services(fragments)
         if sum(map(len, fragments)) < BATCH_BYTES:
-            return read_response(read, b"".join(pieces), headers=warnings)
-        return read_response(read, *pieces, headers=warnings)
+            pieces = [b"".join(pieces)]
+        response = read_response(read, *pieces, headers=warnings)
+        response.identity = identity
+        return response
 
     async def service(self, request: DialectRequest) -> ApiResponse:
         """Look up the service that is named in the body or, with GET, by ``?serviceId=…``."""
@@ -114,13 +126,14 @@ class DiscoveryRoutes:
             raise Refusal("bad-request", NO_CONFIG)
         read, found = await self._discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", (service_id,))
-        service = found.get(service_id)
+        service, identity = found.get(service_id), None
         if service is not None:
             encoder = dialect.revised_service if options.instance_revisions else dialect.service
             if service.routed:
                 encoder = encoder.with_rule(_rule(request))
             wanted = _location_filter(self._deps, request) if is_get else None
             if wanted is None:
+                identity = ("service", encoder, service.service_id), self._services.version(service)
                 fragment = await self._services.one(encoder, service)
             else:
                 records = await self._services.visible_records(service, wanted)
@@ -132,20 +145,27 @@ class DiscoveryRoutes:
             fragment = dialect.unknown_service(service_id)
         if len(fragment) >= HOLD_STEP_BYTES:
             hold(len(fragment))  # the response copies it
-        return read_response(read, dialect.encode_service(fragment))
+        response = read_response(read, dialect.encode_service(fragment))
+        response.identity = identity
+        return response
 
     async def services(self, request: DialectRequest) -> ApiResponse:
         """List every service at one revision. The contract ignores the region and zone in the body."""
         options = self._deps.options.read(request)
         await parse_scope(request, self._deps.settings)
         dialect = request.dialect
-        read, services = await self._discovery.list_services(options, _regions(request))
+        regions = tuple(_regions(request))
+        read, services, version = await self._discovery.list_services(options, regions)
         self._deps.readers.record(request, "artemis", None)
         encoder = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
-        batches = self._services.many(
-            encoder.with_rule(_rule(request)), services, _location_filter(self._deps, request)
-        )
-        return await services_response(read, dialect, batches, read.revision)
+        encoder, wanted = encoder.with_rule(_rule(request)), _location_filter(self._deps, request)
+        batches = self._services.many(encoder, services, wanted)
+        if wanted is not None or not request.summary.accepts_gzip:  # joining fragments costs less than decompressing
+            return await services_response(read, dialect, batches, read.revision)
+        head, tail = dialect.encode_services((), read.revision)
+        key = "services", encoder, regions, self._discovery.read_scope(options.principal)
+        content = Content(key, lambda: version, lambda: list_pieces(head, batches, tail))
+        return body_response(read, await self._deps.responses.get(content, gzip=True))
 
     async def delta(self, request: DialectRequest) -> ApiResponse:
         """List all changes after ``version``, in order. The ``version`` of the response is the next one to ask for."""

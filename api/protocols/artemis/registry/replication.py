@@ -51,7 +51,7 @@ class ReplicationRoutes:
         if request.method == "GET" and body.region_id is None and not self._marked:
             raise bad_request("regionId: is required as a query parameter")
         try:
-            read, services = await deps.layer.discovery.list_services(deps.options.read(request))
+            read, services, _ = await deps.layer.discovery.list_services(deps.options.read(request))
         except Unavailable as exc:
             raise refusal_for(deps, exc, "registry") from exc
         # On the Rust server, a request without a region meant all regions.
