@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -33,9 +34,15 @@ def _status_kb(pid: int, name: str) -> float:
 
 
 def processor_us(pid: int) -> float:
-    """Processor time of all threads so far, in microseconds. Finer than ``/proc/<pid>/stat``, whose unit is 10 ms."""
-    threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
-    return sum(int(thread.read_text().split()[0]) for thread in threads) / 1000
+    """CPU time of a process so far, in microseconds, including threads that have exited. 0 if the process is gone.
+
+    Finer than ``/proc/<pid>/stat``, whose unit is 10 ms.
+    """
+    clock = ~pid << 3 | 2  # what clock_getcpuclockid(3) returns on Linux; Python has no binding for it
+    try:
+        return time.clock_gettime_ns(clock) / 1000
+    except OSError:
+        return 0.0
 
 
 def cluster_cpu_us(cluster: Cluster) -> float:

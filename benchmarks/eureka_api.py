@@ -1,0 +1,292 @@
+"""``python -m benchmarks eureka-api``: the CPU time that polling Eureka clients cost Artemis and the real Eureka.
+
+Each side is one node: Artemis as a cluster of one member, which writes its log to disk, and Spring Cloud's Eureka
+server without peers. They are measured one after the other, while the other one is idle.
+
+Each client has its own connection. It fetches the full list, polls the delta every second, and fetches the full list
+again if the hash codes differ. Heartbeats are included: every instance sends one every 30 s, over 500 connections.
+The measured period begins when all clients are polling, and instances are redeployed throughout it.
+
+The initial registrations stay in Artemis's delta for three minutes, so Eureka is measured first. Eureka has its
+default caches, and so shows a change after up to 30 s, where Artemis takes up to 1 s. Its delta retains changes only
+for a little longer than the measured period. That shortens the wait, and does not affect the measured responses. The
+JVM has its default compilers and garbage collector, and is warmed up with polls and heartbeats during that wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import statistics
+import sys
+import textwrap
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+import msgspec
+
+from benchmarks import eureka_cache
+from benchmarks.eureka_load import DELTA, POLL_S, REDEPLOYED, EurekaLoad, client_headers
+from benchmarks.node_facts import memory_mb, processor_us
+from benchmarks.registry_load import Artemis
+from benchmarks.report import as_text, machine, store
+from benchmarks.scratch import RESULTS, scratch
+from benchmarks.systems import TIMEOUT_S
+from benchmarks.wrk import BenchmarkError
+from jepsen_lite.cluster import Cluster
+from jepsen_lite.http1 import Lost, NotSent
+from jepsen_lite.process import ClusterError
+from tests.support import old_servers, spring
+
+NAME = "eureka-api"
+TARGET = 0.5
+SERVED_SHARE_MIN = 0.97
+HEAP_MB = 2_048
+SETTLE_S_MAX = 300.0
+WARM_UP_REQUESTS = 500
+"""Polls, and as many heartbeats, between two checks of whether the registrations have left the delta."""
+ARRIVALS_PER_S = 400
+EUREKA_DEFAULTS = {
+    "eureka.server.use-read-only-response-cache": "true",
+    "eureka.server.response-cache-auto-expiration-in-seconds": 180,
+    "eureka.server.enable-self-preservation": "true",
+    "eureka.server.eviction-interval-timer-in-ms": 60_000,
+}
+"""Restores the defaults that the tests' server overrides."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    clients: int
+    instances: int
+    redeployed: int
+    seconds: int
+    warm_up: int
+    heartbeats: bool
+    settle: bool
+
+    @property
+    def retention_s(self) -> int:
+        """How long Eureka's delta retains a change."""
+        return self.seconds + 2
+
+
+class Server(NamedTuple):
+    name: str
+    port: int
+    pid: int
+
+
+class Side(msgspec.Struct, frozen=True, kw_only=True):
+    """The figures of one server. They cover the measured period, unless they say otherwise."""
+
+    name: str
+    cpu_percent: float
+    """Of one core."""
+    polls_per_s: float
+    heartbeats_per_s: float
+    full_lists: int
+    """Fetched because the hash codes differed."""
+    failures: int
+    """From the arrival of the first client on."""
+    delta_bytes: int
+    """The mean size of a compressed delta."""
+    redeployed_seen: int
+    """The new instances that the median client knows at the end."""
+    arrival_cpu_s: float
+    """While the clients arrive and fetch their first full list."""
+    memory_mb: float
+    generator_cpu_percent: float
+
+
+LABELS = {
+    "cpu_percent": "CPU, % of a core",
+    "polls_per_s": "polls served per s",
+    "heartbeats_per_s": "heartbeats served per s",
+    "full_lists": "full lists after a hash mismatch",
+    "failures": "failed requests",
+    "delta_bytes": "mean size of a delta, bytes",
+    "redeployed_seen": "new instances that clients know at the end",
+    "arrival_cpu_s": "CPU while the clients arrive, s",
+    "memory_mb": "memory, MB",
+    "generator_cpu_percent": "CPU of the load generator, % of a core",
+}
+
+
+class EurekaReport(msgspec.Struct, frozen=True, kw_only=True):
+    about: str
+    options: Options
+    artemis: Side
+    eureka: Side
+
+    def overloaded(self) -> list[str]:
+        """The servers that failed requests or fell behind. Their CPU time understates the cost of the load."""
+        polls_min = SERVED_SHARE_MIN * self.options.clients / POLL_S
+        return [side.name for side in (self.artemis, self.eureka) if side.failures or side.polls_per_s < polls_min]
+
+    def table(self) -> str:
+        options = self.options
+        load = (
+            f"{options.clients:,} clients, {options.redeployed:,} of {options.instances:,} instances redeployed "
+            f"in {options.seconds} s"
+        )
+        lines = [textwrap.fill(f"{self.about}; {load}", 120), ""]
+        lines += [f"| one node each | {self.artemis.name} | {self.eureka.name} |", "|---|---|---|"]
+        for field, label in LABELS.items():
+            lines.append(f"| {label} | {getattr(self.artemis, field):,} | {getattr(self.eureka, field):,} |")
+        ratio = self.artemis.cpu_percent / self.eureka.cpu_percent
+        warnings = [f"{name} did not serve the whole load, so the ratio is not valid." for name in self.overloaded()]
+        return "\n".join([*lines, "", f"CPU ratio: {ratio:.2f}, target {TARGET}", *warnings])
+
+
+@click.command()
+@click.option("--clients", type=click.IntRange(1, 8_000), default=2_000, show_default=True)
+@click.option("--instances", type=click.IntRange(1), default=10_000, show_default=True)
+@click.option("--redeployed", type=click.IntRange(0), default=200, show_default=True, help="Instances.")
+@click.option("--seconds", type=click.IntRange(1, 170), default=60, show_default=True, help="The measured period.")
+@click.option("--warm-up", type=click.IntRange(0, 600), default=5, show_default=True, help="Seconds at full load.")
+@click.option("--heartbeats/--no-heartbeats", default=True, show_default=True)
+@click.option(
+    "--settle/--no-settle",
+    default=True,
+    show_default=True,
+    help="Wait until the initial registrations have left the delta, and warm the server up meanwhile.",
+)
+@click.option("--write", is_flag=True, help="Store the result in benchmarks/measured.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
+def main(*, heartbeats: bool, settle: bool, write: bool, as_json: bool, **numbers: int) -> None:
+    """Compare the CPU time that polling Eureka clients cost with that of the real Eureka server. Needs Java."""
+    options = Options(heartbeats=heartbeats, settle=settle, **numbers)
+    if options.redeployed > options.instances:
+        raise click.BadParameter("must be at most --instances", param_hint="--redeployed")
+    if write and not settle:
+        raise click.UsageError("--write cannot be combined with --no-settle")
+    if missing := [program for program in ("java", "javac", "mvn") if shutil.which(program) is None]:
+        raise click.ClickException(f"not installed: {', '.join(missing)}")
+    about = machine(RESULTS, "clients in one Python process")
+    try:
+        with scratch(NAME) as directory, _artemis(directory / "artemis") as artemis:
+            artemis_load = _filled(artemis, options)
+            with _eureka(directory, options) as eureka:
+                theirs = asyncio.run(measure(eureka, _filled(eureka, options), options))
+            ours = asyncio.run(measure(artemis, artemis_load, options))
+    except (BenchmarkError, ClusterError, NotSent, Lost) as exc:
+        raise click.ClickException(str(exc)) from exc
+    report = EurekaReport(about=about, options=options, artemis=ours, eureka=theirs)
+    print(as_text(report) if as_json else report.table())
+    if write:
+        if behind := report.overloaded():
+            raise click.ClickException(f"not stored, because {' and '.join(behind)} did not serve the whole load")
+        store(NAME, report)
+
+
+@contextlib.contextmanager
+def _artemis(directory: Path) -> Iterator[Server]:
+    with Cluster(directory, size=1, arguments=Artemis.arguments) as cluster:
+        node = cluster.leader()
+        yield Server("Artemis", cluster.addresses[node].http_port, cluster.nodes[node].pid)
+
+
+@contextlib.contextmanager
+def _eureka(directory: Path, options: Options) -> Iterator[Server]:
+    retention = {"eureka.server.retention-time-in-m-s-in-delta-queue": 1000 * options.retention_s}
+    server = old_servers.eureka(directory, EUREKA_DEFAULTS | retention, heap_mb=HEAP_MB)
+    # The tests' flags trade throughput for a quick start.
+    server.process.command = tuple(word for word in server.process.command if word not in spring.QUICK)
+    libraries = [Path(part).stem for part in spring.class_path("eureka-server").split(":")]
+    version = next(name.removeprefix("eureka-core-") for name in libraries if name.startswith("eureka-core-2"))
+    with server.running():
+        yield Server(f"Eureka {version}", server.port, server.process.pid)
+
+
+def _filled(server: Server, options: Options) -> EurekaLoad:
+    _progress(server, "registering the instances")
+    load = EurekaLoad(server.port, options.instances)
+    asyncio.run(load.register_all())
+    return load
+
+
+async def measure(server: Server, load: EurekaLoad, options: Options) -> Side:
+    """Let the clients arrive, warm the server up, and measure it during the redeployment."""
+    if options.settle:
+        _progress(server, "waiting for the registrations to leave the delta")
+        await _settle(load, options)
+    _progress(server, "clients arrive")
+    load.counts.clear()
+    # Whole seconds, so that the polls are evenly spread.
+    ramp_s = POLL_S * max(1, round(options.clients / ARRIVALS_PER_S))
+    before_us = processor_us(server.pid)
+    async with asyncio.TaskGroup() as group:
+        tasks = [
+            group.create_task(load.poll(client, ramp_s * client / options.clients)) for client in range(options.clients)
+        ]
+        if options.heartbeats:
+            tasks.append(group.create_task(load.renew_all()))
+        await asyncio.sleep(ramp_s)
+        for _ in range(round(TIMEOUT_S / POLL_S)):
+            if len(load.caches) == options.clients:
+                break
+            await asyncio.sleep(POLL_S)
+        arrival_us = processor_us(server.pid) - before_us
+        await asyncio.sleep(options.warm_up)
+        _progress(server, "measuring")
+        side = await _measure_redeployment(server, load, options, arrival_us)
+        for task in tasks:
+            task.cancel()
+    if side.failures:
+        _progress(server, f"the last failure was {load.last_failure}")
+    if len(load.caches) < options.clients:
+        raise BenchmarkError(f"{server.name}: only {len(load.caches)} clients got the full list")
+    return side
+
+
+async def _settle(load: EurekaLoad, options: Options) -> None:
+    """Send polls and heartbeats until the initial registrations have left the delta."""
+    deadline, headers = time.monotonic() + SETTLE_S_MAX, client_headers(0)
+    invalidate_at = time.monotonic() + options.retention_s + 2
+    async with load.connection() as connection:
+        while time.monotonic() < deadline:
+            if time.monotonic() > invalidate_at:
+                # Without a write, Eureka would serve its cached delta for three minutes.
+                await load.register(connection, 0)
+                invalidate_at = deadline
+            for number in range(WARM_UP_REQUESTS):
+                await load.renew(connection, number % options.instances)
+                response = await connection.request("GET", DELTA, headers=headers, timeout_s=TIMEOUT_S)
+            if response.status != 200:
+                raise BenchmarkError(f"GET {DELTA}: {response.status} {response.body[:300]!r}")
+            delta = eureka_cache.decode(response)
+            if len(delta.instances) <= 1 and delta.hash_code == f"UP_{options.instances}_":
+                return
+    raise BenchmarkError(f"the registrations are still in the delta after {SETTLE_S_MAX:g} s")
+
+
+async def _measure_redeployment(server: Server, load: EurekaLoad, options: Options, arrival_us: float) -> Side:
+    before, before_us = load.counts.copy(), processor_us(server.pid)
+    began, generator_s = time.monotonic(), time.process_time()
+    await asyncio.gather(load.redeploy(options.redeployed, options.seconds), asyncio.sleep(options.seconds))
+    seconds, spent_us = time.monotonic() - began, processor_us(server.pid) - before_us
+    generator_s, counts = time.process_time() - generator_s, load.counts - before
+    seen = {cache: sum(each.endswith(REDEPLOYED) for each in cache) for cache in set(load.caches.values())}
+    return Side(
+        name=server.name,
+        cpu_percent=round(spent_us / 1e4 / seconds, 2),
+        polls_per_s=round(counts["polls"] / seconds, 1),
+        heartbeats_per_s=round(counts["heartbeats"] / seconds, 1),
+        full_lists=counts["full lists"],
+        failures=load.counts["failures"],
+        delta_bytes=counts["delta bytes"] // max(1, counts["polls"]),
+        redeployed_seen=statistics.median_low([seen[cache] for cache in load.caches.values()] or [0]),
+        arrival_cpu_s=round(arrival_us / 1e6, 2),
+        memory_mb=round(memory_mb(server.pid), 1),
+        generator_cpu_percent=round(100 * generator_s / seconds, 1),
+    )
+
+
+def _progress(server: Server, text: str) -> None:
+    print(f"{time.strftime('%H:%M:%S')} {server.name}: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,78 @@
+"""The registry caches of many simulated Eureka clients, which share the work of decoding and applying responses."""
+
+from __future__ import annotations
+
+import msgspec
+
+from benchmarks.systems import content_of
+from jepsen_lite.http1 import Answer
+
+Cache = frozenset[str]
+"""The ids of the instances that a client knows. All instances of the benchmark are ``UP``."""
+
+
+class Instance(msgspec.Struct, rename="camel"):
+    instance_id: str
+    action_type: str = "ADDED"
+
+
+class Application(msgspec.Struct):
+    instance: list[Instance]
+
+
+class Applications(msgspec.Struct):
+    """A full list or a delta."""
+
+    hash_code: str = msgspec.field(name="apps__hashcode")
+    application: list[Application] = []
+
+    @property
+    def instances(self) -> list[Instance]:
+        return [instance for application in self.application for instance in application.instance]
+
+
+class _Document(msgspec.Struct):
+    applications: Applications
+
+
+def decode(response: Answer) -> Applications:
+    return msgspec.json.decode(content_of(response), type=_Document).applications
+
+
+def hash_code(cache: Cache) -> str:
+    """Eureka's hash code, which counts the instances by status."""
+    return f"UP_{len(cache)}_" if cache else ""
+
+
+class Reconciler:
+    """Does what the Java client does with a response, once for all clients that have the same cache and response."""
+
+    def __init__(self) -> None:
+        self._interned: dict[Cache, Cache] = {}
+        self._full_lists: dict[bytes, Cache] = {}
+        self._deltas: dict[tuple[Cache, bytes], Cache | None] = {}
+
+    def load(self, full_list: Answer) -> Cache:
+        """The cache of a client that has fetched ``full_list``."""
+        if full_list.body not in self._full_lists:
+            self._full_lists[full_list.body] = self._intern({each.instance_id for each in decode(full_list).instances})
+        return self._full_lists[full_list.body]
+
+    def apply(self, cache: Cache, delta: Answer) -> Cache | None:
+        """The cache after ``delta``. None if its hash code then differs, so that the client fetches the full list."""
+        key = cache, delta.body
+        if key not in self._deltas:
+            changes, ids = decode(delta), set(cache)
+            for instance in changes.instances:
+                if instance.action_type == "DELETED":
+                    ids.discard(instance.instance_id)
+                else:
+                    ids.add(instance.instance_id)
+            updated = self._intern(ids)
+            self._deltas[key] = updated if hash_code(updated) == changes.hash_code else None
+        return self._deltas[key]
+
+    def _intern(self, ids: set[str]) -> Cache:
+        """Equal caches are one object, so that comparing them takes constant time."""
+        cache = frozenset(ids)
+        return self._interned.setdefault(cache, cache)
