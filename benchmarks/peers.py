@@ -27,7 +27,7 @@ from benchmarks.etcd_grpc import EtcdGrpc
 from benchmarks.moments import failover, visibility
 from benchmarks.node_facts import cluster_cpu_us, memory_mb
 from benchmarks.registry_load import BATCH, INSTANCES_PER_SERVICE, Artemis
-from benchmarks.report import as_text, machine
+from benchmarks.report import as_text, machine, store
 from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import TIMEOUT_S, System
 from benchmarks.watch_sockets import Audience, join_all
@@ -37,6 +37,7 @@ from jepsen_lite.http1 import Connection, Lost, NotSent
 from jepsen_lite.process import ClusterError
 from tools.reference import between
 
+NAME = "peers"
 PAGE = Path(__file__).parent.parent / "docs" / "performance.md"
 BEGIN = "<!-- printed by `make bench` -->\n"
 END = "<!-- end of what it printed -->\n"
@@ -135,7 +136,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 @click.option("--quick", is_flag=True, help="One short round: rough figures.")
 @click.option("--runs", type=click.IntRange(1, 20), help="Rounds, whose medians are printed. [default: 2]")
 @click.option("--size", type=click.IntRange(100), default=10_000, show_default=True, help="Instances.")
-@click.option("--write", is_flag=True, help="Put the table into docs/performance.md.")
+@click.option("--write", is_flag=True, help="Put the table into docs/performance.md, and store the result.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def main(
     *, only: str, names: Sequence[str], quick: bool, runs: int | None, size: int, write: bool, as_json: bool
@@ -158,6 +159,7 @@ def main(
         raise click.ClickException(str(exc)) from exc
     comparison = measure(options)
     if write and not comparison.failed:
+        store(NAME, comparison)
         PAGE.write_text(between(PAGE.read_text("utf-8"), BEGIN, END, f"{comparison.table()}\n"), "utf-8")
     print(as_text(comparison) if as_json else comparison.table())
     if comparison.failed:
@@ -217,7 +219,7 @@ class _Run:
 
     @contextlib.contextmanager
     def _started(self, system: type[System]) -> Iterator[System]:
-        with scratch("peers") as directory:
+        with scratch(NAME) as directory:
             began = time.perf_counter()
             with system(directory, self._options.size) as cluster:
                 if not system.only_operations:
@@ -236,7 +238,7 @@ class _Run:
         if sample.generator > GENERATOR_MAX:
             self.limited[row].add(cluster.name)
         if connections == CPU_AT:
-            self._add(f"{name}: CPU ms per 1,000", cluster, spent_us / sample.requests / workload.units_per_request)
+            self._add(cpu_row(name), cluster, spent_us / sample.requests / workload.units_per_request)
             if sample.p99_us is not None:
                 self._add(f"{name}: p99 ms, {connections} connections", cluster, sample.p99_us / 1000)
 
@@ -278,6 +280,11 @@ class _Run:
     def _add(self, row: str, system: System, *values: float) -> None:
         self.values.setdefault(row, {}).setdefault(system.name, []).extend(values)
         print(f"{system.name}: {row}: {' '.join(map(_number, values[:9]))}", file=sys.stderr, flush=True)
+
+
+def cpu_row(operation: str) -> str:
+    """The name of the row with the CPU time of an operation."""
+    return f"{operation}: CPU ms per 1,000"
 
 
 def _number(value: float) -> str:

@@ -77,6 +77,11 @@ def machine(directory: Path, clients: str) -> str:
     )
 
 
+def hardware_of(about: str) -> str:
+    """The part of a ``machine`` line that is the same for all runs on one machine."""
+    return about.partition(", fsync on")[0]
+
+
 def _commit() -> str:
     """``3f2a1bc``; with ``+`` when files differ from it."""
     command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty=+", "--exclude=*"]

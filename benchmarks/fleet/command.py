@@ -10,27 +10,30 @@ from pathlib import Path
 from statistics import median
 
 import click
+import msgspec
 
 from benchmarks.etcd import Etcd
 from benchmarks.fleet import brownout, scenarios
 from benchmarks.fleet.jwts import use_jwts
 from benchmarks.fleet.load import TTL_S, Phase, build
 from benchmarks.fleet.scenarios import Durations, Life, Storm
-from benchmarks.report import machine
+from benchmarks.report import machine, store
 from benchmarks.scratch import scratch
 from jepsen_lite.cluster import Cluster
 from tools.releases import releases
 
+NAME = "fleet"
 CAP_S = 60
 RESIDENTS = 1_000
 ARRIVALS_PER_S = 150
 """What three nodes and the generator sustain on two cores, beside a large fleet that is already there."""
 
+STEADY_CPU = "steady: CPU, % of a core"
 ROWS: Mapping[str, Callable[[Life], float]] = {
     "no applications yet: CPU, % of a core": lambda life: life.idle_cpu,
     "arrival: failed requests": lambda life: life.arrival.counts["failed"],
     "arrival: registration p99, ms": lambda life: life.arrival.latencies["register"].p99,
-    "steady: CPU, % of a core": lambda life: life.steady_cpu,
+    STEADY_CPU: lambda life: life.steady_cpu,
     "steady: part of it in the main processes, %": lambda life: 100 * life.main_process_cpu / life.steady_cpu,
     "steady: CPU of the generator, % of a core": lambda life: life.generator_cpu,
     "steady: memory of a node, MB": lambda life: life.memory_mb,
@@ -61,6 +64,14 @@ STORM_COLUMNS: Mapping[str, Callable[[Storm], float]] = {
     "residents: renewal p99, ms": lambda storm: storm.residents.latencies["renew"].p99,
     "leases lost": lambda storm: storm.residents.counts["lost"] + storm.newcomers.counts["lost"],
 }
+
+
+class FleetReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What ``--write`` stores."""
+
+    about: str
+    figures: dict[int, dict[str, dict[str, list[float | None]]]]
+    """The value of each run, by number of applications, row and system. A latency without samples is stored as null."""
 
 
 @click.command()
@@ -108,6 +119,7 @@ STORM_COLUMNS: Mapping[str, Callable[[Storm], float]] = {
     help=f"Instead, limit the CPU of each member for {CAP_S} s: to 15% of a core, or to 0.7x of what it needed. "
     "The leader is killed as the limit begins, unless --failover is 0.",
 )
+@click.option("--write", is_flag=True, help="Store the comparison with etcd in benchmarks/measured.")
 def main(
     *,
     sizes: tuple[int, ...],
@@ -122,6 +134,7 @@ def main(
     cap: str | None,
     rates: tuple[int, ...],
     arrival: int | None,
+    write: bool,
     **seconds: int,
 ) -> None:
     """Run a fleet of applications against three nodes of Artemis and of etcd. Needs Go."""
@@ -142,9 +155,13 @@ def main(
         names = {"jwt": "Artemis with JWTs", **names}
     if against is not None:
         names[against] = f"Artemis {against}"
-    with scratch("fleet") as directory:
+    is_default = (client, workers, members, seconds["ttl"]) == ("python", 0, 3, TTL_S) and not (tls or rates or cap)
+    if write and not (is_default and list(names) == ["artemis", "etcd"]):
+        raise click.UsageError("--write needs etcd, and allows only --applications, --runs and the durations")
+    with scratch(NAME) as directory:
         program = build(directory)
-        click.echo(machine(directory, "an open-loop generator in Go"))
+        report = FleetReport(about=machine(directory, "an open-loop generator in Go"), figures={})
+        click.echo(report.about)
         for size in sizes or ((6_000,) if rates else (1_000, 3_000)):
             if rates:
                 for system, name in names.items():
@@ -189,6 +206,12 @@ def main(
                     _report_errors(name, **life.phases)
                     lives[name].append(life)
             click.echo(f"\n{life_table(size, lives)}")
+            report.figures[size] = {
+                row: {name: [figure(life) for life in each] for name, each in lives.items()}
+                for row, figure in {**ROWS, **TOTALS}.items()
+            }
+    if write:
+        store(NAME, report)
 
 
 def _parse_cap(text: str, *, kills_leader: bool) -> brownout.Limit:
