@@ -6,9 +6,10 @@ The two deliberate delays are left out: the registries are small, and the delta 
 from __future__ import annotations
 
 import asyncio
+from uuid import uuid4
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -26,7 +27,7 @@ from tests.agreement.tour import tour
 from tests.support.cache_comparison import Comparison, StaleResponse, cached_reads
 from tests.support.declared_writes import Node
 from tests.support.http import snake_instance, snake_key
-from tests.support.sample_writes import HOLDER, SETTINGS, WRITES, Write, consul, coordinate, order, post
+from tests.support.sample_writes import HOLDER, SETTINGS, WRITES, Write, consul, coordinate, in_catalog, order, post
 
 ENFORCE = AccessSettings(mode="enforce")
 LIMITS = {
@@ -61,6 +62,13 @@ class World:
         """A write may be refused, because earlier ones have removed what it refers to."""
         return self.node._request(write)
 
+    def register_on_member(self):
+        """What a scoped token registers on a member's node is shown with the member's own address."""
+        services = ["db", "_consul-nodes"]
+        created = self.write(post("tokens/create", {"id": str(uuid4()), "right": "register", "services": services}))
+        write = consul("catalog/register", in_catalog("n1", "on-a-member", Checks=[]))
+        return self.node._request(write, authorization=f"Bearer {created.json()['token']}")
+
     def commit(self, command):
         asyncio.run(self.node.member.propose(command, timeout_ms=1_000))
 
@@ -88,8 +96,8 @@ class World:
         asyncio.run(self.comparison.run({name: self.secrets[name] for name in callers}, encodings))
 
 
-def member(region):
-    return Announce(Member(node_id="n1", url="http://n1.test:8080", region_id=region, zone_id="zone1"))
+def member(region="local", host="n1.test"):
+    return Announce(Member(node_id="n1", url=f"http://{host}:8080", region_id=region, zone_id="zone1"))
 
 
 def protection(*, enabled):
@@ -98,6 +106,13 @@ def protection(*, enabled):
 
 SHORT_LEASES = [order("x", lease_ttl_ms=5_000), order("y", lease_ttl_ms=5_000), order("z", lease_ttl_ms=9_000)]
 EVENTS = [
+    ("write", coordinate("keys/put", key="config/a", value="AQ==")),
+    ("write", coordinate("keys/put", key="config/c", value="AQ==")),
+    ("write", Write("DELETE", "/v1/kv/config/b")),
+    ("write", consul(f"kv/old?acquire={HOLDER}", "locked")),
+    ("write", consul(f"kv/old?release={HOLDER}", "locked")),
+    ("write", consul(f"kv/old?acquire={HOLDER}", "locked")),
+    ("write", consul(f"session/destroy/{HOLDER}")),
     ("expire", 5_000),
     ("write", post("registry/register", {"instances": SHORT_LEASES})),
     ("expire", 1_000),
@@ -107,17 +122,11 @@ EVENTS = [
     ("expire", 5_000),  # a further hold takes no revision
     ("commit", protection(enabled=False)),
     ("write", post("registry/register", {"instances": [order("a", port=81, metadata={"tags": "blue"})]})),
-    ("write", coordinate("keys/put", key="config/a", value="AQ==")),
-    ("write", coordinate("keys/put", key="config/c", value="AQ==")),
-    ("write", Write("DELETE", "/v1/kv/config/b")),
-    ("write", consul(f"kv/old?acquire={HOLDER}", "locked")),
-    ("write", consul(f"kv/old?release={HOLDER}", "locked")),
-    ("write", consul(f"kv/old?acquire={HOLDER}", "locked")),
-    ("write", consul(f"session/destroy/{HOLDER}")),
     ("write", consul("catalog/register", {"Node": "empty", "Address": "127.0.0.9", "NodeMeta": {"rack": "7"}})),
     ("commit", SetMemberMeta("n1", (("rack", "7"),))),
     ("commit", member("elsewhere")),
-    ("commit", member("local")),
+    ("register_on_member",),
+    ("commit", member(host="moved.test")),
     ("lag", 60_000),
     ("lag", 0),
     ("install_snapshot",),
@@ -137,7 +146,8 @@ STEPS = st.one_of(
 def run_events(world):
     world.compare()
     for action, *arguments in EVENTS:
-        getattr(world, action)(*arguments)
+        response = getattr(world, action)(*arguments)
+        assert response is None or response.is_success, response.text
         world.compare()
 
 
@@ -155,7 +165,7 @@ def run_regions(reads=None):
         scenario.register(Instance("snake", "eu", "stock", 1))  # changes only an import
 
 
-@settings(max_examples=settings().max_examples // 8)
+@settings(max_examples=settings().max_examples // 8, phases=[Phase.generate])  # shrinking takes minutes
 @given(
     st.lists(
         st.tuples(STEPS, st.sampled_from(list(LIMITS)), st.sampled_from(["gzip", "identity"])), min_size=4, max_size=12
@@ -199,14 +209,25 @@ OMISSIONS = {
         "0",
         "/v1/health/s",
     ),
-    "Consul: the members": (f"{CONSUL}._service_version", "self._rows.current(region).version", "0", "/v1/health/s"),
+    "Consul: the members": (
+        f"{CONSUL}._service_version",
+        "self._rows.version(region, with_health=is_members)",
+        "0",
+        "/v1/health/s",
+    ),
     "Consul: the members' nodes": (f"{CONSUL}._service_version", 'self._nodes.revision("any")', "0", "/v1/health/s"),
+    "Consul: the members' addresses": (
+        "api.protocols.consul.rows:RowSource.version",
+        "self._deps.layer.catalog.members.values()",
+        "()",
+        "/v1/health/s",
+    ),
     "Consul: the query": (f"{CONSUL}._about_service", "request.parsed(body_key)", "service_id", "/v1/health/s"),
     "Consul's lists: the services": (f"{CONSUL}._of_catalog", "self._catalog.list_version(regions)", "0", "/v1/cat"),
     "Consul's lists: the members": (
         f"{CONSUL}._of_catalog",
-        "self._rows.current(region).version",
-        "0",
+        'name != "services"',
+        "False",
         "/v1/health/st",
     ),
     "Consul's lists: the nodes": (f"{CONSUL}._of_catalog", 'self._nodes.revision("any")', "0", "/v1/catalog/n"),

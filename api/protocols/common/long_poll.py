@@ -16,13 +16,12 @@ async def next_changes(subscription: Subscription, request: ApiRequest, wait_ms:
     batch = await subscription.next(wait_s=0)
     if isinstance(batch, Behind) or batch.changes or wait_ms == 0:
         return batch
-    waiting = asyncio.ensure_future(subscription.next(wait_ms / 1000))
     gone = asyncio.ensure_future(client_gone(request))
+    gone.add_done_callback(subscription.interrupt)
     try:
-        await asyncio.wait((waiting, gone), return_when=asyncio.FIRST_COMPLETED)
-        return waiting.result() if waiting.done() else ChangeBatch((), subscription.revision)
+        return await subscription.next(wait_ms / 1000)
     finally:
-        waiting.cancel()
+        gone.remove_done_callback(subscription.interrupt)
         gone.cancel()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable
 from sys import getsizeof
 from typing import Any
 
@@ -96,8 +96,8 @@ class CatalogRoutes:
         wanted = await self._filters.of(request, selectors.CATALOG, *request.parsed(_catalog_conditions))
         return await self._of_service(request, _catalog, wanted)
 
-    async def _of_service(self, request: ApiRequest, shape: Shape, wanted: RowFilter) -> ApiResponse:
-        return await self._about_service(
+    def _of_service(self, request: ApiRequest, shape: Shape, wanted: RowFilter) -> Awaitable[ApiResponse]:
+        return self._about_service(
             request,
             lambda rows, service_id: selected(rows.of_instances(shape, service_id), wanted),
             passing=shape is _passing,
@@ -110,13 +110,13 @@ class CatalogRoutes:
             request, lambda rows, service_id: _service_checks(request, rows, service_id, wanted)
         )
 
-    async def _about_service(
+    def _about_service(
         self,
         request: ApiRequest,
         lines: Callable[[Rows, str | None], AsyncIterator[Lines]],
         *,
         passing: bool | None = None,
-    ) -> ApiResponse:
+    ) -> Awaitable[ApiResponse]:
         """Serve the ``lines`` of the service that the path names."""
 
         def describe(region: str | None, service_id: str | None) -> Content:
@@ -127,12 +127,13 @@ class CatalogRoutes:
                 lambda: joined(lines(self._rows_for(region, request, None), service_id)),
             )
 
-        return await self._serve(request, describe, request.parsed(_service_name), passing)
+        return self._serve(request, describe, request.parsed(_service_name), passing)
 
     def _service_version(self, region: str | None, service_id: str) -> Hashable:
         # A change of a node gives its services new revisions, but the members are not a service of the registry.
-        nodes = self._nodes.revision("any") if canonical(service_id) == MEMBERS_SERVICE else 0
-        return self._catalog.service_version(service_id), self._rows.current(region).version, nodes
+        is_members = canonical(service_id) == MEMBERS_SERVICE
+        nodes = self._nodes.revision("any") if is_members else 0
+        return self._catalog.service_version(service_id), self._rows.version(region, with_health=is_members), nodes
 
     # The whole catalog
 
@@ -204,7 +205,8 @@ class CatalogRoutes:
 
         def version() -> Hashable:
             nodes = 0 if region else self._nodes.revision("any")
-            return self._catalog.list_version(regions), self._rows.current(region).version, nodes
+            members = self._rows.version(region, with_health=name != "services")
+            return self._catalog.list_version(regions), members, nodes
 
         return Content(
             ("consul", name or request.parsed(body_key), region, scope),

@@ -94,7 +94,7 @@ class Coordination:
         named_ms = request.parsed(self._deps.options.named_timeout_ms)
         if named_ms is not None:
             return Deadline(named_ms, elapsed).started()
-        settings, status = self._deps.settings, self._deps.node.status()
+        settings, status = self._deps.settings, self._deps.node.serving_status()
         patience_ms = max(settings.request_timeout_ms, min(PATIENCE_MS, settings.request_timeout_ms_max))
         # The time since the leader was lost counts. A holder on a member that is cut off then uses up its retries, and
         # stops, before the others can give its lock away.

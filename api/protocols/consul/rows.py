@@ -226,23 +226,26 @@ class RowSource:
         self._views = views
         self._datacenter = datacenter
         self._rows: Rows | None = None
-        self._checked_at: tuple[object, int] = None, 0
-        """The node's status and the applied index for which ``_rows`` was last found to be current."""
         self._parts: BoundedCache[_PartKey, _Part] = BoundedCache(
             LINES_BYTES_MAX,
             lambda key, part: getsizeof(key[2]) + len(key[4]) + len(part.lines) + 2 * ENTRY_OVERHEAD_BYTES,
         )
         self._remote_rows = Rows(deps, views, self._parts, RemoteEncoder(), None)
 
+    def version(self, region: str | None, *, with_health: bool) -> Hashable:
+        """What the lists depend on besides services and nodes. Finding the health of the members takes a tenth of the
+        time of a request, and only the members' own checks show it."""
+        if region is not None:
+            return None
+        if with_health:
+            return self.current().version
+        return tuple(self._deps.layer.catalog.members.values()), self._deps.layer.consul.nodes.revision("shared")
+
     def current(self, region: str | None = None) -> Rows:
         """The lists of this datacenter, or of an imported region."""
         if region is not None:
             return self._remote_rows.of_region(region)
-        status, applied_index = self._deps.node.status(), self._deps.layer.catalog.applied_index
-        if self._rows is not None and status is self._checked_at[0] and applied_index == self._checked_at[1]:
-            return self._rows
-        self._checked_at = status, applied_index
-        catalog, health = self._deps.layer.catalog, health_of(status)
+        catalog, health = self._deps.layer.catalog, health_of(self._deps.node.status())
         members = {each: name in health and health[name].status == "up" for name, each in catalog.members.items()}
         # A change of a node gives its services new revisions, so cached lines need not name it.
         nodes = self._deps.layer.consul.nodes

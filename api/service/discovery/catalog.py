@@ -38,11 +38,6 @@ class CatalogReads:
         return self._node.registry.revision
 
     @property
-    def applied_index(self) -> int:
-        """A value that changes with every entry, including renewals."""
-        return self._node.registry.applied_index
-
-    @property
     def log_format(self) -> int:
         return self._node.registry.log_format
 

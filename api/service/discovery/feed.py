@@ -442,6 +442,11 @@ class Subscription:
             self._timer_at = self._deadline
             feed._bookmarks.call_at(self._deadline, self._on_timer, feed._waiters.loop)
 
+    def interrupt(self, _task: object = None) -> None:
+        """End every timed wait with a bookmark from now on."""
+        self._is_interrupted = True
+        self._notify()
+
     def interrupt_on_nodes(self, topic: NodeTopic) -> None:
         """End every timed wait with a bookmark once one of Consul's nodes has changed."""
         feed = self._feed
