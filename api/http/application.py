@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from http import HTTPStatus
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -27,13 +27,39 @@ from artemis.api.http.errors import not_found
 from artemis.api.http.middleware import NormalizePathMiddleware, OriginMiddleware, ProbePortMiddleware, normalized_path
 from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.requests import HeaderSummary
-from artemis.api.http.routing import ApiRoute, ProtectedRoute, SocketRoute, route_tree, walk
+from artemis.api.http.routing import ApiRoute, DeclaredRoute, ProtectedRoute, SocketRoute, route_tree, walk
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.load.queue import Kind
 
 _PERCENT = ord("%")
 """An integer, because searching bytes for bytes first raises and clears a ``TypeError``."""
+
+
+class _FastPattern(NamedTuple):
+    """A fast route with path parameters."""
+
+    prefix: str
+    """Its full path up to the first parameter."""
+    excluded: tuple[str, ...]
+    """The longer prefixes of other routes. The router decides about their paths, whatever the method."""
+    start: int
+    """The length of the path of the mounts above it."""
+    route: ApiRoute
+
+
+def _fast_patterns(declared: Sequence[tuple[str, DeclaredRoute]]) -> dict[str, list[_FastPattern]]:
+    """The fast routes with path parameters, by method."""
+    prefixes = {path.partition("{")[0] for path, _ in declared}
+    by_method: dict[str, list[_FastPattern]] = {}
+    for path, route in declared:
+        if isinstance(route, ApiRoute) and route.fast and "{" in path:
+            prefix = path.partition("{")[0]
+            excluded = tuple([other for other in prefixes if other != prefix and other.startswith(prefix)])
+            pattern = _FastPattern(prefix, excluded, len(path) - len(route.path_format), route)
+            for method in route.methods:
+                by_method.setdefault(method, []).append(pattern)
+    return by_method
 
 
 class Application(Starlette):
@@ -79,14 +105,7 @@ class Application(Starlette):
         self._fast_routes = {
             path: route for path, route in self.api_routes.items() if route.fast and settings.fast_path
         }
-        self._fast_patterns: dict[str, list[tuple[str, int, ApiRoute]]] = {}
-        """By method, the fast routes with path parameters. Each has its path up to the first parameter, and the length
-        of the path of the mounts above it."""
-        for path, route in declared:
-            if isinstance(route, ApiRoute) and route.fast and settings.fast_path and "{" in path:
-                pattern = path.partition("{")[0], len(path) - len(route.path_format), route
-                for method in route.methods:
-                    self._fast_patterns.setdefault(method, []).append(pattern)
+        self._fast_patterns = _fast_patterns(declared) if settings.fast_path else {}
         self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
         self._fast_sockets = self._socket_routes if settings.fast_path else {}
         self._kinds: dict[tuple[str, str], Kind] = {}
@@ -132,8 +151,10 @@ class Application(Starlette):
     def _fast_route_with_parameters(self, scope: Scope) -> ApiRoute | None:
         """Find a fast route with path parameters, and put them into the scope."""
         path = scope["path"]
-        for prefix, start, route in self._fast_patterns.get(scope.get("method", ""), ()):
-            if path.startswith(prefix) and "//" not in path and (match := route.path_regex.match(path[start:])):
+        for prefix, excluded, start, route in self._fast_patterns.get(scope.get("method", ""), ()):
+            if not path.startswith(prefix) or path.startswith(excluded) or "//" in path:
+                continue
+            if match := route.path_regex.match(path[start:]):
                 scope["path_params"] = match.groupdict()
                 return route
         return None

@@ -95,7 +95,7 @@ class ApiRoute(Route):
         ``validation_status``: the HTTP status of a ``ValidationError``.
         ``on_rate_limit``: runs instead of the endpoint when the rate limit is exceeded.
         ``json_only``: reject clients that do not accept JSON.
-        ``fast``: serve it on the fast path too. If it has path parameters, no earlier route may match its paths.
+        ``fast``: serve it on the fast path too.
         ``may_wait``: for an operation that waits, whether this request asks to. Only then is its grant monitored.
         """
         super().__init__(path, endpoint, methods=methods, name=operation.name)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.responses import JSONResponse
-from starlette.routing import Mount, Route, Router, WebSocketRoute
+from starlette.routing import Match, Mount, Route, Router, WebSocketRoute
 
 from artemis.api import app as assembly
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http.routing import ProtectedRoute, SocketRoute
+from artemis.api.http.routing import ProtectedRoute, SocketRoute, walk
 from artemis.api.service.operations import Operation
 from tests.support.access import REGISTER, Site, bearer
 from tests.support.http import Api, camel_instance
@@ -175,3 +176,37 @@ def test_the_application_is_a_starlette_application_that_any_asgi_server_can_run
 
     asyncio.run(app({"type": "lifespan"}, receive, send))
     assert sent == ["lifespan.startup.complete", "lifespan.shutdown.complete"]
+
+
+def test_the_fast_path_chooses_the_route_that_the_router_would(fast_path):
+    """Every declared path is tried with every method, and with the segments of all other paths as its parameters."""
+    app = Api(LoopbackCluster("n1")["n1"], HttpSettings(consul=True)).app
+    templates = [path for path, _ in walk(app.routes) if path.startswith(("/v1/", "/eureka/"))]
+    words = {"x", "x/y", "", *(path.rstrip("/").rpartition("/")[2] for path in templates if "{" not in path)}
+    paths = {re.sub(r"\{\w+\}", word, path) for path in templates for word in words}
+
+    def routed(routes, scope):
+        partial = None
+        for route in routes:
+            match, child = route.matches(scope)
+            if match is Match.FULL:
+                return (
+                    routed(route.routes, scope | child) if isinstance(route, Mount) else (route, child["path_params"])
+                )
+            partial = partial or (match is Match.PARTIAL and (route, child["path_params"]))
+        return partial
+
+    taken = 0
+    for path in paths - app.api_routes.keys():
+        for method in ("GET", "HEAD", "PUT", "POST", "DELETE"):
+            scope = {"type": "http", "method": method, "path": path, "root_path": ""}
+            if (route := app._fast_route_with_parameters(found := dict(scope))) is not None:
+                assert (route, found["path_params"]) == routed(app.routes, scope), f"{method} {path}"
+                taken += 1
+    assert (taken > 100) == fast_path
+
+
+@pytest.mark.parametrize("path", ["register", "deregister/x", "maintenance/x?enable=true"])
+def test_a_write_of_consul_without_its_method_is_not_taken_for_a_read(path):
+    response = Api(LoopbackCluster("n1")["n1"], HttpSettings(consul=True)).get(f"/v1/agent/service/{path}")
+    assert (response.status_code, response.headers["allow"]) == (405, "PUT, OPTIONS")

@@ -1,6 +1,6 @@
 """Reads Envoy's discovery requests.
 
-Envoy sends a 77 kB description of itself with every poll. Checking and skipping it takes ten times as long as the rest
+With every poll, Envoy describes itself in over 70 kB. Checking and skipping it takes ten times as long as the rest
 of the request. Nearly all of it is the list of extensions, which is the same for all Envoys of one build. So a list
 that has been seen in a valid request is cut out of later ones before they are decoded.
 """
