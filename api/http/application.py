@@ -34,6 +34,8 @@ from artemis.api.load.queue import Kind
 
 _PERCENT = ord("%")
 """An integer, because searching bytes for bytes first raises and clears a ``TypeError``."""
+_KEY_CHARACTERS = len("/v1/kv/")
+"""The length of the shortest prefix of a fast route."""
 
 
 class _FastPattern(NamedTuple):
@@ -48,18 +50,18 @@ class _FastPattern(NamedTuple):
     route: ApiRoute
 
 
-def _fast_patterns(declared: Sequence[tuple[str, DeclaredRoute]]) -> dict[str, list[_FastPattern]]:
-    """The fast routes with path parameters, by method."""
+def _fast_patterns(declared: Sequence[tuple[str, DeclaredRoute]]) -> dict[tuple[str, str], list[_FastPattern]]:
+    """The fast routes with path parameters, by method and by the start of their path."""
     prefixes = {path.partition("{")[0] for path, _ in declared}
-    by_method: dict[str, list[_FastPattern]] = {}
+    patterns: dict[tuple[str, str], list[_FastPattern]] = {}
     for path, route in declared:
         if isinstance(route, ApiRoute) and route.fast and "{" in path:
             prefix = path.partition("{")[0]
             excluded = tuple([other for other in prefixes if other != prefix and other.startswith(prefix)])
             pattern = _FastPattern(prefix, excluded, len(path) - len(route.path_format), route)
             for method in route.methods:
-                by_method.setdefault(method, []).append(pattern)
-    return by_method
+                patterns.setdefault((method, prefix[:_KEY_CHARACTERS]), []).append(pattern)
+    return patterns
 
 
 class Application(Starlette):
@@ -151,7 +153,8 @@ class Application(Starlette):
     def _fast_route_with_parameters(self, scope: Scope) -> ApiRoute | None:
         """Find a fast route with path parameters, and put them into the scope."""
         path = scope["path"]
-        for prefix, excluded, start, route in self._fast_patterns.get(scope.get("method", ""), ()):
+        patterns = self._fast_patterns.get((scope.get("method", ""), path[:_KEY_CHARACTERS]), ())
+        for prefix, excluded, start, route in patterns:
             if not path.startswith(prefix) or path.startswith(excluded) or "//" in path:
                 continue
             if match := route.path_regex.match(path[start:]):

@@ -61,7 +61,9 @@ def pending_jwt(
 
 def grant_of(guard: Guard, scope: Mapping[str, Any], operation: Operation) -> Grant:
     """The grant of a client that has passed ``authorize`` in this event-loop iteration."""
-    return Grant(guard.authorizer, operation, credentials_of(scope), scope["path"], scope.get(PRINCIPAL))
+    principal = scope.get(PRINCIPAL)
+    credentials = credentials_of(scope) if principal is None else principal.credentials
+    return Grant(guard.authorizer, operation, credentials, scope["path"], principal)
 
 
 async def while_granted(guard: Guard, grant: Grant, call: Awaitable[T]) -> T:

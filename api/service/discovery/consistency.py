@@ -113,7 +113,7 @@ class ReadConsistency:
         patience_ms = options.deadline.timeout_ms // 2 if self._node.serving_status().known_leader else 0
         if patience_ms:
             try:
-                return await self.wait(options._replace(deadline=Deadline(patience_ms), may_fall_back=False))
+                return await self.wait(ReadOptions("linearizable", options.min_revision, None, Deadline(patience_ms)))
             except Unavailable as exc:
                 logger.debug("a read falls back to stale: %s", exc)
         self.require_revision(options.min_revision)
