@@ -74,10 +74,12 @@ class ParsedHeaderCache:
         head = self._entries.get(data[: data.find(HEAD_END, 0, CACHED_HEAD_BYTES_MAX) + len(HEAD_END)])
         return head if head is not None and len(data) == head.end else None
 
-    def put(self, data: bytes, scope: Mapping[str, Any], body_bytes: int) -> None:
-        """Cache the head of ``data``, which the parser has accepted as exactly one request."""
+    def put(self, data: bytes, scope: Mapping[str, Any], body_bytes: int) -> ParsedHead | None:
+        """Cache and return the head of ``data``, which the parser has accepted as exactly one request."""
         end = len(data) - body_bytes
-        if end <= CACHED_HEAD_BYTES_MAX and is_head_and_body(data, body_bytes):
-            shared = {key: scope[key] for key in _HEAD_KEYS}
-            shared["headers"] = CachedHeaders(scope["headers"])
-            self._entries.put(data[:end], ParsedHead(shared, end, len(data)))
+        if end > CACHED_HEAD_BYTES_MAX or not is_head_and_body(data, body_bytes):
+            return None
+        shared = {key: scope[key] for key in _HEAD_KEYS}
+        shared["headers"] = CachedHeaders(scope["headers"])
+        self._entries.put(sent := data[:end], ParsedHead(shared, end, len(data)))
+        return self._entries.get(sent)

@@ -37,7 +37,7 @@ from artemis.api.server.cadence import REPEAT_IDLE_S_MIN, Cadence
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import refusal_response, shed_response
 from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE, ClientConnection
-from artemis.api.server.header_cache import HEAD_END, TOKEN_HEADERS, is_head_and_body
+from artemis.api.server.header_cache import HEAD_END, TOKEN_HEADERS, ParsedHead, is_head_and_body
 from artemis.api.server.http_cycle import BoundedFlowControl, RequestCycle
 from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED, RequestAge
 from artemis.api.server.runner import RequestRunner
@@ -108,6 +108,9 @@ class HttpProtocol(HttpToolsProtocol):
     """Set while parsing waits in the work queue."""
     _turn: Turn | None = None
     """Set while a request waits to start."""
+    _last_parsed: tuple[bytes, ParsedHead] | None = None
+    """The last parsed request, unless it had a body. Each Eureka client names itself in the head of its polls, and
+    thousands of those would evict each other from the shared cache."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -277,7 +280,9 @@ class HttpProtocol(HttpToolsProtocol):
             return False
         head = self._header_cache.find(data)
         if head is None:
-            return False
+            if self._last_parsed is None or self._last_parsed[0] != data:
+                return False
+            head = self._last_parsed[1]
         self._head_bytes = 0
         self._age_token = self._age_tracker.start(self._opened_at, self.made_after)
         self.scope = {**head.scope, **self._connection_scope, ELAPSED: self._elapsed()}
@@ -296,8 +301,8 @@ class HttpProtocol(HttpToolsProtocol):
         is_ordinary = cycle.keep_alive and not cycle.waiting_for_100_continue and self._refusal is None
         if not is_ordinary:
             return
-        if self._header_cache.find(data) is None:
-            self._header_cache.put(data, cycle.scope, len(cycle.body))
+        head = self._header_cache.find(data) or self._header_cache.put(data, cycle.scope, len(cycle.body))
+        self._last_parsed = None if head is None or cycle.body else (data, head)
         # Only a single small request can be repeated. Its token does not count: a JWT alone exceeds the limit.
         size = len(data)
         if size > SMALL_BYTES:

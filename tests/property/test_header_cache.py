@@ -24,6 +24,8 @@ from tests.support.loopback import LoopbackCluster
 from tests.support.transports import ToldTransport
 
 CONNECTIONS_MAX = 10
+ONE_HEAD_BYTES = 4_000
+"""A cache of this size has room for one head."""
 TURNS = 25
 """Of the event loop, until every request that was read has its answer."""
 
@@ -135,10 +137,10 @@ class Server:
 
 @pytest.mark.slow
 @settings(max_examples=examples(60))
-@given(streams())
-def test_known_heads_change_no_answer(packets: list[Packet]) -> None:
+@given(streams(), st.sampled_from([1_000_000, ONE_HEAD_BYTES]))
+def test_known_heads_change_no_answer(packets: list[Packet], known_bytes: int) -> None:
     async def both() -> None:
-        knowing, parsing = Server(1_000_000), Server(0)
+        knowing, parsing = Server(known_bytes), Server(0)
         for _ in range(2):  # the second connection meets the heads of the first
             assert await knowing.answers(packets) == await parsing.answers(packets)
         assert knowing.counted() == parsing.counted()
@@ -154,6 +156,19 @@ def test_the_second_request_with_a_head_needs_no_parser(lines: tuple[str, ...]) 
             protocol.data_received(post(FIND, LOOK_UP, *lines))
             await until_async(lambda count=count: transport.written.count(b"HTTP/1.1 200 OK") == count)  # type: ignore[misc]
             protocol.parser = None  # type: ignore[assignment]
+
+    asyncio.run(story())
+
+
+def test_pollers_with_heads_of_their_own_need_no_parser_although_the_cache_is_too_small():
+    async def story():
+        server = Server(ONE_HEAD_BYTES)
+        clients = [server.connect() for _ in range(3)]
+        for count in (1, 2, 3):
+            for number, (transport, protocol) in enumerate(clients):
+                protocol.data_received(b"GET /eureka/apps HTTP/1.1\r\ndiscoveryidentity-id: %d\r\n\r\n" % number)
+                await until_async(lambda sent=transport, count=count: sent.written.count(b"HTTP/1.1 200 OK") == count)
+                protocol.parser = None
 
     asyncio.run(story())
 
