@@ -1,14 +1,11 @@
 """The agreement test finds planted bugs. Each replaces one expression in a function of the product."""
 
-import inspect
-import textwrap
-from importlib import import_module
-
 import pytest
 
 from tests.agreement.scenario import Scenario
 from tests.agreement.tour import tour
 from tests.differential.harness import Difference
+from tests.support.planting import plant
 
 pytestmark = pytest.mark.tools
 
@@ -95,18 +92,6 @@ BUGS = {
     ),
 }
 """By name: the function with the text to replace and its replacement, and the view that must show the bug."""
-
-
-def plant(monkeypatch, name, old, new):
-    module_name, _, path = name.partition(":")
-    function = module = import_module(f"artemis.{module_name}")
-    for part in path.split("."):
-        function = getattr(function, part)
-    source = textwrap.dedent(inspect.getsource(function))
-    assert source.count(old) == 1, f"{name} has changed"
-    defined = {}
-    exec("from __future__ import annotations\n" + source.replace(old, new), vars(module), defined)
-    monkeypatch.setattr(function, "__code__", defined[function.__name__].__code__)
 
 
 @pytest.mark.parametrize("bug", BUGS)

@@ -22,11 +22,11 @@ from artemis.model import Member
 from artemis.nodes.model import SetMemberMeta
 from tests.agreement.rules import Instance
 from tests.agreement.scenario import SERVICES, Scenario
-from tests.agreement.test_planted import plant
 from tests.agreement.tour import tour
 from tests.support.cache_comparison import Comparison, StaleResponse, cached_reads
 from tests.support.declared_writes import Node
 from tests.support.http import snake_instance, snake_key
+from tests.support.planting import plant
 from tests.support.sample_writes import HOLDER, SETTINGS, WRITES, Write, consul, coordinate, in_catalog, order, post
 
 ENFORCE = AccessSettings(mode="enforce")
