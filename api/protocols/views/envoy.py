@@ -72,8 +72,11 @@ async def _response(deps: Dependencies, views: Views, names: Sequence[str], rule
     versions = [service.revision for service in map(deps.layer.catalog.service, service_ids) if service is not None]
     tiers = await views.lines_by_priority(VIEW, names, rule)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
-    resources = [await _assignment(name, tiers[name], slicer) for name in names]
-    yield orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
+    yield b'{"version_info":"%d","type_url":"%b","resources":[' % (max(versions, default=0), TYPE.encode())
+    for number, name in enumerate(names):  # one by one, because a request may repeat a large service
+        yield b"," if number else b""
+        yield orjson.dumps(await _assignment(name, tiers[name], slicer))
+    yield b"]}"
 
 
 async def _assignment(name: str, tiers: Iterable[list[bytes]], slicer: Slicer) -> dict[str, object]:
