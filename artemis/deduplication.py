@@ -10,7 +10,7 @@ import msgspec
 
 from artemis import formats
 from artemis.errors import DataDamaged
-from artemis.outcomes import Outcome, Refused, Registered, Renewed, Transacted, Unregistered, VerbsApplied
+from artemis.outcomes import KeysRestored, Outcome, Refused, Registered, Renewed, Transacted, Unregistered, VerbsApplied
 from artemis.part import Part, Section, SectionReader, State
 
 WEIGHT_MAX = 1_000_000
@@ -52,6 +52,8 @@ def weight(outcome: Outcome) -> int:
             return 1 + len(outcome.existed) + 3 * len(outcome.refused)
         case VerbsApplied():
             return 1 + 3 * len(outcome.versions)
+        case KeysRestored():
+            return 1 + sum(1 + len(key) // 50 for key in outcome.session_keys)
         case Transacted():
             return 1 + sum(map(weight, outcome.outcomes))
         case _:

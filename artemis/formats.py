@@ -125,9 +125,12 @@ PINGS: Final = 9
 QUERIES: Final = 9
 """Members send ``Query`` and ``QueryReply``. Older versions close a connection that carries one of them."""
 
-# Format 10, written by version 0.7.0, adds ``ManageWithMinimum``.
+# Format 10, written by version 0.7.0, adds ``ManageWithMinimum`` and ``RestoreKeys``.
 
 SUCCESSOR_PASSES_TEST: Final = 10
 """A held holder or primary yields only to a successor that passes a test which it failed (``coordination.holds``)."""
 RETENTION_ON_LEASE_CLOCK: Final = 10
 """Versions of keys and losses age on the lease clock, not on the wall clock. Snapshots store their lease times."""
+VERSIONS_BY_CONTENT: Final = 10
+"""An identical put is not one of a key's ten versions, and no conflict for an undo. A version shares its value with a
+later write of the same content. Snapshots store that, and the gaps of sessions' keys and identical puts separately."""

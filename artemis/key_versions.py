@@ -1,15 +1,15 @@
 """Retains what each write of keys has replaced, so that it can be read and restored.
 
 The ring of changes cannot serve for that: it lacks a value that was written long ago and deleted today, and any writer
-can flush it. Here every write leaves a ``Version`` for each of its keys. A version names the revisions at which its
-value was written and replaced, so it stays correct whichever others are dropped. Only the statement that a key did
-*not* exist depends on completeness, which ``keys.gaps`` tracks.
+can flush it. Here every write leaves a ``Version`` for each of its keys. ``keys.version_table`` stores them,
+``keys.past`` reads them, and ``keys.reversals`` plans undos and restores.
 
 Versions never cause a write to be refused. Those beyond the budget are dropped at the end of the log entry.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Annotated, Literal
@@ -20,11 +20,13 @@ from msgspec import Meta
 from artemis import formats
 from artemis.attribution import actor_size
 from artemis.auth.actor import Actor
-from artemis.keys.gaps import Gaps
-from artemis.keys.model import RECEIPTS, DeleteKey, KeyEntry, KeysChanged, StoreKey
-from artemis.keys.part import KeyLedger, Keys
-from artemis.keys.version_table import VERSION_BYTES, Version, VersionTable, Withheld, Write
-from artemis.outcomes import Configured, KeyPurged, KeysReverted, Outcome, Refused
+from artemis.keys import version_rows
+from artemis.keys.model import RECEIPTS, KeyEntry, KeysChanged
+from artemis.keys.part import Keys
+from artemis.keys.past import PastKeys, Unknown
+from artemis.keys.reversals import Restore, Reversal, Undo
+from artemis.keys.version_table import SESSIONS_ACCOUNT, VERSION_BYTES, Version, VersionTable, Withheld, Write
+from artemis.outcomes import Configured, KeyPurged, KeysRestored, KeysReverted, Outcome, Refused
 from artemis.ownership import ObjectRef, Ownership
 from artemis.part import Command, Part, Section, SectionReader, State
 from artemis.sorted_names import common_prefix
@@ -38,18 +40,17 @@ _SMALL_WRITE_KEYS = 128
 """Writes up to this size get their versions in any entry."""
 PURGE_VERSIONS_MAX = 80_000
 """Versions below a prefix that one purge may visit. The default budget holds fewer."""
+SESSION_KEYS_NAMED = 100
+"""The outcome of a restore names this many of the keys that it has skipped."""
 _WRITE_BYTES = 750
 """The memory that a ``Write`` takes, plus ``_SLOT_BYTES`` for each version that it ever had."""
 _SLOT_BYTES = 32
+_SHARED_BYTES_MIN = 2 * VERSION_BYTES
+"""A smaller version keeps its value when that is restored, because sharing would save little."""
 _RESTORES_MAX = 100
 
-_SESSIONS_ACCOUNT = "/sessions"
-"""Pays for the writes of keys that sessions own, so that the turnover of locks displaces no earlier value."""
-
-Missing = Literal[Withheld, "dropped", "restored"]
+Missing = Literal[Unknown, "restored"]
 """Why a past value is unknown. ``restored``: the revision came after the backup from which the cluster was restored."""
-Obstacle = Literal[Withheld, "changed"]
-"""Why an undo cannot revert a key."""
 
 
 class KeyVersionSettings(
@@ -90,6 +91,20 @@ class UndoKeys(Command, frozen=True, tag=181):
         return key.startswith(self.prefix) and not key.startswith(RECEIPTS)
 
 
+class RestoreKeys(Command, frozen=True, tag=183):
+    """Return the keys that start with ``prefix`` to their content at ``revision``, except those of sessions.
+
+    Refused with ``conflict`` if a version is missing, with ``too-large`` if it could not be undone, or ``key-quota``.
+    """
+
+    since_format = 10
+    prefix: str
+    revision: int
+
+    def fans_out(self) -> bool:
+        return True
+
+
 class PurgeKey(Command, frozen=True, tag=182):
     """Erase all values of a key but the current one, from its versions and from the ring of changes.
 
@@ -107,20 +122,12 @@ class PurgeKey(Command, frozen=True, tag=182):
         return True
 
 
-def reversal(version: Version) -> StoreKey | DeleteKey:
-    """The operation that restores a version."""
-    entry = version.replaced
-    if entry is None:
-        return DeleteKey(version.key)
-    return StoreKey(entry.key, entry.value, entry.flags, None, entry.lock_index)
-
-
 class KeyVersions(Part):
     """The part that holds the versions of keys. Its public attributes are read only."""
 
     name = "key-versions"
     since_format = 9
-    commands = (SetKeyVersions, UndoKeys, PurgeKey)
+    commands = (SetKeyVersions, UndoKeys, RestoreKeys, PurgeKey)
 
     def __init__(self, state: State) -> None:
         self._keys = state.part(Keys)
@@ -129,6 +136,8 @@ class KeyVersions(Part):
         self.table = VersionTable()
         self._entry_versions = 0
         """Versions that the current entry has made. 0 between entries."""
+        self._payer: str | None = None
+        """The account that pays for the restore that is being written. None at any other time."""
         self._has_begun = False
         """Whether an entry was applied in a format that has versions."""
         self._restores: list[tuple[int, int]] = []
@@ -142,36 +151,32 @@ class KeyVersions(Part):
 
     def entry_at(self, key: str, revision: int) -> KeyEntry | Missing | None:
         """The entry that a key had at a revision, None if it did not exist, or why that is unknown."""
-        if any(last < revision < first for last, first in self._restores):
+        if self.backup_before(revision) is not None:
             return "restored"
-        # The first later write has replaced the wanted entry, unless one in between is missing.
-        entry, withheld = self._keys.by_name.get(key), None
-        for version in self.table.by_key.get(key, ()):
-            if version.revision == revision and version.written_bytes is None:
-                return None
-            if version.revision > revision:
-                entry, withheld = version.replaced, version.withheld
-                if entry is None and version.revision == revision + 1:
-                    return None
-                break
-        if entry is not None and entry.revision <= revision:
-            return withheld or entry
-        if self._has_begun and self.table.gaps.of_key(key).revision <= revision:
-            return None
-        return "dropped"
+        if not self._has_begun:
+            entry = self._keys.by_name.get(key)
+            return entry if entry is not None and entry.revision <= revision else "dropped"
+        return PastKeys(self._keys.by_name, self.table, revision).entry(key)
 
-    def obstacle(self, version: Version) -> Obstacle | None:
-        """Why a version cannot be restored by an undo now, or None."""
-        current = self._keys.by_name.get(version.key)
-        if current is None:
-            newest = self.table.by_key.get(version.key, (version,))[-1]
-            if version.written_bytes is not None or newest.revision != version.revision:
-                return "changed"
-        elif current.revision != version.revision:
-            return "changed"
-        elif current.session_id is not None:
-            return "session"
-        return version.withheld
+    def backup_before(self, revision: int) -> int | None:
+        """If this cluster has skipped ``revision`` when it was restored from a backup, the revision of that backup."""
+        return next((last for last, first in self._restores if last < revision < first), None)
+
+    def undo_of(self, command: UndoKeys, state: State) -> Undo | None:
+        """The unprepared plan of an undo, or None if the write is not retained."""
+        write = self.table.writes.get(command.revision)
+        if write is None:
+            return None
+        by_content = state.log_format >= formats.VERSIONS_BY_CONTENT
+        return Undo(self._keys, self.table, write, command.covers, by_content=by_content)
+
+    def restore_of(self, command: RestoreKeys) -> Restore:
+        """The unprepared plan of a restore."""
+        return Restore(self._keys, self.table, command.prefix, command.revision, UNDO_KEYS_MAX)
+
+    def has_current_value(self, command: PurgeKey) -> bool:
+        """Whether a key that a purge covers exists."""
+        return any(map(command.covers, self._keys.names.with_prefix(command.key, most=1)))
 
     def version_of(self, write: KeyEntry | str, replaced: KeyEntry | None, revision: int, position: int) -> Version:
         """The version that an element of ``KeysChanged.writes`` leaves."""
@@ -179,14 +184,10 @@ class KeyVersions(Part):
         size = VERSION_BYTES + len(key.encode())
         if replaced is None:
             return Version(key, revision, position, written_bytes, None, None, size)
-        withheld: Withheld
-        if replaced.session_id is not None:
-            withheld = "session"
-        elif key.startswith(RECEIPTS):
-            withheld = "receipt"
-        elif self._ownership.origins and self._is_from_variable(key):
+        withheld = _withheld_by_key(replaced)
+        if withheld is None and self._ownership.origins and self._is_from_variable(key):
             withheld = "variable"
-        else:
+        if withheld is None:
             return Version(key, revision, position, written_bytes, replaced, None, size + len(replaced.value))
         return Version(key, revision, position, written_bytes, replaced.without_value(), withheld, size)
 
@@ -200,6 +201,24 @@ class KeyVersions(Part):
         size = _write_size(len(versions), actor) + sum([each.size for each in versions])
         return self.table.has_room(_account(actor, address, versions[0].key), size, self.settings.key_versions_bytes)
 
+    def payer_of(self, plan: Restore, actor: Actor | None, address: str | None) -> str | None:
+        """The account that has room for the versions of a restore, so that it can be undone. None if there is none."""
+        names = plan.changed_keys()
+        size = _write_size(len(names), actor) + VERSION_BYTES * len(names)
+        size += sum([entry.size if (entry := self._keys.by_name.get(key)) else len(key.encode()) for key in names])
+        account = _account(actor, address, names[0])
+        if self.table.has_room(account, size, self.settings.key_versions_bytes):
+            return account
+        # A large mistake fills the budget itself. Its author then pays for the repair, which supersedes those versions.
+        paid = Counter[str]()
+        for version in plan.sources:
+            if write := self.table.writes.get(version.revision):
+                paid[write.account] += version.size
+        for author, paid_bytes in paid.most_common(1):
+            if 2 * paid_bytes >= size and self.table.has_room(author, size, self.settings.key_versions_bytes):
+                return author
+        return None
+
     # Recording
 
     def on_keys_written(self, change: KeysChanged, replaced: Sequence[KeyEntry | None], state: State) -> None:
@@ -209,8 +228,7 @@ class KeyVersions(Part):
         if not budget:
             table.gaps.add_prefix("", (change.revision, change.at_ms))
             return
-        is_entry_full = len(writes) > _SMALL_WRITE_KEYS and self._entry_versions + len(writes) > ENTRY_VERSIONS_MAX
-        if len(writes) > UNDO_KEYS_MAX or is_entry_full:
+        if len(writes) > UNDO_KEYS_MAX or self._is_entry_full(len(writes)):
             self._note_too_large(change, state)
             return
         self._entry_versions += len(writes)
@@ -219,29 +237,41 @@ class KeyVersions(Part):
         found: dict[str, KeyEntry | None] = {}
         versions: dict[str, Version] = {}
         only_sessions = True
+        finds_repeats = state.log_format >= formats.VERSIONS_BY_CONTENT
         for position, written in enumerate(writes):
             key, session_id = (written, None) if isinstance(written, str) else (written.key, written.session_id)
             before = found.setdefault(key, replaced[position])
             if before is None and isinstance(written, str):
                 del versions[key]
                 continue
-            versions[key] = self.version_of(written, before, change.revision, position)
+            if finds_repeats and before is not None and not isinstance(written, str) and written.repeats(before):
+                versions[key] = _repeat_of(before, change.revision, position)
+            else:
+                versions[key] = self.version_of(written, before, change.revision, position)
             if (session_id if before is None else before.session_id) is None:
                 only_sessions = False
         if not versions:
             return
 
-        account = _SESSIONS_ACCOUNT if only_sessions else _account(change.actor, change.address, next(iter(versions)))
+        if only_sessions:
+            account = SESSIONS_ACCOUNT
+        else:
+            account = self._payer or _account(change.actor, change.address, next(iter(versions)))
         size = total = _write_size(len(versions), change.actor)
+        repeat_count = 0
         for version in versions.values():
             total += version.size
+            repeat_count += version.is_repeat
         if not table.has_room(account, total, budget):
             self._note_too_large(change, state)
             return
-        write = _new_write(change, account, len(versions), size, state)
+        write = _new_write(change, account, len(versions), repeat_count, size, state)
         table.add_write(write)
         for version in versions.values():
             table.add(write, version)
+
+    def _is_entry_full(self, key_count: int) -> bool:
+        return key_count > _SMALL_WRITE_KEYS and self._entry_versions + key_count > ENTRY_VERSIONS_MAX
 
     def _note_too_large(self, change: KeysChanged, state: State) -> None:
         """Record a write without its versions, so that an undo can say why it fails."""
@@ -249,7 +279,7 @@ class KeyVersions(Part):
         self.table.gaps.add_prefix(common_prefix(min(names), max(names)), (change.revision, change.at_ms))
         account = _account(change.actor, change.address, names[0])
         size = _write_size(0, change.actor)
-        self.table.add_write(_new_write(change, account, len(names), size, state))
+        self.table.add_write(_new_write(change, account, len(names), 0, size, state))
 
     def advance(self, state: State) -> None:
         table = self.table
@@ -266,7 +296,7 @@ class KeyVersions(Part):
             state.work += table.expire(state.clock_ms, state.at_ms)
             if table.size_bytes > self.settings.key_versions_bytes:
                 state.work += table.shrink(self.settings.key_versions_bytes)
-            table.gaps.compact()
+            table.compact_gaps()
 
     def has_work(self, clock_ms: int) -> bool:
         return self.table.size_bytes > self.settings.key_versions_bytes
@@ -277,13 +307,15 @@ class KeyVersions(Part):
 
     # Commands
 
-    def execute(self, command: SetKeyVersions | UndoKeys | PurgeKey, state: State) -> Outcome:
+    def execute(self, command: SetKeyVersions | UndoKeys | RestoreKeys | PurgeKey, state: State) -> Outcome:
         match command:
             case SetKeyVersions():
                 self.settings = command.settings
                 return Configured(state.revision)
             case UndoKeys():
                 return self._undo(command, state)
+            case RestoreKeys():
+                return self._restore_keys(command, state)
             case PurgeKey():
                 return self._purge(command, state)
 
@@ -298,25 +330,51 @@ class KeyVersions(Part):
             erased |= self.table.purge(key)
         if erased:
             state.next_revision()  # so that a read at another member can wait for the purge
-        exists = any(map(command.covers, self._keys.names.with_prefix(command.key, most=1)))
-        return KeyPurged(state.revision, len(erased), exists)
+        return KeyPurged(state.revision, len(erased), self.has_current_value(command))
 
     def _undo(self, command: UndoKeys, state: State) -> KeysReverted | Refused:
-        write = self.table.writes.get(command.revision)
-        if write is None:
+        plan = self.undo_of(command, state)
+        if plan is None:
             return Refused(state.revision, "conflict")
-        state.work += len(write.versions)
-        versions = [write.versions[key] for key in sorted(write.versions) if command.covers(key)]
-        operations = [reversal(each) for each in versions if self.obstacle(each) is None]
-        skipped = len(versions) - len(operations) + write.key_count - len(write.versions)
-        if not operations or (skipped and not command.partial):
+        state.work += len(self.table.writes[command.revision].versions)
+        list(plan.prepare())
+        skipped = len(plan.skipped) + plan.dropped
+        if not plan.operation_count or (skipped and not command.partial):
             return Refused(state.revision, "conflict")
-        puts = [each for each in operations if isinstance(each, StoreKey)]
-        deletions = [each.key for each in operations if isinstance(each, DeleteKey)]
-        if exceeds_quota(operations, state):
+        if plan.exceeds_quota(state):
             return Refused(state.revision, "key-quota")
-        self._keys.write_many(puts, deletions, state)
-        return KeysReverted(state.revision, len(puts), len(deletions), skipped)
+        self._write(plan, state)
+        return KeysReverted(state.revision, len(plan.puts), len(plan.deletions), skipped)
+
+    def _restore_keys(self, command: RestoreKeys, state: State) -> KeysRestored | Refused:
+        if not self.is_enabled or command.revision > state.revision or self.backup_before(command.revision) is not None:
+            return Refused(state.revision, "conflict")
+        plan = self.restore_of(command)
+        list(plan.prepare())
+        state.work += plan.operation_count + len(plan.skipped)
+        if plan.is_too_large:
+            return Refused(state.revision, "too-large")
+        if not plan.is_complete:
+            return Refused(state.revision, "conflict")
+        if plan.operation_count:
+            if plan.exceeds_quota(state):
+                return Refused(state.revision, "key-quota")
+            payer = self.payer_of(plan, state.actor, state.address)
+            if payer is None or self._is_entry_full(plan.operation_count):
+                return Refused(state.revision, "too-large")
+            self._payer = payer
+            self._write(plan, state)
+            self._payer = None
+        return restore_outcome(plan, state.revision)
+
+    def _write(self, plan: Reversal, state: State) -> None:
+        if state.log_format >= formats.VERSIONS_BY_CONTENT:
+            # Otherwise a series of undos would evict the versions that its last ones need. The later version of a key
+            # from a variable will have no value to share.
+            for version in plan.sources:
+                if version.size > _SHARED_BYTES_MIN and not self._is_from_variable(version.key):
+                    self.table.share_value(version, state.revision + 1)
+        self._keys.write_many(plan.puts, plan.deletions, state)
 
     # Digests, snapshots and backups
 
@@ -324,41 +382,19 @@ class KeyVersions(Part):
         table = self.table
         totals = table.checksum, table.size_bytes, table.version_count, len(table.writes), len(table.gaps.by_prefix)
         if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
-            return {"key-versions": (self.settings, *totals, table.aging_since_ms)}
+            return {"key-versions": (self.settings, *totals, *version_rows.format_10_head(table))}
         return {"key-versions": (self.settings, *totals)}
 
     def freeze(self, state: State) -> Section:
-        table = self.table
-        counts = len(table.writes), table.version_count, len(table.gaps.by_prefix)
-        head = self.settings, self._has_begun, self._restores.copy(), *counts
-        has_lease_times = state.log_format >= formats.RETENTION_ON_LEASE_CLOCK
-        heads = [head, (table.aging_since_ms,)] if has_lease_times else [head]
-        writes = (_write_row(write, with_lease_time=has_lease_times) for write in list(table.writes.values()))
-        versions = chain.from_iterable(list(table.by_key.values()))
-        return Section(chain(heads, writes, versions, sorted(table.gaps.by_prefix.items())))
+        head = self.settings, self._has_begun, self._restores.copy(), *version_rows.counts(self.table)
+        is_format_10 = state.log_format >= formats.RETENTION_ON_LEASE_CLOCK
+        return Section(chain([head], version_rows.freeze(self.table, is_format_10=is_format_10)))
 
     def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(tuple[KeyVersionSettings, bool, list[tuple[int, int]], int, int, int])
-        self.settings, self._has_begun, self._restores, write_count, version_count, gap_count = head
-        table = self.table
-        has_lease_times = state.log_format >= formats.RETENTION_ON_LEASE_CLOCK
-        if has_lease_times:
-            (aging_since_ms,) = reader.row(tuple[int | None])
-            if aging_since_ms is not None:
-                table.use_lease_clock(aging_since_ms)
-        for _ in range(write_count):
-            if has_lease_times:
-                row = reader.row(tuple[int, int, str | None, Actor | None, str, int, int, int])
-                table.add_write(Write(*row[:-1], {}, clock_ms=row[-1]))
-            else:
-                fields = reader.row(tuple[int, int, str | None, Actor | None, str, int, int])
-                table.add_write(Write(*fields, {}))
-        for _ in range(version_count):
-            version = reader.row(Version)
-            if version.revision not in table.writes:
-                raise ValueError(f"has a version of revision {version.revision} without its write")
-            table.add(table.writes[version.revision], version)
-        table.gaps = Gaps([reader.row(tuple[str, tuple[int, int]]) for _ in range(gap_count)])
+        self.settings, self._has_begun, self._restores = head[:3]
+        is_format_10 = state.log_format >= formats.RETENTION_ON_LEASE_CLOCK
+        self.table = version_rows.restore(reader, *head[3:], is_format_10=is_format_10)
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
         self._restores = [*self._restores, (state.revision_before_entry, state.revision)][-_RESTORES_MAX:]
@@ -368,22 +404,30 @@ class KeyVersions(Part):
             self._restores[-1] = self._restores[-1][0], state.revision
 
 
-def exceeds_quota(operations: Sequence[StoreKey | DeleteKey], state: State) -> bool:
-    """Whether the quota of keys refuses the operations of an undo."""
-    stored = state.part(Keys).by_name
-    replaced = [stored[each.key] for each in operations if each.key in stored]
-    return not KeyLedger.fits([each for each in operations if isinstance(each, StoreKey)], replaced, state)
+def restore_outcome(plan: Restore, revision: int) -> KeysRestored:
+    """Summarize the plan of a possible restore, which is written at ``revision``."""
+    named = tuple(plan.skipped)[:SESSION_KEYS_NAMED]
+    return KeysRestored(revision, plan.revision, len(plan.puts), len(plan.deletions), len(plan.skipped), named)
 
 
-def _new_write(change: KeysChanged, account: str, key_count: int, size: int, state: State) -> Write:
+def _repeat_of(before: KeyEntry, revision: int, position: int) -> Version:
+    """The version of an identical put. It has no value, because the key still has that after the put."""
+    key, withheld = before.key, _withheld_by_key(before)
+    size = VERSION_BYTES + len(key.encode())
+    return Version(key, revision, position, len(before.value), before.without_value(), withheld, size, revision, True)
+
+
+def _withheld_by_key(entry: KeyEntry) -> Withheld | None:
+    if entry.session_id is not None:
+        return "session"
+    return "receipt" if entry.key.startswith(RECEIPTS) else None
+
+
+def _new_write(change: KeysChanged, account: str, key_count: int, repeat_count: int, size: int, state: State) -> Write:
     # Older snapshots lack the lease time, so a member that replays the log must not know it either.
     clock_ms = state.clock_ms if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK else 0
-    return Write(change.revision, change.at_ms, change.address, change.actor, account, key_count, size, {}, clock_ms)
-
-
-def _write_row(write: Write, *, with_lease_time: bool) -> object:
-    fields = write.revision, write.at_ms, write.address, write.actor, write.account, write.key_count, write.size
-    return (*fields, write.clock_ms) if with_lease_time else fields
+    origin = change.revision, change.at_ms, change.address, change.actor
+    return Write(*origin, account, key_count, size, {}, clock_ms, repeat_count)
 
 
 def _write_size(version_count: int, actor: Actor | None) -> int:

@@ -116,6 +116,18 @@ class KeysReverted(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
     skipped: int
 
 
+class KeysRestored(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=182):
+    """Outcome of ``RestoreKeys``, with the numbers of keys that it wrote, deleted, and left to their sessions."""
+
+    revision: int
+    to_revision: int
+    restored: int
+    deleted: int
+    skipped: int
+    session_keys: tuple[str, ...]
+    """The first of the skipped keys."""
+
+
 class KeyPurged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=181):
     """Outcome of ``PurgeKey``: the number of erased values, and whether a current one stays."""
 
@@ -205,6 +217,7 @@ StepOutcome = (
     | Coordinated
     | KeysWritten
     | KeysReverted
+    | KeysRestored
     | KeyPurged
     | VerbsApplied
 )

@@ -1,4 +1,4 @@
-"""``python -m benchmarks undo``: the largest deletion that can be undone, and memory under an endless writer."""
+"""``python -m benchmarks undo``: the largest undo and restore of keys, and memory under an endless writer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from itertools import count
 import click
 import httpx
 
-from artemis.client import ArtemisClient, Delete, Put
+from artemis.client import ArtemisClient, Delete, InvalidInput, Put
 from artemis.key_versions import UNDO_KEYS_MAX
 from benchmarks.node_facts import WORK_LAG, Metrics, longest, memory_mb
 from benchmarks.report import machine
@@ -32,6 +32,8 @@ def main(seconds: int) -> None:
         click.echo(machine(directory, "one Python client"))
         with Cluster(directory / "largest") as cluster, _client(cluster) as client:
             largest_undo(cluster, client)
+        with Cluster(directory / "restore") as cluster, _client(cluster) as client:
+            largest_restore(cluster, client)
         with Cluster(directory / "endless") as cluster:
             with httpx.Client(base_url=cluster.addresses[cluster.leader()].url, trust_env=False) as http:
                 endless_writer(cluster, http, seconds)
@@ -41,11 +43,12 @@ def _client(cluster: Cluster) -> ArtemisClient:
     return ArtemisClient([cluster.addresses[cluster.leader()].url])
 
 
-def fill(client: ArtemisClient, prefix: str, keys: int, value_bytes: int) -> None:
-    """Write ``keys`` keys, a multiple of ``BATCH_KEYS``."""
+def fill(client: ArtemisClient, prefix: str, keys: int, value_bytes: int) -> int:
+    """Write ``keys`` keys, a multiple of ``BATCH_KEYS``. Returns the last revision."""
     for first in range(0, keys, BATCH_KEYS):
         numbers = range(first, first + BATCH_KEYS)
-        client.keys.transaction([Put(f"{prefix}{number:06}", bytes(value_bytes)) for number in numbers])
+        revision = client.keys.transaction([Put(f"{prefix}{number:06}", bytes(value_bytes)) for number in numbers])
+    return revision
 
 
 def largest_undo(cluster: Cluster, client: ArtemisClient) -> None:
@@ -70,6 +73,33 @@ def largest_undo(cluster: Cluster, client: ArtemisClient) -> None:
         total = sum(pool.map(client.keys.delete_prefix, others))
     click.echo(f"{total:,} keys deleted by {len(others)} concurrent requests")
     _report_pauses(cluster, before)
+
+
+def largest_restore(cluster: Cluster, client: ArtemisClient) -> None:
+    """Overwrite and restore the largest prefix in a full store, and then try prefixes that are too large."""
+    fill(client, "config/other/", OTHER_KEYS - BATCH_KEYS, 20)
+    _time_refusal(client, 0, OTHER_KEYS - BATCH_KEYS)
+    good = fill(client, "config/large/", UNDO_KEYS_MAX, VALUE_BYTES)
+    before = {node: Metrics(cluster, node) for node in cluster.ids}
+    for _ in range(ROUNDS):
+        fill(client, "config/large/", UNDO_KEYS_MAX, VALUE_BYTES - 1)
+        started = time.perf_counter()
+        result = client.keys.restore("config/", good)
+        click.echo(f"{result.restored:,} overwritten keys: restored in {time.perf_counter() - started:.2f} s")
+        good = result.revision
+    fill(client, "config/large/", UNDO_KEYS_MAX + BATCH_KEYS, VALUE_BYTES - 1)
+    _time_refusal(client, good, UNDO_KEYS_MAX + BATCH_KEYS)
+    _report_pauses(cluster, before)
+
+
+def _time_refusal(client: ArtemisClient, revision: int, keys: int) -> None:
+    started = time.perf_counter()
+    try:
+        client.keys.restore("config/", revision)
+    except InvalidInput:
+        click.echo(f"{keys:,} changed keys: refused in {time.perf_counter() - started:.2f} s")
+    else:
+        raise click.ClickException(f"a restore of {keys:,} keys was accepted")
 
 
 def _report_pauses(cluster: Cluster, before: dict[str, Metrics]) -> None:

@@ -20,7 +20,7 @@ from artemis.client.checks import Check
 from artemis.client.connection.policy import RetryPolicy
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
 from artemis.client.coordination.campaigns import AsyncCampaign
-from artemis.client.coordination.key_versions import KeyHistory, KeyWrite, UndoResult, UndoStep
+from artemis.client.coordination.key_versions import KeyHistory, KeyWrite, RestoreResult, UndoResult, UndoStep
 from artemis.client.coordination.key_view import KeyView
 from artemis.client.coordination.key_watch import KeyChange, KeyChanges, KeyEntry, KeyEvent, KeyState
 from artemis.client.coordination.keys import AsyncKeys, Delete, Put
@@ -121,6 +121,7 @@ __all__ = [
     "Registration",
     "Reply",
     "RequestIdReused",
+    "RestoreResult",
     "RetryPolicy",
     "Service",
     "ServiceTransport",

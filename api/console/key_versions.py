@@ -1,4 +1,4 @@
-"""The page that shows what one write has changed in a key, and restores the value before or after it."""
+"""The pages that restore keys: one key to its value before or after a write, or a prefix to an earlier moment."""
 
 from __future__ import annotations
 
@@ -8,8 +8,18 @@ from http import HTTPStatus
 
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.content import PageContent, build_url, command_line
-from artemis.api.console.forms import Form, FormPage, number_field, required_field
+from artemis.api.console.content import PageContent, build_url
+from artemis.api.console.events import end_of_second
+from artemis.api.console.forms import (
+    Form,
+    FormPage,
+    FormResponse,
+    fingerprint,
+    if_outdated,
+    number_field,
+    required_field,
+)
+from artemis.api.service.text import command_line, whole_number
 
 
 async def key_version(api: ApiClient, query: Form) -> PageContent:
@@ -55,4 +65,47 @@ async def _submit_restore(api: ApiClient, form: Form) -> str:
     return build_url("keys", key=key, seen=result.revision, done=done)
 
 
-FORMS: Mapping[str, FormPage] = {"key-version": FormPage(key_version, _submit_restore)}
+async def restore_keys(api: ApiClient, query: Form) -> PageContent:
+    """The form for a ``prefix`` and its target ``to``. With both, also the dry run or the reason why it fails."""
+    prefix, to = query.get("prefix", ""), query.get("to", "").strip()
+    fields: Row = {"prefix": prefix, "to": to}
+    if not (prefix and to):
+        return PageContent(fields)
+    try:
+        plan = await api.read("keys/preview-restore", prefix=prefix, **_target(to))
+    except ConsoleError as error:
+        if error.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT, HTTPStatus.GONE):
+            raise
+        return PageContent({**fields, "problem": error.message})  # the form stays, for another target
+    previewed = fingerprint(plan["to_revision"], plan["restored"], plan["deleted"], plan["steps"])
+    command = command_line("kv restore", prefix, options=[f"--to={plan['to_revision']}"])
+    return PageContent({**fields, "plan": plan, "previewed": previewed}, command)
+
+
+def _target(text: str) -> Row:
+    if (revision := whole_number(text)) is not None:
+        return {"revision": revision}
+    try:
+        return {"at": end_of_second(text.removesuffix(" UTC"))}
+    except ConsoleError:
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, "Enter a revision, or a time such as 2026-03-02T09:14.") from None
+
+
+async def _submit_restore_keys(api: ApiClient, form: Form) -> str | FormResponse:
+    prefix = required_field(form, "prefix")
+    required_field(form, "to")
+    api.require_current()
+    preview = await restore_keys(api, form)
+    if "problem" in preview.fields:
+        return FormResponse(HTTPStatus.CONFLICT, preview)
+    if outdated := if_outdated(preview, form):
+        return outdated
+    result = await api.write("keys/restore", {"prefix": prefix, "revision": preview.fields["plan"]["to_revision"]})
+    done = "restore-keys" if result.content["restored"] or result.content["deleted"] else "unchanged"
+    return build_url("keys", prefix=prefix, history=1, seen=result.revision, done=done)
+
+
+FORMS: Mapping[str, FormPage] = {
+    "key-version": FormPage(key_version, _submit_restore),
+    "restore-keys": FormPage(restore_keys, _submit_restore_keys),
+}

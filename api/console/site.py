@@ -85,7 +85,7 @@ FORMS: Final[Mapping[str, FormPage]] = {
     **tokens.FORMS,
 }
 """The forms that have a template of their own, by path below ``/ui/``. Their messages are in ``ACTIONS``."""
-BY_PREFIX: Final = frozenset(("locks", "revoke", "keys", "edit-key", "delete-key", "key-version"))
+BY_PREFIX: Final = frozenset(("locks", "revoke", "keys", "edit-key", "delete-key", "key-version", "restore-keys"))
 """The pages that a token for some keys or locks can use without the ``read`` permission."""
 
 HEADERS: Final = {

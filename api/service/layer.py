@@ -14,6 +14,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.cluster import ClusterService
 from artemis.api.service.consul.service import ConsulServices
 from artemis.api.service.consul.shared import SharedServices
+from artemis.api.service.coordination.key_reversals import KeyReversalService
 from artemis.api.service.coordination.key_versions import KeyVersionService
 from artemis.api.service.coordination.keys import KeyService
 from artemis.api.service.coordination.locks import LockService
@@ -111,6 +112,7 @@ class ServiceLayer:
         self.primaries = PrimaryService(node, self.authorizer)
         self.keys = KeyService(node, self.authorizer, self.sessions, self.watches, wakeups)
         self.key_versions = KeyVersionService(node, self.authorizer, self.keys)
+        self.key_reversals = KeyReversalService(node, self.authorizer, self.clock, self.keys, self.key_versions)
         services = Services(self.authorizer, validator, self.registration, self.rules, self.failover, self.keys)
         self.apply = ApplyService(node, services)
         self.definitions = DefinitionReads(node, self.authorizer, settings.region_id)

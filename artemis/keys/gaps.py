@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from artemis.sorted_names import common_prefix
@@ -44,6 +45,16 @@ class Gaps:
         found = [gap for name, gap in self.by_prefix.items() if name.startswith(prefix) or prefix.startswith(name)]
         return Moment(*max(found, default=BEGINNING))
 
+    def of_name(self, key: str) -> Moment:
+        """The gap that is recorded for exactly this key, without those of its prefixes."""
+        return Moment(*self.by_prefix.get(key + _END, BEGINNING))
+
+    def overlapping(self, prefix: str) -> Iterator[tuple[str, bool, Moment]]:
+        """Yield the gaps that concern a key with ``prefix``: their name, whether that is a key, and their moment."""
+        for name, gap in self.by_prefix.items():
+            if name.startswith(prefix) or prefix.startswith(name):
+                yield name.removesuffix(_END), name.endswith(_END), Moment(*gap)
+
     def add_key(self, key: str, gap: tuple[int, int]) -> None:
         self.add_prefix(key + _END, gap)
 
@@ -51,12 +62,32 @@ class Gaps:
         if gap > self.by_prefix.get(prefix, BEGINNING):
             self.by_prefix[prefix] = gap
 
-    def compact(self) -> None:
-        """Merge the most similar neighbours until at most ``GAPS_MAX`` remain. Unrelated keys are merged last."""
+    def compact(self, *, spare_recent: bool) -> None:
+        """Merge the most similar neighbours until at most ``GAPS_MAX`` remain. Unrelated keys are merged last.
+
+        ``spare_recent``: merge only the older half, so that a busy key does not make its neighbours' gap recent.
+        """
         while len(self.by_prefix) > GAPS_MAX:
             names = sorted(self.by_prefix)
+            if spare_recent:
+                names = sorted(sorted(names, key=self.by_prefix.__getitem__)[: len(names) // 2])
             groups = [names[start : start + _GROUP_SIZE] for start in range(0, len(names), _GROUP_SIZE)]
             candidates = [(common_prefix(group[0], group[-1]), group) for group in groups]
             candidates.sort(key=lambda candidate: len(candidate[0]), reverse=True)
             for prefix, group in candidates[: len(candidates) // 2 + 1]:
                 self.add_prefix(prefix, max(map(self.by_prefix.pop, group)))
+
+
+class GapIndex:
+    """Tells by one binary search whether a key has a gap after a revision, where ``Gaps.of_key`` visits all gaps."""
+
+    def __init__(self, gaps: Iterable[Gaps], revision: int) -> None:
+        self._prefixes: list[str] = []
+        """Sorted. None starts with another, so only the predecessor of a key can cover it."""
+        for name in sorted([name for each in gaps for name, gap in each.by_prefix.items() if gap[0] > revision]):
+            if not (self._prefixes and name.startswith(self._prefixes[-1])):
+                self._prefixes.append(name)
+
+    def covers(self, key: str) -> bool:
+        position = bisect_right(self._prefixes, key + _END)
+        return position > 0 and (key + _END).startswith(self._prefixes[position - 1])

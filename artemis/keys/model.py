@@ -5,6 +5,8 @@ Values are confidential, so no ``repr`` shows one.
 
 from __future__ import annotations
 
+from zlib import crc32
+
 import msgspec
 
 from artemis.auth.actor import Actor
@@ -15,6 +17,8 @@ SESSION_KEYS_MAX = 1_000
 RECEIPTS = "_bridge/"
 """The bridge writes a key below this prefix together with its copies. A key that has the revision of such a receipt is
 a copy, which the bridge may replace or delete. Part of the log format."""
+
+_encode = msgspec.msgpack.Encoder().encode
 
 _EVENT_OVERHEAD_BYTES = 64
 _ERASED = -1
@@ -47,12 +51,34 @@ class KeyEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
         """Whether this is a result of ``without_value``. The current entry of a key never is."""
         return self.checksum == _ERASED
 
+    def repeats(self, former: KeyEntry) -> bool:
+        """Whether this entry comes from an identical put: only its revision differs from that of ``former``."""
+        return (
+            self.value == former.value
+            and self.flags == former.flags
+            and self.create_revision == former.create_revision
+            and self.session_id == former.session_id
+            and self.lock_index == former.lock_index
+            and self.locked == former.locked
+        )
+
     def without_value(self) -> KeyEntry:
         """A copy for a history that must not retain the value."""
         return msgspec.structs.replace(self, value=b"", checksum=_ERASED)
 
+    def with_value(self, value: bytes, revision: int) -> KeyEntry:
+        """The entry as a put of ``value`` at ``revision`` has stored it. ``size`` must already include the value."""
+        lock = self.lock_index, self.locked
+        checksum = entry_checksum(value, (self.key, self.flags, self.session_id, self.create_revision, revision, lock))
+        return msgspec.structs.replace(self, value=value, revision=revision, checksum=checksum)
+
     def __repr__(self) -> str:
         return f"KeyEntry({self.key!r}, {len(self.value)} bytes, revision={self.revision})"
+
+
+def entry_checksum(value: bytes, fields: tuple[str, int, str | None, int, int, tuple[int, bool]]) -> int:
+    """``fields``: the key, flags, session, first and last revision, and the lock index with ``locked``."""
+    return crc32(value, crc32(_encode(fields)))
 
 
 class KeysChanged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

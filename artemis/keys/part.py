@@ -1,4 +1,4 @@
-"""The store of keys. Transactions (``artemis.transactions``), the end of a session and undos write it."""
+"""The store of keys. Transactions (``artemis.transactions``), the end of a session, undos and restores write it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
-from zlib import crc32
 
 import msgspec
 
@@ -29,6 +28,7 @@ from artemis.keys.model import (
     PutKey,
     StoreKey,
     WriteKeys,
+    entry_checksum,
     event_size,
 )
 from artemis.keys.tombstones import KeyTombstone, KeyTombstones
@@ -39,7 +39,7 @@ from artemis.ring import Compacted, Ring
 from artemis.sorted_names import SortedNames, common_prefix
 
 _OWN_TOMBSTONES_MAX = 128
-"""If an undo deletes more keys, they share a tombstone, like those of a prefix. Part of the log format."""
+"""If an undo or restore deletes more keys, they share a tombstone, as a prefix does. Part of the log format."""
 
 _size_of = attrgetter("size")
 _checksum_of = attrgetter("checksum")
@@ -96,6 +96,10 @@ class Keys(Part):
     def is_copy(self, entry: KeyEntry) -> bool:
         """Whether the bridge has copied a key from Consul, and nobody has written it since."""
         return entry.revision in self._receipts
+
+    def is_earlier_value(self, write: KeyEntry) -> bool:
+        """Whether an entry in the ring of changes has a value that a purge of its key would erase."""
+        return write != self.by_name.get(write.key) and not write.is_erased
 
     # Applying the log
 
@@ -221,9 +225,7 @@ class Keys(Part):
         for change in self.changes.copy():
             writes = None
             for position, write in enumerate(change.writes):
-                if isinstance(write, str) or not covers(write.key):
-                    continue
-                if write != self.by_name.get(write.key) and not write.is_erased:
+                if not isinstance(write, str) and covers(write.key) and self.is_earlier_value(write):
                     writes = writes or list(change.writes)
                     writes[position] = write.without_value()
                     erased.add((write.key, write.revision))
@@ -245,8 +247,7 @@ class Keys(Part):
                 session_id = replaced.session_id
         if isinstance(put, StoreKey):
             session_id, lock = put.session_id, (put.lock_index, put.locked)
-        fields = key, put.flags, session_id, create_revision, revision, lock
-        checksum = crc32(put.value, crc32(msgspec.msgpack.encode(fields)))
+        checksum = entry_checksum(put.value, (key, put.flags, session_id, create_revision, revision, lock))
         entry = KeyEntry(key, put.value, put.flags, session_id, create_revision, revision, put.size, checksum, *lock)
         self._store(entry)
         return entry

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from heapq import heapify, heappop, heappush
+from operator import attrgetter
 from typing import Literal
 
 import msgspec
@@ -14,12 +15,18 @@ from artemis.keys.model import KeyEntry
 
 # These bounds are part of the log format.
 VERSIONS_PER_KEY = 10
+"""A key retains this many changes, and the identical puts among this many last writes."""
 RETENTION_DAYS = 7
 RETENTION_MS = RETENTION_DAYS * 86_400_000
 DROPS_MAX = 20_000
 """After this many versions, one log entry drops no further write. The next entry continues."""
 VERSION_BYTES = 400
 """The memory that a version takes in addition to its key and value."""
+
+SESSIONS_ACCOUNT = "/sessions"
+"""Pays for the writes of keys that sessions own, so that the turnover of locks displaces no earlier value."""
+
+_is_repeat = attrgetter("is_repeat")
 
 Withheld = Literal["session", "receipt", "variable", "purged"]
 """Why a version lacks its value: a session owned the key, the key is a receipt of the bridge, ``artemis apply`` took
@@ -40,6 +47,15 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     withheld: Withheld | None
     size: int
     """Bytes that count towards the budget."""
+    value_at: int = 0
+    """A later revision at which the key had the replaced content again. If set, ``replaced`` lacks its value."""
+    is_repeat: bool = False
+    """Whether the write was an identical put. Like ``value_at``, it exists from log format 10 on."""
+
+    @property
+    def is_purgeable(self) -> bool:
+        """Whether a purge erases the replaced value. That of an identical put goes with the version that has it."""
+        return self.replaced is not None and self.withheld is None and not self.is_repeat
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
@@ -57,6 +73,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """The retained versions by key, in no defined order. Empty only if the write was too large to retain."""
     clock_ms: int = 0
     """Lease time of the write. 0 before log format 10."""
+    repeat_count: int = 0
+    """How many of its keys got an identical put. 0 before log format 10."""
 
 
 class _Account:
@@ -81,12 +99,19 @@ class VersionTable:
         self.writes = OrderedDict[int, Write]()
         """By revision, the oldest first."""
         self._accounts: dict[str, _Account] = {}
+        self._repeats: dict[int, int] = {}
+        """By revision, the number of retained identical puts."""
         self.gaps = Gaps()
+        """The dropped versions, except for the two kinds below. Before log format 10, all."""
+        self.session_gaps = Gaps()
+        """Dropped versions of sessions' keys. They had no value, so most do not hinder a restore."""
+        self.repeat_gaps = Gaps()
+        """Dropped identical puts. Only the history misses them."""
         self.size_bytes = 0
         self.version_count = 0
         self.checksum = 0
         self.aging_since_ms: int | None = None
-        """Lease time since which writes age on the lease clock. None before log format 10."""
+        """Lease time since which writes age on the lease clock. Setting it starts log format 10's rules for gaps."""
 
     def has_room(self, account: str, size: int, budget: int) -> bool:
         """Whether a new write of ``size`` bytes would outlast ``shrink``, which also reduces all larger accounts."""
@@ -95,6 +120,11 @@ class VersionTable:
             return True
         others = sum([min(each.size_bytes, size) for name, each in self._accounts.items() if name != account])
         return others + size <= target
+
+    def dropped_changes(self, write: Write) -> int:
+        """The number of keys that a write has changed, and whose versions are gone."""
+        retained = len(write.versions) - self._repeats.get(write.revision, 0)
+        return write.key_count - write.repeat_count - retained
 
     def add_write(self, write: Write) -> None:
         """Add a write that is newer than all others. Its versions are added afterwards."""
@@ -107,35 +137,49 @@ class VersionTable:
         self.size_bytes += write.size
 
     def add(self, write: Write, version: Version) -> None:
-        """Add the newest version of a key, and drop the oldest if the key has too many."""
+        """Add the newest version of a key, and drop those beyond ``VERSIONS_PER_KEY``."""
         key = version.key
         versions = self.by_key.get(key, ())
         if len(versions) >= VERSIONS_PER_KEY:
-            self._drop_version(self.writes[versions[0].revision], key)
-            versions = versions[1:]
+            position = len(versions) - VERSIONS_PER_KEY
+            if versions[position].is_repeat:
+                self._drop_version(self.writes[versions[position].revision], key)
+                versions = versions[:position] + versions[position + 1 :]
+            if not version.is_repeat:
+                repeat_count = sum(map(_is_repeat, versions)) if self._repeats else 0
+                # Identical puts are only among the last writes, so the first version is a change.
+                if len(versions) - repeat_count >= VERSIONS_PER_KEY:
+                    self._drop_version(self.writes[versions[0].revision], key)
+                    versions = versions[1:]
         self.by_key[key] = (*versions, version)
         write.versions[key] = version
+        if version.is_repeat:
+            self._repeats[write.revision] = self._repeats.get(write.revision, 0) + 1
         self._count(write, version, 1)
 
     def purge(self, key: str) -> set[tuple[str, int]]:
         """Erase the values in the versions of a key. Returns the key and revision of each."""
         erased = set()
-        versions = []
         for version in self.by_key.get(key, ()):
-            if version.replaced is not None and version.withheld is None:
+            if version.replaced is not None and version.is_purgeable:
                 erased.add((key, version.replaced.revision))
-                write = self.writes[version.revision]
-                self._count(write, version, -1)
-                size = version.size - len(version.replaced.value)
-                version = msgspec.structs.replace(
-                    version, replaced=version.replaced.without_value(), withheld="purged", size=size
-                )
-                write.versions[key] = version
-                self._count(write, version, 1)
-            versions.append(version)
-        if versions:
-            self.by_key[key] = tuple(versions)
+                self._remove_value(version, "purged", 0)
         return erased
+
+    def share_value(self, version: Version, revision: int) -> None:
+        """Stop paying for the value of a version, because the write at ``revision`` stores it again."""
+        self._remove_value(version, None, revision)
+
+    def _remove_value(self, version: Version, withheld: Withheld | None, value_at: int) -> None:
+        assert version.replaced is not None
+        key, write = version.key, self.writes[version.revision]
+        size = version.size - len(version.replaced.value)
+        replaced = version.replaced.without_value()
+        light = msgspec.structs.replace(version, replaced=replaced, withheld=withheld, size=size, value_at=value_at)
+        self._count(write, version, -1)
+        self._count(write, light, 1)
+        write.versions[key] = light
+        self.by_key[key] = tuple([light if each is version else each for each in self.by_key[key]])
 
     def use_lease_clock(self, clock_ms: int) -> None:
         """Let writes age on the lease clock. The existing ones start anew, because only wall clocks know their age."""
@@ -159,11 +203,17 @@ class VersionTable:
         return dropped
 
     def shrink(self, budget: int) -> int:
-        """Drop the oldest write of the largest account until there is room. Returns the number of dropped rows."""
-        largest_first = [(-account.size_bytes, name) for name, account in self._accounts.items()]
-        heapify(largest_first)
+        """Make room: drop identical puts, then the oldest write of the largest account. Returns the rows dropped."""
         target = low_watermark(budget)
         dropped = 0
+        for revision in sorted(self._repeats):
+            if self.size_bytes <= target or dropped >= DROPS_MAX:
+                return dropped
+            write = self.writes[revision]
+            dropped += 1 + len(write.versions)
+            self._drop_versions(write, [key for key, version in write.versions.items() if version.is_repeat])
+        largest_first = [(-account.size_bytes, name) for name, account in self._accounts.items()]
+        heapify(largest_first)
         while self.size_bytes > target and dropped < DROPS_MAX:
             _, name = heappop(largest_first)
             account = self._accounts[name]
@@ -172,8 +222,18 @@ class VersionTable:
                 heappush(largest_first, (-account.size_bytes, name))
         return dropped
 
+    def compact_gaps(self) -> None:
+        for gaps in self.gaps, self.session_gaps, self.repeat_gaps:
+            gaps.compact(spare_recent=self.aging_since_ms is not None)
+
     def _drop_write(self, write: Write) -> int:
         keys = list(write.versions)
+        self._drop_versions(write, keys)
+        if not keys:
+            self._remove_write(write)
+        return 1 + len(keys)
+
+    def _drop_versions(self, write: Write, keys: list[str]) -> None:
         for key in keys:
             versions = self.by_key[key]
             if len(versions) == 1:
@@ -181,14 +241,20 @@ class VersionTable:
             else:
                 self.by_key[key] = tuple([each for each in versions if each.revision != write.revision])
             self._drop_version(write, key)
-        if not keys:
-            self._remove_write(write)
-        return 1 + len(keys)
 
     def _drop_version(self, write: Write, key: str) -> None:
         """Remove a version from its write, and the write with its last version. The caller updates ``by_key``."""
-        self._count(write, write.versions.pop(key), -1)
-        self.gaps.add_key(key, (write.revision, write.at_ms))
+        version = write.versions.pop(key)
+        self._count(write, version, -1)
+        gaps = self.gaps
+        if version.is_repeat:
+            gaps = self.repeat_gaps
+            self._repeats[write.revision] -= 1
+            if not self._repeats[write.revision]:
+                del self._repeats[write.revision]
+        elif (version.withheld == "session" or write.account == SESSIONS_ACCOUNT) and self.aging_since_ms is not None:
+            gaps = self.session_gaps
+        gaps.add_key(key, (write.revision, write.at_ms))
         if not write.versions:
             self._remove_write(write)
 

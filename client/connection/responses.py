@@ -189,7 +189,10 @@ def make_plain_parser(response_type: type[T]) -> Parser[T]:
         if error.code is not None and raw.status in (404, 409, 410):
             return _classify_error_code(error.code, error.message)
         if raw.status == 404:  # during a rolling upgrade, another node may know the route
-            return Retryable("locks and keys require version 0.4.0 or later, and versions of keys 0.6.0")
+            return Retryable(
+                "locks and keys require version 0.4.0 or later, versions of keys 0.6.0, and their restore or the dry "
+                "run of a purge 0.7.0"
+            )
         return _classify_http_status(raw) or Retryable(f"HTTP {raw.status}")
 
     return parse

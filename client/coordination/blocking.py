@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from typing import Self, cast
 
 from artemis.client.coordination.campaigns import AsyncCampaign, CampaignHandle
-from artemis.client.coordination.key_versions import KeyHistory, UndoResult
+from artemis.client.coordination.key_versions import KeyHistory, RestoreResult, UndoResult
 from artemis.client.coordination.key_view import KeyView
 from artemis.client.coordination.key_watch import KeyEntry, KeyEvent
 from artemis.client.coordination.keys import AsyncKeys, Delete, KeysHandle, Put, Value
@@ -160,19 +161,27 @@ class Keys(KeysHandle):
     def undo(self, revision: int, *, prefix: str = "", partial: bool = False, dry_run: bool = False) -> UndoResult:
         """Restore what the write at ``revision`` has replaced in the keys that begin with ``prefix``, atomically.
 
-        Raises ``Refused`` and changes nothing if a key has changed since (code ``conflict``), a version is gone
+        Raises ``Refused`` and changes nothing if a key has other content now (code ``conflict``), a version is gone
         (``not-retained``), or the keys would not fit (``quota``). ``partial`` skips keys that cannot be reverted.
         """
         return run_sync(
             AsyncKeys.undo(cast(AsyncKeys, self), revision, prefix=prefix, partial=partial, dry_run=dry_run)
         )
 
-    def purge(self, key: str, *, prefix: bool = False) -> int:
+    def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
+        """Return the keys that begin with ``prefix`` to a revision, or to a time with a zone, atomically.
+
+        Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
+        ``not-retained``), or the keys would not fit (``quota``).
+        """
+        return run_sync(AsyncKeys.restore(cast(AsyncKeys, self), prefix, to, dry_run=dry_run))
+
+    def purge(self, key: str, *, prefix: bool = False, dry_run: bool = False) -> int:
         """Erase the earlier values of a key or, with ``prefix``, of all that begin with ``key``. Return their number.
 
-        Current values stay.
+        Current values stay. A dry run only counts.
         """
-        return run_sync(AsyncKeys.purge(cast(AsyncKeys, self), key, prefix=prefix))
+        return run_sync(AsyncKeys.purge(cast(AsyncKeys, self), key, prefix=prefix, dry_run=dry_run))
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> Iterator[KeyEvent]:
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.

@@ -1,4 +1,4 @@
-"""The results of ``client.keys.history`` and ``client.keys.undo``."""
+"""The results of ``client.keys.history``, ``undo`` and ``restore``."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ class KeyHistory(Struct, frozen=True):
 
 
 class UndoStep(Struct, frozen=True):
-    """What an undo would do to one key."""
+    """What an undo or restore would do to one key."""
 
     key: str
     """The key."""
     action: str
     """``restore``, ``delete`` or ``skip``."""
     reason: str | None = None
-    """Why it is skipped: ``changed``, ``purged``, ``session`` or ``variable``."""
+    """Why it is skipped: ``changed``, ``dropped``, ``purged``, ``session`` or ``variable``."""
 
 
 class UndoResult(Struct, frozen=True):
@@ -62,5 +62,27 @@ class UndoResult(Struct, frozen=True):
     """Keys that the undone revision had created."""
     skipped: int
     """Keys that a partial undo could not revert."""
+    steps: tuple[UndoStep, ...] = ()
+    """For a dry run, up to 1,000 of the keys, the skipped ones first."""
+
+
+class RestoreResult(Struct, frozen=True):
+    """What a restore has done, or would do."""
+
+    revision: int
+    """The revision of the restore, which can be undone. For a dry run, or if no key changed, the current revision."""
+    to_revision: int
+    """The revision to which the keys return."""
+    restored: int
+    """Keys that got their earlier value back."""
+    deleted: int
+    """Keys that did not exist then."""
+    skipped: int
+    """Keys that a session holds, or held then. They stay as they are."""
+    session_keys: tuple[str, ...]
+    """The first 100 of the skipped keys."""
+    undoable: str
+    """Whether an undo can revert ``all`` of the restore, only ``some`` keys, or ``none``. The values that
+    ``artemis apply`` takes from variables have no versions."""
     steps: tuple[UndoStep, ...] = ()
     """For a dry run, up to 1,000 of the keys, the skipped ones first."""

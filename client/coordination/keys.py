@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import TypeVar
 
 from msgspec import Struct
@@ -11,7 +12,7 @@ from msgspec import Struct
 from artemis.client.connection.watch import watch_events
 from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
-from artemis.client.coordination.key_versions import KeyHistory, UndoResult
+from artemis.client.coordination.key_versions import KeyHistory, RestoreResult, UndoResult
 from artemis.client.coordination.key_view import KeyView, follow_keys, read_keys
 from artemis.client.coordination.key_watch import KeyCursor, KeyEntry, KeyEvent
 from artemis.client.coordination.locks import LockHandle, SessionHandle, token_headers_of
@@ -198,7 +199,7 @@ class AsyncKeys(KeysHandle):
     ) -> UndoResult:
         """Restore what the write at ``revision`` has replaced in the keys that begin with ``prefix``, atomically.
 
-        Raises ``Refused`` and changes nothing if a key has changed since (code ``conflict``), a version is gone
+        Raises ``Refused`` and changes nothing if a key has other content now (code ``conflict``), a version is gone
         (``not-retained``), or the keys would not fit (``quota``). ``partial`` skips keys that cannot be reverted.
         """
         calls.require_text("prefix", prefix)
@@ -208,14 +209,35 @@ class AsyncKeys(KeysHandle):
             return await self._read(what, "/keys/preview-undo", fields, UndoResult)
         return await self._write(what, "/keys/undo", fields, UndoResult)
 
-    async def purge(self, key: str, *, prefix: bool = False) -> int:
+    async def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
+        """Return the keys that begin with ``prefix`` to a revision, or to a time with a zone, atomically.
+
+        Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
+        ``not-retained``), or the keys would not fit (``quota``).
+        """
+        calls.require_text("prefix", prefix)
+        fields: dict[str, object] = {"prefix": prefix}
+        if isinstance(to, datetime) and to.utcoffset() is not None:
+            fields["at"] = max(0, round(to.timestamp() * 1_000_000) // 1000)
+        elif type(to) is int:
+            fields["revision"] = to
+        else:
+            raise InvalidInput("to", f"must be a revision, or a datetime with a time zone, not {to!r}")
+        what = f"restore of the keys {prefix!r}"
+        if dry_run:
+            return await self._read(what, "/keys/preview-restore", fields, RestoreResult)
+        return await self._write(what, "/keys/restore", fields, RestoreResult)
+
+    async def purge(self, key: str, *, prefix: bool = False, dry_run: bool = False) -> int:
         """Erase the earlier values of a key or, with ``prefix``, of all that begin with ``key``. Return their number.
 
-        Current values stay.
+        Current values stay. A dry run only counts.
         """
         calls.require_text("key", key)
-        body = {"prefix" if prefix else "key": key}
-        return (await self._write(f"purge of the key {key!r}", "/keys/purge", body, _Purged)).purged
+        what, fields = f"purge of the key {key!r}", {"prefix" if prefix else "key": key}
+        if dry_run:
+            return (await self._read(what, "/keys/preview-purge", fields, _Purged)).purged
+        return (await self._write(what, "/keys/purge", fields, _Purged)).purged
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> AsyncIterator[KeyEvent]:
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.

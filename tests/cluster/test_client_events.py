@@ -33,7 +33,7 @@ FOREGROUND = {
     "local_instance",
     *("lookup", "services", "members", "pull_out", "bring_back", "history", "why", "request", "close", "keys"),
     *("keys.get", "keys.list", "keys.put", "keys.delete", "keys.delete_prefix", "keys.transaction"),
-    *("keys.history", "keys.undo", "keys.purge"),
+    *("keys.history", "keys.undo", "keys.restore", "keys.purge"),
 }
 """The public methods that leave nothing running."""
 

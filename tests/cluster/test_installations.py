@@ -57,6 +57,7 @@ SCRIPT = """
 0 kv export config/ > keys.json
 0 kv delete config/limit
 1 kv undo 1
+0 kv restore config/ --to 1h --dry-run
 0 kv purge config/limit
 0 kv import keys.json
 0 export --format toml > all.toml

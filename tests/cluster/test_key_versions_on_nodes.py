@@ -6,9 +6,10 @@ from base64 import b64decode
 import httpx
 import pytest
 
-from artemis.client import ArtemisClient, Delete, KeyChanges, Put, Refused
+from artemis.client import ArtemisClient, Delete, InvalidInput, KeyChanges, Put, Refused
 from benchmarks import undo
 from benchmarks.etcd import Etcd
+from benchmarks.node_facts import Metrics
 from jepsen_lite.waiting import until
 from tests.support.coordination import encoded, succeeded
 
@@ -25,7 +26,7 @@ def random_steps(rng):
     if rng.random() < 0.15:
         return [Delete(rng.choice(["pay", "pay/", "shop/"]), prefix=True)]
     keys = rng.sample(KEYS, rng.randint(1, 3))  # etcd refuses a key twice in one transaction
-    return [Put(key, rng.randbytes(rng.randrange(4))) if rng.random() < 0.75 else Delete(key) for key in keys]
+    return [Put(key, rng.randbytes(rng.randrange(2, 5))) if rng.random() < 0.75 else Delete(key) for key in keys]
 
 
 def for_etcd(step):
@@ -85,3 +86,22 @@ def test_the_largest_deletion_is_undone_in_one_change_that_followers_see(cluster
         until(lambda: len(view) == undo.UNDO_KEYS_MAX)
         client.keys.put("large/one-more", b"")
         assert client.request("/api/keys/delete", body={"prefix": "large/"}).content["undoable"] == "too-large"
+
+
+def test_the_largest_restore_causes_no_election_and_a_larger_one_is_refused(cluster):
+    def observe(metric):
+        return Metrics(cluster, cluster.leader()).value(metric)
+
+    with client_of(cluster) as client:
+        before = undo.fill(client, "large/", undo.UNDO_KEYS_MAX, 600)
+        undo.fill(client, "large/", undo.UNDO_KEYS_MAX, 601)
+        client.keys.put("large/one-more", b"")
+        term, revision = observe("artemis_raft_term"), client.keys.history(limit=1).events[0].revision
+        with pytest.raises(InvalidInput, match="too many changed keys"):
+            client.keys.restore("large/", before)
+        assert client.keys.put("elsewhere", b"") == revision + 1
+        client.keys.delete("large/one-more")
+        result = client.keys.restore("large/", before)
+        assert {len(each.value) for each in client.keys.list("large/")} == {600}
+        assert client.keys.undo(result.revision).restored == result.restored == undo.UNDO_KEYS_MAX
+        assert observe("artemis_raft_term") == term

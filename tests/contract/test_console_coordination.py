@@ -306,6 +306,7 @@ def hostile():
     pages = [("locks", {}), ("locks", {"name": name}), ("revoke", {"name": name, "token": token}), ("primaries", {})]
     pages += [("move-primary", {"service": name}), ("keys", {"prefix": name})]
     pages += [("key-version", {"key": name, "revision": revision}), ("keys", {"history": 1})]
+    pages += [("keys", {"history": 1, "prefix": name}), ("restore-keys", {"prefix": name, "to": revision - 1})]
     return console, pages + [(page, {"key": name}) for page in ("keys", "edit-key", "delete-key")]
 
 
@@ -369,6 +370,29 @@ def test_a_deleted_key_is_found_compared_and_restored_but_never_over_a_newer_val
     put(console, "a/k", b"newer")
     assert "Nothing was restored" in follow(console, console.post("key-version", hidden_fields(deletion))).text
     assert entry(console, "a/k").value == b"newer"
+
+
+def test_a_folder_is_restored_from_its_history_but_never_beyond_what_the_preview_showed():
+    console = Console()
+    put(console, "a/k", b"good")
+    put(console, "a/k", b"wrong")
+    put(console, "a/new", b"")
+    history = console.get("keys", prefix="a/", history=1)
+    _, before_mistake, _ = [link for link in history.links() if "restore-keys" in link and "to=" in link]
+    preview = console.get(before_mistake)
+    assert (preview.column("Key"), preview.column("Effect")) == (
+        ["a/k", "a/new"],
+        ["gets its earlier value", "is deleted"],
+    )
+    put(console, "a/later", b"")
+    assert "the preview was out of date" in console.post("restore-keys", hidden_fields(preview)).text
+    assert entry(console, "a/k").value == b"wrong"
+    assert "Restored." in follow(console, console.post("restore-keys", hidden_fields(console.get(before_mistake)))).text
+    assert (console.get("keys", prefix="a/").column("Key"), entry(console, "a/k").value) == (["k"], b"good")
+    assert "Nothing to restore" in console.get(before_mistake).text
+    assert "restores 0 and deletes 1" in console.get("restore-keys", prefix="a/", to="1999-01-01T00:00").text
+    for to, problem in ("noon", "Enter a revision"), ("999", "in the future"):
+        assert problem in console.get("restore-keys", prefix="a/", to=to).text
 
 
 PIECES = st.lists(st.sampled_from([b"a", b"\n", b"\r\n", b"\xff", "€".encode() * 200, b"x\n" * 2_100]), max_size=6)

@@ -52,6 +52,7 @@ SUBJECTS = {
     "sessions/create|v1/session/": "00000000-",
     "keys/delete": "{prefix}",
     "keys/undo": "{revision}",
+    "keys/restore": "{prefix}.*{revision}",
     "keys/purge": "{key}",
     "keys/": "new",
 }

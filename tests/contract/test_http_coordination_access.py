@@ -46,6 +46,9 @@ def test_keys_are_confined_to_their_prefixes(secured):
         assert status(app, "keys/version", key=key, revision=revision) == writes
         assert status(app, "keys/preview-undo", revision=revision) == writes
         assert status(app, "keys/undo", revision=revision) == writes
+        assert status(app, "keys/preview-restore", prefix=key, revision=revision) == writes
+        assert status(app, "keys/restore", prefix=key, revision=revision) == writes
+        assert status(app, "keys/preview-purge", key=key) == writes
         assert status(app, "keys/purge", key=key) == status(app, "keys/purge", prefix=key) == writes
         assert status(app, "keys/transaction", operations=[], conditions=[{"key": key, "revision": 0}]) == reads
     assert status(app, "keys/transaction", operations=[], conditions=[{"lock": "own/a", "token": 1}]) == 403
@@ -188,6 +191,37 @@ def test_a_team_undoes_only_its_part_of_a_revision_and_learns_no_other_name(secu
     assert secured.admin.keys() == secured.audit[-1]["keys"] == ["own/a"]
     assert app.get("keys/history", key="own/a")["events"][-1]["actor"]["token"] == "app"
     assert {each["key"] for each in app.get("keys/history", partial=True)["events"]} == {"own/a"}
+
+
+@pytest.mark.parametrize("prefix", ["other/", "other/hidden", "o"])
+def test_no_response_tells_whether_another_team_has_keys_below_a_prefix(secured, prefix):
+    app = secured.caller("app", write_keys=["own/"])
+
+    def responses(key):
+        secured.admin.put(key)
+        revision = secured.admin.post("keys/delete", key=key)["revision"]
+        requests = [
+            ("GET", "keys/preview-undo"),
+            ("POST", "keys/undo"),
+            ("GET", "keys/preview-restore"),
+            ("POST", "keys/restore"),
+        ]
+        sent = [app.send(*request, prefix=prefix, revision=revision) for request in requests]
+        sent += [app.send("GET", f"keys/preview-{verb}", prefix=prefix) for verb in ("delete", "purge")]
+        return {(each.status_code, each.json()["message"]) for each in sent}
+
+    ((status_code, _),) = responses("elsewhere") | responses("other/hidden")
+    assert status_code == 403
+
+
+def test_a_wider_prefix_still_undoes_a_teams_own_write_and_a_restore_is_audited(secured):
+    app = secured.caller("app", write_keys=["own/"])
+    revision = app.put("own/a")["revision"]
+    assert app.post("keys/undo", revision=revision, prefix="o")["deleted"] == 1
+    app.post("keys/restore", prefix="own/", revision=revision)
+    audited = [secured.audit[-1][field] for field in ("prefixes", "to_revision", "keys")]
+    assert audited == [["own/"], revision, ["own/a"]]
+    assert app.get("keys/history", key="own/a")["events"][-1]["actor"]["token"] == "app"
 
 
 def test_after_a_purge_nothing_yields_the_value_and_only_watches_that_need_it_are_compacted(secured):

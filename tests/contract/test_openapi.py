@@ -188,7 +188,9 @@ def _run_examples_of_coordination(unchecked) -> None:
         case = SCHEMA[path][method].Case(**{"body" if method == "POST" else "query": sent})
         response = case.call(app=api.app, base_url="http://node.test")
         assert response.status_code == 200, name
-        assert all(value not in (False, None, []) for field, value in response.json().items() if field not in EMPTY)
+        # The restore returns to the deletion that the undo has just reverted.
+        empty = EMPTY | {"restored", "session_keys"} if "restore" in name.lower() else EMPTY
+        assert all(value not in (False, None, []) for field, value in response.json().items() if field not in empty)
         case.validate_response(response, checks=CHECKS)
         if name == "createSession":
             session = dict.fromkeys(("id", "session"), response.json()["session"]["id"])

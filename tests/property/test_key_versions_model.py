@@ -87,7 +87,8 @@ class Run:
         return outcome
 
     def value(self):
-        return self.random.randbytes(self.random.choice([0, 12, 12, 900]))
+        """Values never recur, so every put is a change. ``test_key_restore_model`` has identical puts."""
+        return self.random.randbytes(self.random.choice([8, 12, 12, 900]))
 
     def operation(self):
         key, kind = self.random.choice(KEYS), self.random.random()
@@ -119,8 +120,12 @@ class Run:
         former, changed, _ = self.writes.get(revision, ({}, set(), 0))
         selected = {key for key in changed if key.startswith(prefix)}
         now = dict(self.registry.keys.by_name)
-        blocked = {key for key in selected if self.later_writes(key, revision) or (key in now and now[key].session_id)}
-        must_work = selected and not blocked and all(self.is_promised(key, revision) for key in changed)
+        written = content(self.stores.get(revision, {}))
+        blocked = {key for key in selected if content(now).get(key) != written.get(key)}
+        blocked |= {key for key in selected if key in now and now[key].session_id}
+        # A key that was written again is compared with the version of that next write.
+        needed = [(key, each) for key in changed for each in [revision, *self.later_writes(key, revision)[:1]]]
+        must_work = selected and not blocked and all(self.is_promised(*each) for each in needed)
 
         def reverting(keys):
             return content({key: it for key in KEYS if (it := (former if key in keys else now).get(key))})
@@ -138,8 +143,7 @@ class Run:
         assert content(after) == reverting(reverted)
         assert outcome.restored + outcome.deleted == len(reverted)
         assert len(after) <= QUOTA
-        assert not reverted & blocked & now.keys(), "a later write was overwritten"
-        assert not reverted & blocked or self.budgets != [AMPLE]
+        assert not reverted & blocked, "a later write was overwritten"
 
     def read(self):
         revision = self.random.choice(list(self.stores)[-self.random.choice([10, 1_000]) :])

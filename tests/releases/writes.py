@@ -446,6 +446,12 @@ class Writer:
         self.send("GET", "/api/keys/preview-undo", params={"revision": deletion})
         post("keys/undo", revision=deletion)
         post("keys/purge", key=f"{service}/deleted")
+        if self.node.installation.has_flag("kv restore", "--to"):
+            post("keys/delete", prefix=f"{service}/folder/")
+            target = {"prefix": f"{service}/folder/", "revision": deletion - 1}
+            self.send("GET", "/api/keys/preview-restore", params=target)
+            post("keys/restore", **target)
+            self.send("GET", "/api/keys/preview-purge", params={"prefix": f"{service}/folder/"})
 
         # A restore ends the campaigns, so only the cluster's choice is left to compare.
         elected = f"{service}-elected"

@@ -284,6 +284,7 @@ COORDINATION = [
     coordinate("keys/put", key="new", value="AA==", expected_revision=0),
     coordinate("keys/delete", prefix="config/"),
     coordinate("keys/undo", revision=2)._replace(since_format=9),
+    coordinate("keys/restore", prefix="old", revision=2)._replace(since_format=10),
     coordinate("keys/purge", key="old")._replace(since_format=9),
     coordinate(
         "keys/transaction",

@@ -33,7 +33,7 @@ def _past_time(text: str) -> int:
     raise click.BadParameter(f"must be a duration such as 2h, or a time such as 2026-03-02T09:14Z, not {text!r}")
 
 
-def _end_time(text: str) -> int:
+def end_time(text: str) -> int:
     """As ``_past_time``. A whole second includes its milliseconds, because tables print times without them."""
     at_ms = _past_time(text)
     is_exact = at_ms % 1000 or (len(text) == 13 and text.isdigit())
@@ -41,7 +41,7 @@ def _end_time(text: str) -> int:
 
 
 UNTIL = click.option(
-    "--until", metavar="TIME", type=_end_time, help="Only events up to this time (2026-03-02T09:14), or this old (2h)."
+    "--until", metavar="TIME", type=end_time, help="Only events up to this time (2026-03-02T09:14), or this old (2h)."
 )
 ACTOR = click.option(
     "--actor", metavar="NAME", type=not_blank, help="Only changes by this token, or by this subject of a JWT."

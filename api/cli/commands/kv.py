@@ -13,7 +13,17 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
-from artemis.api.cli.commands.kv_versions import KEY, NOT_UNDOABLE, hint_undo, history, purge, read_permitted, undo
+from artemis.api.cli.commands.kv_versions import (
+    KEY,
+    NOT_UNDOABLE,
+    hint_restore,
+    hint_undo,
+    history,
+    purge,
+    read_permitted,
+    restore,
+    undo,
+)
 from artemis.api.cli.commands.snapshots import read_backup
 from artemis.api.cli.options import CliGroup, options
 from artemis.api.cli.output import (
@@ -44,7 +54,7 @@ _EXPECTED_REVISION = click.option(
 )
 
 
-@click.group(cls=CliGroup, commands=[history, purge, undo], short_help="Read, write and watch keys.")
+@click.group(cls=CliGroup, commands=[history, purge, restore, undo], short_help="Read, write and watch keys.")
 def kv() -> None:
     """Manage keys: small values, such as settings, that are read and written linearizably.
 
@@ -252,6 +262,7 @@ def import_keys(file: Path) -> None:
             written += len(batch)
     show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
     if len(revisions) > 1:
+        hint_restore([step.key for step in steps], revisions[0] - 1)
         hint(f"The import took several revisions, which kv undo reverts one by one: {' '.join(map(str, revisions))}")
 
 

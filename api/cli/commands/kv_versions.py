@@ -1,18 +1,20 @@
-"""``artemis kv history``, ``undo`` and ``purge``."""
+"""``artemis kv history``, ``undo``, ``restore`` and ``purge``."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, write
-from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, table_with_actors
+from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, end_time, hint_extent, table_with_actors
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
 from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
-from artemis.api.service.text import counted
+from artemis.api.service.text import command_line, counted
 from artemis.errors import InvalidInput
+from artemis.sorted_names import common_prefix
 
 KEY = click.argument("name", metavar="KEY")  # the parameter "key" is the common option --key
 NOT_UNDOABLE = {
@@ -40,6 +42,14 @@ def hint_undo(revision: int, undoable: str) -> None:
         warn(f"This deletion cannot be undone: {NOT_UNDOABLE[undoable]}. See artemis kv export --from-backup.")
 
 
+def hint_restore(keys: Sequence[str], revision: int) -> None:
+    """Say how to revert several writes of ``keys`` at once, if those share a folder."""
+    shared = common_prefix(min(keys), max(keys))
+    folder = shared[: shared.rfind("/") + 1]
+    if folder and (command := command_line("kv restore", folder, options=[f"--to={revision}"])):
+        hint(f"To return the whole folder to its earlier state, run {command}")
+
+
 @click.command(cls=CliCommand)
 @click.argument("prefix", default="")
 @click.option("--exact", is_flag=True, help="Only the key PREFIX itself.")
@@ -50,7 +60,7 @@ def hint_undo(revision: int, undoable: str) -> None:
 def history(prefix: str, exact: bool, **filters: str | int | None) -> None:
     """List the retained writes of the keys that begin with PREFIX and that your token may read.
 
-    Read an earlier value with kv get --revision, and revert a write with kv undo.
+    Read an earlier value with kv get --revision, revert a write with kv undo, or many with kv restore.
 
     Example: artemis kv history config/
     """
@@ -78,45 +88,129 @@ def history(prefix: str, exact: bool, **filters: str | int | None) -> None:
 def undo(revision: int, prefix: str, partial: bool, dry_run: bool, request_id: str | None) -> None:
     """Restore what the write at REVISION has replaced, and delete the keys that it created.
 
-    Nothing changes if one of its keys has changed since, or has no version. An undo can be undone.
+    Nothing changes if one of its keys has other content now, or has no version. An undo can be undone.
 
     Example: artemis kv undo 57 --dry-run
     """
     if dry_run:
         need_leader()
         result = read("keys/preview-undo", revision=revision, prefix=prefix, partial=str(partial).lower())
-        rows = [(each["action"], each["key"], each["reason"]) for each in result["steps"]]
-        summary = f"would restore {counted(result['restored'], 'key')} and delete {result['deleted']}"
-        show(result, [*table(("ACTION", "KEY", "REASON"), *rows), summary])
-        if unlisted := result["restored"] + result["deleted"] + result["skipped"] - len(rows):
-            hint(f"Not listed: {counted(unlisted, 'key')}.")
+        _show_steps(result)
     else:
         body = {"revision": revision, "prefix": prefix, "partial": partial}
         result = dict(write("keys/undo", body, request_id).content)
-        summary = f"restored {counted(result['restored'], 'key')} and deleted {result['deleted']}"
-        show(result, [f"{summary} at revision {result['revision']}"])
+        _show_reversal(result)
     if result["skipped"]:
         warn(f"{counted(result['skipped'], 'key')} cannot be reverted.")
+
+
+def _parse_target(text: str) -> dict[str, int]:
+    """Parse ``--to`` into the field ``revision`` or ``at`` of a request. A plain number is always a revision."""
+    if text.isascii() and text.isdigit():
+        if len(text) > 18:
+            raise click.BadParameter("is too large for a revision")
+        return {"revision": int(text)}
+    try:
+        return {"at": end_time(text)}
+    except click.BadParameter:
+        forms = "a revision, a time such as 2026-03-02T09:14Z, or a duration such as 2h"
+        raise click.BadParameter(f"must be {forms}, not {text!r}") from None
+
+
+@click.command(cls=CliCommand)
+@click.argument("prefix")
+@click.option(
+    "--to",
+    metavar="REVISION|TIME",
+    required=True,
+    type=_parse_target,
+    help="A revision, a time (2026-03-02T09:14, in UTC unless it has a zone), or how long ago (2h).",
+)
+@click.option("--dry-run", is_flag=True, help="Show what would change.")
+@REQUEST_ID
+def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str | None) -> None:
+    """Return the keys that begin with PREFIX to an earlier moment, and delete those that were created since.
+
+    This is one write, which can be undone. Nothing changes if a version is missing. Keys of sessions stay as they are.
+
+    Example: artemis kv restore config/pay/ --to 56 --dry-run
+    """
+    if not prefix:  # an unset shell variable must not revert everything
+        raise CommandError("the prefix must not be empty", EXIT_USAGE)
+    if dry_run:
+        need_leader()
+        result = read("keys/preview-restore", prefix=prefix, **to)
+    else:
+        result = dict(write("keys/restore", {"prefix": prefix, **to}, request_id).content)
+    has_changes = result["restored"] or result["deleted"]
+    if dry_run:
+        _show_steps(result)
+    elif has_changes:
+        _show_reversal(result)
+    else:
+        show(result, [f"nothing to restore below {printable(prefix)}"])
+    if "at" in to:
+        hint(f"The state at {time_of(to['at'])} is that of revision {result['to_revision']}.")
+    if result["skipped"] and not dry_run:
+        unnamed = result["skipped"] - len(result["session_keys"])
+        names = ", ".join(result["session_keys"]) + (f", and {unnamed} more" if unnamed else "")
+        warn(f"Skipped {counted(result['skipped'], 'key')} that a session holds or held then: {names}")
+    if has_changes:
+        _hint_undo_of_restore(result, dry_run)
+
+
+def _hint_undo_of_restore(result: Mapping[str, Any], dry_run: bool) -> None:
+    if result["undoable"] in ("some", "none"):
+        warn("The restore replaces values from variables, which have no versions. artemis apply brings them back.")
+    if result["undoable"] in ("all", "some") and not dry_run:
+        hint_undo(result["revision"], result["undoable"])
+
+
+def _show_steps(result: Mapping[str, Any]) -> None:
+    """Print the dry run of an undo or restore."""
+    rows = [(each["action"], each["key"], each["reason"]) for each in result["steps"]]
+    summary = f"would restore {counted(result['restored'], 'key')} and delete {result['deleted']}"
+    show(result, [*table(("ACTION", "KEY", "REASON"), *rows), summary])
+    if unlisted := result["restored"] + result["deleted"] + result["skipped"] - len(rows):
+        hint(f"Not listed: {counted(unlisted, 'key')}.")
+
+
+def _show_reversal(result: Mapping[str, Any]) -> None:
+    summary = f"restored {counted(result['restored'], 'key')} and deleted {result['deleted']}"
+    show(result, [f"{summary} at revision {result['revision']}"])
 
 
 @click.command(cls=CliCommand)
 @KEY
 @click.option("--prefix", is_flag=True, help="Purge all keys that begin with KEY.")
+@click.option("--dry-run", is_flag=True, help="List the values that would be erased.")
 @REQUEST_ID
-def purge(name: str, prefix: bool, request_id: str | None) -> None:
+def purge(name: str, prefix: bool, dry_run: bool, request_id: str | None) -> None:
     """Erase the earlier values of KEY, such as a password that was written by mistake.
 
-    The current value stays, so replace or delete it first. This cannot be undone.
+    Only the current value stays, so write the last good one again first. This cannot be undone.
 
-    Example: artemis kv purge config/orders/password
+    Example: artemis kv purge config/orders/password --dry-run
     """
     if prefix and not name:  # an unset shell variable must not purge everything
         raise CommandError("the prefix must not be empty", EXIT_USAGE)
-    result = dict(write("keys/purge", {"prefix" if prefix else "key": name}, request_id).content)
-    show(result, [f"purged {counted(result['purged'], 'earlier value')} of {printable(name)}"])
+    selection = {"prefix" if prefix else "key": name}
+    if dry_run:
+        need_leader()
+        result = read("keys/preview-purge", **selection)
+        rows = [(each["key"], each["revision"], each["size"]) for each in result["values"]]
+        summary = f"would purge {counted(result['purged'], 'earlier value')} of {printable(name)}"
+        show(result, [*table(("KEY", "REVISION", "BYTES"), *rows), summary])
+        if unlisted := result["purged"] - len(rows):
+            hint(f"Not listed: {counted(unlisted, 'value')}.")
+        if rows:
+            hint("To keep one of them, first make it the current value: artemis kv put KEY --from-revision REVISION")
+    else:
+        result = dict(write("keys/purge", selection, request_id).content)
+        show(result, [f"purged {counted(result['purged'], 'earlier value')} of {printable(name)}"])
     if result["exists"]:
         hint("The current value stays. To erase it too, delete the key and purge it again.")
-    if result["purged"]:
+    if result["purged"] and not dry_run:
         hint("Earlier backups and the members' data directories still contain the bytes. Change a leaked secret.")
-    elif not result["exists"]:
+    elif not (result["purged"] or result["exists"]):
         warn("Nothing was retained under this name. Check its spelling; a folder requires --prefix.")

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from msgspec.structs import asdict
+
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec
 from artemis.api.protocols.coordination.keys import parse_deletion
-from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
-from artemis.key_versions import PurgeKey, UndoKeys
+from artemis.api.service.coordination.key_reversals import RestoreRequest, steps_of
+from artemis.key_versions import PurgeKey, UndoKeys, restore_outcome
 from artemis.keys.model import DeleteKey
 
 
 class KeyVersionRoutes:
     def __init__(self, deps: Dependencies, codec: Codec) -> None:
         self._versions = deps.layer.key_versions
+        self._reversals = deps.layer.key_reversals
         self._codec = codec
 
     async def get(self, request: ApiRequest) -> ApiResponse:
@@ -32,20 +35,40 @@ class KeyVersionRoutes:
     async def preview_undo(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyUndo)
         command = UndoKeys(query.revision, query.prefix, query.partial)
-        plan = await self._versions.preview_undo(request.principal, command)
-        done = plan.outcome(read.revision)
-        steps = sorted(plan.steps, key=lambda step: step.action != "skip")[:PAGE_ROWS_MAX]
-        body = schemas.KeyUndoPreview(done.revision, done.restored, done.deleted, done.skipped, steps)
-        return self._codec.respond(body, read.level)
+        plan = await self._reversals.preview_undo(request.principal, command)
+        counts = len(plan.puts), len(plan.deletions), len(plan.skipped) + plan.dropped
+        return self._codec.respond(schemas.KeyUndoPreview(read.revision, *counts, steps_of(plan)), read.level)
 
     async def undo(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyUndo)
-        done = await self._versions.undo(call, UndoKeys(body.revision, body.prefix, body.partial))
+        done = await self._reversals.undo(call, UndoKeys(body.revision, body.prefix, body.partial))
         return self._codec.respond(schemas.KeyUndoResponse(done.revision, done.restored, done.deleted, done.skipped))
+
+    async def preview_restore(self, request: ApiRequest) -> ApiResponse:
+        read, query = await self._codec.read(request, schemas.KeyRestore)
+        wanted = RestoreRequest(query.prefix, query.revision, query.at)
+        plan, undoable = await self._reversals.preview_restore(request.principal, request.address, wanted)
+        fields = asdict(restore_outcome(plan, read.revision))
+        body = schemas.KeyRestorePreview(**fields, undoable=undoable, steps=steps_of(plan))
+        return self._codec.respond(body, read.level)
+
+    async def restore(self, request: ApiRequest) -> ApiResponse:
+        call, body = await self._codec.write(request, schemas.KeyRestore)
+        done, undoable = await self._reversals.restore(call, RestoreRequest(body.prefix, body.revision, body.at))
+        return self._codec.respond(schemas.KeyRestoreResponse(**asdict(done), undoable=undoable))
+
+    async def preview_purge(self, request: ApiRequest) -> ApiResponse:
+        read, query = await self._codec.read(request, schemas.KeyDeletionQuery)
+        preview = await self._versions.preview_purge(request.principal, _parse_purge(query.key, query.prefix))
+        body = schemas.KeyPurgePreview(read.revision, preview.purged, preview.exists, preview.values)
+        return self._codec.respond(body, read.level)
 
     async def purge(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyPurge)
-        target = parse_deletion(body.key, body.prefix, "")
-        command = PurgeKey(target.key) if isinstance(target, DeleteKey) else PurgeKey(target.prefix, is_prefix=True)
-        done = await self._versions.purge(call, command)
+        done = await self._versions.purge(call, _parse_purge(body.key, body.prefix))
         return self._codec.respond(schemas.KeyPurgeResponse(done.revision, done.purged, done.exists))
+
+
+def _parse_purge(key: str | None, prefix: str | None) -> PurgeKey:
+    target = parse_deletion(key, prefix, "")
+    return PurgeKey(target.key) if isinstance(target, DeleteKey) else PurgeKey(target.prefix, is_prefix=True)

@@ -16,6 +16,7 @@ from artemis.api.service.coordination.views import (
     LockEvent,
     LockInfo,
     PrimaryInfo,
+    PurgedValue,
     Revision,
     SessionInfo,
     Time,
@@ -307,6 +308,14 @@ class KeyUndo(Request, frozen=True):
     partial: Annotated[bool, Meta(description="Skip the keys that cannot be reverted, instead of failing.")] = False
 
 
+class KeyRestore(Request, frozen=True):
+    """A prefix, and either `revision` or `at`."""
+
+    prefix: Annotated[str, Meta(description="Restore the keys that start with this text.")]
+    revision: Annotated[Count, Meta(description="Any past revision of the cluster.")] | None = None
+    at: Annotated[Count, Meta(description="A past time, in milliseconds since 1970-01-01 UTC.")] | None = None
+
+
 class KeyPurge(Request, frozen=True):
     """Either `key` or `prefix`."""
 
@@ -373,10 +382,28 @@ class KeyUndoPreview(KeyUndoResponse):
     steps: Annotated[list[UndoStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
 
 
+class KeyRestoreResponse(Struct):
+    revision: Annotated[Revision, Meta(description="That of the restore. If no key changed, the current revision.")]
+    to_revision: Annotated[Revision, Meta(description="The revision to which the keys return.")]
+    restored: Annotated[int, Meta(description="Keys that get their earlier value back.")]
+    deleted: Annotated[int, Meta(description="Keys that did not exist then.")]
+    skipped: Annotated[int, Meta(description="Keys that a session holds or held then. They stay as they are.")]
+    session_keys: Annotated[tuple[str, ...], Meta(description="The first 100 of the skipped keys.")]
+    undoable: Undoable
+
+
+class KeyRestorePreview(KeyRestoreResponse):
+    steps: Annotated[list[UndoStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
+
+
 class KeyPurgeResponse(Struct):
     revision: Revision
     purged: Annotated[int, Meta(description="Earlier values that were erased.")]
     exists: Annotated[bool, Meta(description="Whether a key has a current value, which stays.")]
+
+
+class KeyPurgePreview(KeyPurgeResponse):
+    values: Annotated[list[PurgedValue], Meta(description="Up to 1,000 of the earlier values.")]
 
 
 class CoordinationFault(Struct, omit_defaults=True):

@@ -50,6 +50,9 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(GET, "/keys/preview-delete", versions.preview_deletion, operations.PREVIEW_KEY_DELETION),
         RouteSpec(GET, "/keys/preview-undo", versions.preview_undo, operations.PREVIEW_KEY_UNDO),
         RouteSpec(POST, "/keys/undo", versions.undo, operations.UNDO_KEYS),
+        RouteSpec(GET, "/keys/preview-restore", versions.preview_restore, operations.PREVIEW_KEY_RESTORE),
+        RouteSpec(POST, "/keys/restore", versions.restore, operations.RESTORE_KEYS),
+        RouteSpec(GET, "/keys/preview-purge", versions.preview_purge, operations.PREVIEW_KEY_PURGE),
         RouteSpec(POST, "/keys/purge", versions.purge, operations.PURGE_KEY),
     )
     for prefix in prefixes(deps.settings):

@@ -257,12 +257,38 @@ OPERATIONS = (
     CoordinationOperation(
         "undoKeys",
         "Undo a write of keys",
-        "Restores what the revision replaced, as one new write. Nothing changes if a key has changed since or the "
+        "Restores what the revision replaced, as one new write. Nothing changes if a key has other content now or the "
         "quota would be exceeded (409), or if a version is gone (410).",
         schemas.KeyUndo,
         schemas.KeyUndoResponse,
         {"revision": 57},
         is_retried_by_id=True,
+    ),
+    CoordinationOperation(
+        "previewKeyRestore",
+        "Preview a restore",
+        "Lists what a restore would do to each key, or fails as the restore would.",
+        schemas.KeyRestore,
+        schemas.KeyRestorePreview,
+        {"prefix": "config/orders/", "revision": 57},
+    ),
+    CoordinationOperation(
+        "restoreKeys",
+        "Return all keys with a prefix to an earlier moment",
+        "One write, which can be undone. It skips the keys of sessions. Nothing changes if a version is gone (410), "
+        "the quota would be exceeded (409), or the write would be too large to undo (400).",
+        schemas.KeyRestore,
+        schemas.KeyRestoreResponse,
+        {"prefix": "config/orders/", "revision": 57},
+        is_retried_by_id=True,
+    ),
+    CoordinationOperation(
+        "previewKeyPurge",
+        "Preview a purge",
+        "Lists the earlier values that a purge would erase, without their content.",
+        schemas.KeyDeletionQuery,
+        schemas.KeyPurgePreview,
+        {"key": _KEY},
     ),
     CoordinationOperation(
         "purgeKey",

@@ -1,4 +1,4 @@
-"""Lists the writes of keys, without their values.
+"""Lists the writes of keys, without their values, and finds the revision that a prefix had at some time.
 
 The ring of changes has every recent write, also where no version is retained. Older writes come from the versions.
 """
@@ -13,8 +13,10 @@ from artemis.api.service.coordination.views import EventActor, KeyEvent, Replace
 from artemis.api.service.coordination.wakeups import Topic
 from artemis.api.service.history import EventFilter, Position
 from artemis.api.service.slicing import Slicer
-from artemis.keys.gaps import BEGINNING
+from artemis.errors import InvalidInput
+from artemis.keys.gaps import BEGINNING, Gaps, Moment
 from artemis.keys.model import KeysChanged
+from artemis.keys.past import PastKeys
 from artemis.keys.version_table import VersionTable, Write
 from artemis.registry import Registry
 
@@ -50,7 +52,7 @@ async def read_history(
                 key=key,
                 size=size,
                 address=write.address,
-                replaced=_replaced_state(table, write.revision, key),
+                replaced=await _replaced_state(registry, write.revision, key, slicer),
                 actor=EventActor.of(write.actor),
             )
             found.append(event)
@@ -60,14 +62,37 @@ async def read_history(
     # Only now, so that the gaps include the versions that were dropped during the search.
     since = None
     if registry.key_versions.is_enabled:
-        gap_of = table.gaps.of_key if topic.kind == "key" else table.gaps.of_prefix
-        gap = BEGINNING
+        gap_of = Gaps.of_key if topic.kind == "key" else Gaps.of_prefix
+        gap = repeat_gap = BEGINNING
         for name in readable:
-            gap = max(gap, gap_of(name))
-            await slicer.spend(len(table.gaps.by_prefix) // 10)
+            gap = max(gap, gap_of(table.gaps, name), gap_of(table.session_gaps, name))
+            repeat_gap = max(repeat_gap, gap_of(table.repeat_gaps, name))
+            await slicer.spend(_gap_search_work(table))
         since = VersionsSince(gap.revision, gap.at_ms)
-        complete_after = min(complete_after, gap.revision)
+        complete_after = min(complete_after, max(gap, repeat_gap).revision)
     return KeyHistoryPage(found[::-1], older, complete_after, since)
+
+
+async def revision_at(registry: Registry, prefix: str, at_ms: int) -> int:
+    """The last revision up to a wall time that has changed a key with ``prefix``, or 0.
+
+    If versions after that time are gone, the result is below their gap, so that a restore notices them.
+    """
+    table = registry.key_versions.table
+    moments: set[Moment] = set()
+    slicer = Slicer()
+    for key in list(table.by_key):
+        versions = table.by_key.get(key, ()) if key.startswith(prefix) else ()
+        for version in versions:
+            if not version.is_repeat:
+                moments.add(Moment(version.revision, table.writes[version.revision].at_ms))
+        await slicer.spend(1 + len(versions))
+    # Only now, so that the gaps include the versions that were dropped during the search.
+    moments.update(gap for gaps in (table.gaps, table.session_gaps) for _, _, gap in gaps.overlapping(prefix))
+    last = max([each.revision for each in moments if each.at_ms <= at_ms], default=0)
+    if any(each.revision < last and each.at_ms > at_ms for each in moments):
+        raise InvalidInput("at", "is ambiguous, because a leader's clock went back over it; give a revision instead")
+    return last
 
 
 def _newest_first(registry: Registry, topic: Topic) -> Iterator[tuple[KeysChanged | Write, int, str, int | None]]:
@@ -91,11 +116,20 @@ def _newest_first(registry: Registry, topic: Topic) -> Iterator[tuple[KeysChange
                 yield write, version.position, version.key, version.written_bytes
 
 
-def _replaced_state(table: VersionTable, revision: int, key: str) -> ReplacedState:
+async def _replaced_state(registry: Registry, revision: int, key: str, slicer: Slicer) -> ReplacedState:
+    table = registry.key_versions.table
     write = table.writes.get(revision)
     version = None if write is None else write.versions.get(key)
     if version is None:
         return "dropped"
     if version.replaced is None:
         return "absent"
-    return version.withheld or "retained"
+    if not version.value_at:
+        return version.withheld or "retained"
+    found, _ = PastKeys(registry.keys.by_name, table, revision - 1).find(key)
+    await slicer.spend(_gap_search_work(table))
+    return found if isinstance(found, str) else "retained"
+
+
+def _gap_search_work(table: VersionTable) -> int:
+    return sum(len(each.by_prefix) for each in (table.gaps, table.session_gaps, table.repeat_gaps)) // 10

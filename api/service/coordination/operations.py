@@ -136,6 +136,14 @@ UNDO_KEYS = Operation(
     audit_subject=("undone_revision",),
     openapi="undoKeys",
 )
+RESTORE_KEYS = Operation(
+    name="restore-keys",
+    permission="write-keys",
+    read_limit="unaffected",
+    writes=True,
+    audit_subject=("prefixes", "to_revision"),
+    openapi="restoreKeys",
+)
 GET_KEY_VERSION = Operation(
     name="get-key-version", permission="write-keys", read_limit="unaffected", openapi="getKeyVersion"
 )
@@ -144,4 +152,10 @@ PREVIEW_KEY_DELETION = Operation(
 )
 PREVIEW_KEY_UNDO = Operation(
     name="preview-key-undo", permission="write-keys", read_limit="unaffected", openapi="previewKeyUndo"
+)
+PREVIEW_KEY_RESTORE = Operation(
+    name="preview-key-restore", permission="write-keys", read_limit="unaffected", openapi="previewKeyRestore"
+)
+PREVIEW_KEY_PURGE = Operation(
+    name="preview-key-purge", permission="write-keys", read_limit="unaffected", openapi="previewKeyPurge"
 )

@@ -12,8 +12,8 @@ from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.history import ActorInfo
 from artemis.auth.scopes import ServiceScope
 from artemis.coordination.model import Claim, ClaimState, EventType, RevocationReason, elected_service
-from artemis.key_versions import Obstacle
 from artemis.keys.model import KeyEntry
+from artemis.keys.reversals import Obstacle
 from artemis.keys.version_table import Version, Withheld
 
 _INT64 = {"format": "int64"}
@@ -183,11 +183,19 @@ class VersionsSince(Struct, gc=False):
 
 
 class UndoStep(Struct, gc=False):
-    """What an undo does to one key. `reason` says why it is skipped."""
+    """What an undo or restore does to one key. `reason` says why it is skipped."""
 
     key: str
     action: Literal["restore", "delete", "skip"]
     reason: Obstacle | None
+
+
+class PurgedValue(Struct, gc=False):
+    """An earlier value that a purge erases."""
+
+    key: str
+    revision: Annotated[Revision, Meta(description="The revision that wrote the value.")]
+    size: int
 
 
 Undoable = Annotated[

@@ -62,8 +62,8 @@ def test_a_prefix_that_takes_too_much_is_previewed_and_undone_and_so_is_the_undo
 def test_a_refused_undo_and_its_dry_run_name_the_same_cause(site, cause):
     put(site, "k/a", "k/b")
     undo = undo_command(site.run("kv delete --prefix k/"))
-    for _ in range({"has changed since": 1, "are gone": 10}.get(cause, 0)):
-        put(site, "k/b")
+    for number in range({"has changed since": 1, "are gone": 10}.get(cause, 0)):
+        put(site, "k/b", flags=number)
     if "purged" in cause:
         site.run("kv purge k/b")
     if "quota" in cause:
@@ -102,8 +102,8 @@ def test_the_history_has_pages_and_outlasts_the_large_writes_of_another_team(sit
     before = pages()
     assert sorted(re.findall(r"pay/\d+", before)) == sorted(names * 2)
     assert "complete from the beginning" in before
-    for _ in range(17):
-        put(site, "batch/blob", value=bytes(500_000))
+    for number in range(17):
+        put(site, "batch/blob", value=bytes(500_000), flags=number)
     assert site.node.registry.keys.changes.oldest > written
     assert pages() == before
     assert site.run(f"kv get pay/000 --revision {written}") == "v"

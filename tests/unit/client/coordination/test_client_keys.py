@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from datetime import UTC, datetime
 
 import pytest
 
@@ -163,3 +164,19 @@ def test_dry_runs_change_nothing_and_a_follower_sees_an_undo_and_survives_a_purg
     assert [each.value for each in next(client.keys.watch("k/", since=0)).entries] == [b"1"]
     page = client.keys.history("k/a", exact=True, limit=2)
     assert len(client.keys.history("k/a", before=page.older).events) == 1
+
+
+def test_a_prefix_is_restored_to_a_revision_or_a_time_with_a_zone(client):
+    good = client.keys.put("k/a", b"good")
+    client.keys.transaction([Put("k/a", b"wrong"), Put("k/b", b""), Put("k/held", b"", session=client.session())])
+    view = client.keys.follow("k/")
+    steps = client.keys.restore("k/", good, dry_run=True).steps
+    assert [(each.key, each.action) for each in steps] == [("k/held", "skip"), ("k/a", "restore"), ("k/b", "delete")]
+    result = client.keys.restore("k/", to=good)
+    assert (result.restored, result.deleted, result.session_keys, result.undoable) == (1, 1, ("k/held",), "all")
+    until(lambda: sorted(view) == ["a", "held"])
+    assert client.keys.purge("k/a", dry_run=True) == client.keys.purge("k/a") == 2
+    assert client.keys.restore("k/", datetime(2000, 1, 1, tzinfo=UTC)).deleted == 1
+    for target in datetime(2000, 1, 1), "3", True:
+        with pytest.raises(InvalidInput, match="to: must be a revision, or a datetime with a time zone"):
+            client.keys.restore("k/", target)

@@ -1,0 +1,81 @@
+"""Reconstructs keys as they were at an earlier revision.
+
+A version is valid from the revision of the entry that it replaced up to its own, whichever other versions are dropped.
+Two conclusions go beyond that range, and require that the key has no gap since: that the key did not exist, and that
+it had the same content before an identical put whose version is gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Literal
+
+from artemis.keys.gaps import GapIndex
+from artemis.keys.model import KeyEntry
+from artemis.keys.version_table import Version, VersionTable, Withheld
+
+Unknown = Literal[Withheld, "dropped"]
+"""Why the content of a key at a revision is unknown."""
+
+
+class PastKeys:
+    """The keys at one revision. It caches the gaps, so it must not outlive the operation that has created it."""
+
+    def __init__(self, current: Mapping[str, KeyEntry], table: VersionTable, revision: int) -> None:
+        self._current = current
+        self._table = table
+        self.revision = revision
+
+    @cached_property
+    def _gaps(self) -> GapIndex:
+        return GapIndex([self._table.gaps, self._table.session_gaps], self.revision)
+
+    def find(self, key: str) -> tuple[KeyEntry | Unknown | None, Version | None]:
+        """An entry with the content that a key had, or None if it did not exist. Also the version that holds the value.
+
+        The entry may be that of a later write with the same content. ``entry`` returns the exact one.
+        """
+        revision = self.revision
+        for version in self._table.by_key.get(key, ()):
+            if version.revision <= revision:
+                if version.revision == revision and version.written_bytes is None:
+                    return None, None
+                continue
+            entry = version.replaced
+            valid_from = version.revision - 1 if entry is None else entry.revision
+            if valid_from > revision and self._gaps.covers(key):
+                return "dropped", None
+            if version.withheld is not None:
+                return version.withheld, None
+            if not version.value_at:
+                return entry, None if entry is None else version
+            revision = version.value_at
+        entry = self._current.get(key)
+        if (entry is None or entry.revision > revision) and self._gaps.covers(key):
+            return "dropped", None
+        return entry, None
+
+    def entry(self, key: str) -> KeyEntry | Unknown | None:
+        """The entry that a key had, or None if it did not exist.
+
+        If the versions of identical puts are gone, it has the revision of an earlier one of them.
+        """
+        content, _ = self.find(key)
+        if not isinstance(content, KeyEntry):
+            return content
+        versions = self._table.by_key.get(key, ())
+        entry = next((each.replaced for each in versions if each.revision > self.revision), None) or content
+        revision = entry.revision
+        if revision > self.revision:
+            earlier = [each.revision for each in versions if each.revision <= self.revision]
+            gaps = self._table.gaps.of_key(key), self._table.session_gaps.of_key(key)
+            revision = max(entry.create_revision, max(gaps).revision, *earlier)
+        return entry.with_value(content.value, revision)
+
+
+def same_content(first: KeyEntry | None, second: KeyEntry | None) -> bool:
+    """Whether two entries have the same value and flags, or are both absent."""
+    if first is None or second is None:
+        return first is second
+    return first.flags == second.flags and first.value == second.value

@@ -1,0 +1,266 @@
+"""Mistakes that take many writes, and how ``artemis kv restore`` and ``undo`` repair them."""
+
+import asyncio
+import json
+import re
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from artemis import key_versions
+from artemis.api.cli.commands import kv
+from artemis.coordination.commands import SetCoordinationQuota
+from artemis.coordination.model import CoordinationQuota
+from artemis.key_versions import KeyVersionSettings, SetKeyVersions
+from artemis.keys import reversals
+from tests.support import loopback
+from tests.support.applying import Site, write
+from tests.support.backups import saved
+from tests.support.coordination import encoded
+from tests.support.http import ADMIN
+
+NAMES = [f"pay/{number:03}" for number in range(200)]
+
+
+@pytest.fixture
+def site(monkeypatch, capsys, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    site = Site(monkeypatch, capsys)
+    monkeypatch.setattr(kv, "connect", site._connect)
+    return site
+
+
+def put(site, *keys, value=b"good", **fields):
+    operations = [{"op": "put", "key": key, "value": encoded(value), **fields} for key in keys]
+    return site.post("keys/transaction", operations=operations)["revision"]
+
+
+def configure(site, command):
+    asyncio.run(site.node.propose(command, timeout_ms=1_000))
+
+
+def limit_versions(site, size):
+    configure(site, SetKeyVersions(KeyVersionSettings(key_versions_bytes=size)))
+
+
+def advised(printed, verb):
+    return re.search(rf"artemis (kv {verb} .*)", printed)[1]
+
+
+def test_a_deletion_and_a_wrong_import_are_undone_newest_first(site):
+    put(site, *NAMES[:50])
+    good = site.keys()
+    deletion = site.post("keys/delete", prefix="pay/")["revision"]
+    site.run(f"kv undo {put(site, *NAMES[:50], value=b'wrong')}")
+    assert "restored 50 keys" in site.run(f"kv undo {deletion}")
+    assert site.keys() == good
+
+
+@pytest.mark.parametrize(("later", "code"), [({"value": b"bad"}, 0), ({"value": b"bad", "flags": 1}, 1), ({}, 1)])
+def test_only_other_content_is_a_conflict_for_an_undo(site, later, code):
+    put(site, "k")
+    mistake = put(site, "k", value=b"bad")
+    put(site, "k", value=b"other")
+    put(site, "k", **later)
+    assert ("has changed since" if code else "restored 1 key") in site.run(f"kv undo {mistake}", code)
+
+
+def test_single_writes_are_reverted_by_one_restore_which_can_be_undone(site):
+    before = put(site, *NAMES[:100], "payroll/a")
+    good = site.keys()
+    for name in [*NAMES[1:], "payroll/a"]:
+        site.api.send("PUT", f"/v1/kv/{name}", content=b"wrong", headers=ADMIN)
+    wrong, entries = site.keys(), len(site.cluster.log)
+    preview = site.run(f"kv restore pay/ --to {before} --dry-run")
+    assert re.search(r"restore +pay/099 .*\ndelete +pay/100 ", preview)
+    assert preview.endswith("would restore 99 keys and delete 100\n")
+    assert len(site.cluster.log) == entries
+
+    printed = site.run(f"kv restore pay/ --to {before} --request-id once")
+    assert site.stdout == f"restored 99 keys and deleted 100 at revision {site.node.registry.revision}\n"
+    assert (site.keys(), len(site.cluster.log)) == ({**good, "payroll/a": b"wrong"}, entries + 1)
+    assert site.run(f"kv restore pay/ --to {before}") == "nothing to restore below pay/\n"
+    site.run(advised(printed, "undo"))
+    assert site.run(f"kv restore pay/ --to {before} --request-id once") == printed
+    assert site.keys() == wrong
+
+
+@pytest.mark.parametrize("repair", ["restore k --to {good}", "undo {first}"])
+def test_the_good_value_outlasts_a_job_that_repeats_a_wrong_one(site, repair):
+    good = put(site, "k", "k/same")
+    first, *repeats = [put(site, "k", value=b"wrong") for _ in range(30)]
+    assert repeats == list(range(first + 1, first + 30))
+    assert not site.post("keys/put", key="k", value="", expected_revision=repeats[-2])["succeeded"]
+    assert len(site.get(f"keys/watch?key=k&since={good}")["changes"]) == 30
+    for revision in first, *repeats:
+        entry = site.get(f"keys/version?key=k&revision={revision}")["entry"]
+        assert (entry["value"], entry["revision"] in (first, revision)) == (encoded(b"wrong"), True)
+    assert [each["replaced"] for each in site.get("keys/history?key=k&limit=10")["events"]] == ["retained"] * 10
+    assert "restored 1 key" in site.run(f"kv undo {repeats[-1]}")
+
+    site.run(f"kv {repair.format(good=good, first=first)}")
+    assert site.keys()["k"] == b"good"
+    site.run(f"kv restore k --to {repeats[3]}")
+    assert site.keys()["k"] == b"wrong"
+
+
+def test_repeated_imports_neither_evict_the_good_values_nor_hinder_the_undo_of_the_first(site):
+    limit_versions(site, 200_000)
+    put(site, *NAMES[:100])
+    put(site, *NAMES[:50], value=b"wrong")
+    good = site.keys()
+    first, *_ = [put(site, *NAMES[:100], value=b"wrong") for _ in range(30)]
+    history = site.get("keys/history?prefix=pay/")
+    assert history["versions_since"]["revision"] == 0
+    site.run(f"kv undo {first}")
+    assert site.keys() == good
+
+
+@pytest.mark.parametrize("repair", ["undo", "restore"])
+@pytest.mark.parametrize("importer", ["the same token", "another token"])
+def test_an_import_of_most_of_the_budget_is_reverted(site, repair, importer):
+    limit_versions(site, 320_000)
+    before = max(put(site, name, value=b"g" * 10_000) for name in NAMES[:20])
+    good = site.keys()
+    if importer == "another token":
+        token = site.post("tokens/create", id="ci", right="none", write_keys=["pay/"])["token"]
+        site.credentials = {"authorization": f"Bearer {token}"}
+    for name in NAMES[:20]:
+        site.run(f"kv put {name} {'w' * 10_000}")
+    wrong, last, site.credentials = site.keys(), site.node.registry.revision, ADMIN
+    if repair == "undo":
+        for revision in range(last, last - 20, -1):
+            site.run(f"kv undo {revision}")
+        assert site.keys() == good
+    else:
+        printed = site.run(f"kv restore pay/ --to {before}")
+        assert site.keys() == good
+        site.run(advised(printed, "undo"))
+        assert site.keys() == wrong
+
+
+def test_a_large_import_names_the_restore_that_reverts_it(site):
+    put(site, "pay/000", "payroll/a")
+    good = site.keys()
+    Path("keys.json").write_text(json.dumps([{"key": name, "value": ""} for name in NAMES]))
+    site.run(advised(site.run("kv import keys.json"), "restore"))
+    assert site.keys() == good
+
+
+@pytest.mark.parametrize("cause", ["the last 10 changes", "were purged", "from variables", "some versions are gone"])
+def test_a_missing_version_changes_nothing_and_the_error_names_the_earliest_revision(site, monkeypatch, cause):
+    monkeypatch.setenv("PASSWORD", "hunter2")
+    monkeypatch.setattr(key_versions, "UNDO_KEYS_MAX", 3)
+    if "variables" in cause:
+        write(Path("team"), set="team", keys=[{"key": "k/b", "value": {"env": "PASSWORD"}}])
+        site.run("apply -f team")
+    else:
+        put(site, "k/b")
+    before = put(site, "k/a")
+    for number in range(11 if "10" in cause else 1):
+        put(site, *["k/a", "k/b", "k/c", "k/d"][: 4 if "gone" in cause else 2], value=b"%d" % number)
+    if "purged" in cause:
+        site.run("kv purge k/b")
+    put(site, "k/new")
+    printed = site.refused(f"kv restore k/ --to {before}", 1)
+    assert cause in printed == site.refused(f"kv restore k/ --to {before} --dry-run", 1)
+    earliest = int(re.search(r"can go back to revision (\d+) \(2023-", printed)[1])
+    site.refused(f"kv restore k/ --to {earliest - 1}", 1)
+    site.run(f"kv restore k/ --to {earliest}")
+    assert site.keys().get("k/new") is None
+
+
+def test_keys_of_sessions_are_named_and_their_turnover_hinders_no_restore(site):
+    def open_session():
+        return site.post("sessions/create")["session"]["id"]
+
+    put(site, "k/config", "k/lock")
+    before = put(site, "k/old", session=(ended := open_session()))
+    holder = open_session()
+    for number in range(15):
+        put(site, "k/lock", session=holder, value=b"%d" % number)
+        put(site, "k/passing", session=ended, value=b"%d" % number)
+    site.post("sessions/close", id=ended)
+    put(site, "k/config", value=b"wrong")
+    assert re.search(r"skip +k/lock +session", site.run(f"kv restore k/ --to {before} --dry-run"))
+    assert "Skipped 2 keys that a session holds or held then: k/lock, k/old" in site.run(f"kv restore k/ --to {before}")
+    assert site.keys() == {"k/config": b"good", "k/lock": b"14"}
+
+
+def test_a_restore_that_could_not_be_undone_or_exceeds_the_quota_is_refused_without_a_write(site, monkeypatch):
+    before = put(site, "k/a", "k/b")
+    site.post("keys/delete", prefix="k/")
+    put(site, "k/c", value=bytes(30_000))
+    for module, name in (key_versions, "UNDO_KEYS_MAX"), (reversals, "RESTORE_VISITS_MAX"):
+        with monkeypatch.context() as patch:
+            patch.setattr(module, name, 2)
+            assert "too many changed keys" in site.refused(f"kv restore k/ --to {before}")
+    limit_versions(site, 20_000)
+    assert "too large to undo" in site.refused(f"kv restore k/ --to {before}")
+    configure(site, SetCoordinationQuota(CoordinationQuota(keys=1)))
+    assert "quota_keys = 1" in site.run(f"kv restore k/ --to {before}", 1)
+    limit_versions(site, 0)
+    assert "turned off" in site.run(f"kv restore k/ --to {before}", 1)
+    assert list(site.keys()) == ["k/c"]
+
+
+def test_a_time_selects_the_last_write_up_to_the_end_of_its_second(site, monkeypatch):
+    def put_at(at_ms, value):
+        monkeypatch.setattr(loopback, "EPOCH_MS", at_ms - site.cluster.clock_ms)
+        return put(site, "k", value=value)
+
+    noon_ms = int(datetime(2023, 3, 2, 12, tzinfo=UTC).timestamp() * 1000)
+    revisions = [put_at(noon_ms + after_ms, b"%d" % after_ms) for after_ms in (-60_000, 999, 1_000)]
+    targets = {"12:00Z": 1, "13:00+01:00": 1, "11:59:59": 0, "12:00:01": 2}
+    for time, position in targets.items():
+        printed = site.run(f"kv restore k --to 2023-03-02T{time} --dry-run")
+        assert f"is that of revision {revisions[position]}." in printed
+    site.run("kv restore k --to 2023-03-02T12:00")
+    assert site.keys() == {"k": b"999"}
+    assert "would restore 0 keys and delete 1" in site.run("kv restore k --to 2023-03-02T11:00 --dry-run")
+
+    put_at(noon_ms - 30_000, b"from a leader whose clock is behind")
+    assert "is ambiguous" in site.run("kv restore k --to 2023-03-02T12:00", 2)
+    assert "is in the future" in site.run("kv restore k --to 2031-01-01", 2)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ("'' --to 1", "must not be empty"),
+        ("k --to 99", "in the future"),
+        ("k --to noon", "a revision, a time"),
+        ("k", "--to"),
+    ],
+)
+def test_a_bad_target_is_named(site, arguments, cause):
+    put(site, "k")
+    assert cause in site.run(f"kv restore {arguments}", 2)
+
+
+def test_a_restore_waits_for_the_end_of_an_upgrade_and_then_uses_the_earlier_versions(site):
+    site.use_log_format(9)
+    before = put(site, "k/a")
+    put(site, "k/a", "k/b", value=b"wrong")
+    for flag in "", "--dry-run":
+        assert "once all members run 0.7.0" in site.run(f"kv restore k/ --to {before} {flag}", 3)
+    site.finish_upgrade()
+    site.run(f"kv restore k/ --to {before}")
+    assert site.keys() == {"k/a": b"good"}
+
+
+@pytest.mark.parametrize("repair", ["put k --from-revision {good}", "restore k --to {good}"])
+def test_the_recipe_for_a_leak_keeps_the_last_good_value(site, repair):
+    good = put(site, "k", value=b"g" * 1_000)
+    leaks = [put(site, "k", value=b"hunter2") for _ in range(2)]
+    site.run(f"kv {repair.format(good=good)}")
+    state = saved(site.node.registry)
+    rows = re.findall(r"k +(\d+) +(\d+)", site.run("kv purge k --dry-run"))
+    assert rows == [(str(good), "1000"), (str(leaks[0]), "7"), (str(leaks[1]), "7")]
+    assert saved(site.node.registry) == state
+    assert "purged 3 earlier values" in site.run("kv purge k")
+    assert site.keys() == {"k": b"g" * 1_000}
+    assert b"hunter2" not in saved(site.node.registry)
+    for revision in leaks:
+        assert "were purged" in site.run(f"kv get k --revision {revision}", 1)
