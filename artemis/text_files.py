@@ -4,6 +4,16 @@ from __future__ import annotations
 
 import codecs
 
+_MARKS = (  # UTF-32 first: its little-endian mark begins with that of UTF-16
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),
+    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "UTF-16"),
+)
+
+
+def bom_encoding(data: bytes) -> str | None:
+    """Return ``UTF-16`` or ``UTF-32`` if ``data`` begins with the byte order mark of that encoding."""
+    return next((encoding for marks, encoding in _MARKS if data.startswith(marks)), None)
+
 
 def is_utf16(data: bytes) -> bool:
     """Whether ``data`` looks like UTF-16, which ``>`` writes in Windows PowerShell. UTF-32 counts too."""
@@ -11,12 +21,18 @@ def is_utf16(data: bytes) -> bool:
 
 
 def decode_text(data: bytes, fallback: str | None = None) -> str:
-    """Decode UTF-8, or else ``fallback``, dropping a byte order mark and unifying line ends. Raises ``ValueError``."""
-    if is_utf16(data):
-        raise ValueError("is UTF-16; save it as UTF-8")
+    """Decode by the byte order mark, or as UTF-8, or else as ``fallback``. Raises ``ValueError``.
+
+    The mark is dropped, and line ends become LF.
+    """
+    encoding = bom_encoding(data)
+    if encoding is None and is_utf16(data):
+        raise ValueError("is UTF-16 or UTF-32 without a byte order mark; save it as UTF-8")
     try:
-        text = data.decode("utf-8-sig")
+        text = data.decode(encoding or "utf-8-sig")
     except UnicodeDecodeError as exc:
+        if encoding is not None:
+            raise ValueError(f"is {encoding}, but is truncated or damaged at byte {exc.start}") from exc
         if fallback is None:
             line = data.count(b"\n", 0, exc.start) + 1
             raise ValueError(f"line {line} is in another encoding; save it as UTF-8") from exc

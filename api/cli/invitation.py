@@ -6,7 +6,6 @@ anywhere, and text around the JSON. The file holds a secret, so no error message
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from typing import IO, Any
 import msgspec
 
 from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.text_files import bom_encoding
 
 VERSION = 1
 FILE_BYTES_MAX = 1024 * 1024
@@ -25,10 +25,6 @@ OBJECTS_MAX = 100
 
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
 _OBJECT_START = re.compile(r'\{\s*"')
-_ENCODINGS = (  # UTF-32 first: its little-endian mark begins with that of UTF-16
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
-)
 
 
 class Invitation(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -72,7 +68,7 @@ def read_invitation(file: IO[bytes], name: str) -> Invitation:
 
 
 def _decode(content: bytes) -> str:
-    encoding = next((name for marks, name in _ENCODINGS if content.startswith(marks)), "utf-8-sig")
+    encoding = bom_encoding(content) or "utf-8-sig"
     if encoding == "utf-8-sig" and b"\0" in content[:2]:  # UTF-16 without a byte order mark
         encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
     try:

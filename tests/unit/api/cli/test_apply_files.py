@@ -156,7 +156,7 @@ def test_every_error_is_reported_with_its_line_and_field(suffix, line_end):
         ("a.yaml", "primaries: [{service: a}]", "primaries[0].service: is not a field; did you mean service_id?"),
         ("a.yaml", "rules: [{service_id: a, groups: [{group_id: a, weight: 0}]}]", "at least one weight must be"),
         ("a.yaml", "instances: [{service_id: a, instance_id: b}]", "instances[0].url: is required, unless"),
-        ("a.yaml", KEY.encode("utf-16"), ": is UTF-16; save it as UTF-8"),
+        ("a.yaml", KEY.encode("utf-16-le"), ": is UTF-16 or UTF-32 without a byte order mark"),
         ("a.yaml", "\nset: café".encode("latin-1"), ": line 2 is in another encoding"),
         ("a.ini", "", ": must be a directory, or end in"),
     ],

@@ -19,10 +19,13 @@ SAVED = {
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
     "cr": lambda text: text.replace("\n", "\r").encode(),
     "bom-crlf": lambda text: codecs.BOM_UTF8 + text.replace("\n", "\r\n").encode(),
+    "powershell": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
+    "utf-16-be": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
+    "utf-32": lambda text: text.encode("utf-32"),
     "padded": lambda text: ("\n" + text.replace("\n", " \t\n") + "  \n").encode(),
     "no-final-newline": lambda text: text.rstrip().encode(),
 }
-UTF16 = ("utf-16", "utf-16-le", "utf-16-be", "utf-32")
+WITHOUT_MARK = ("utf-16-le", "utf-16-be", "utf-32-le")
 RUST = '[server]\nlisten_addr = "127.0.0.1:8080"\npeer_port = 9090\n[cluster]\nenabled = true\n'
 RUST += 'peers = ["127.0.0.1:8081"]\n[lease]\nttl_secs = 120\n'
 JAVA = "region.id=lab\nzone.id=a\nartemis.service.cluster.nodes=a:http://127.0.0.1:8080\n"
@@ -52,7 +55,7 @@ def token_in(tmp_path, content):
         return api_client.token()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
 def test_invisible_differences_change_nothing(save, run, tmp_path) -> None:
     assert token_in(tmp_path, save("artemis_abc\n")) == "artemis_abc"
@@ -63,6 +66,11 @@ def test_invisible_differences_change_nothing(save, run, tmp_path) -> None:
     ):
         clean = run(line, {name: text.encode()})
         assert (clean[0], run(line, {name: save(text)})) == (0, clean)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("save", [save for save in SAVED.values() if b"\0" not in save("a")])
+def test_invisible_differences_in_a_utf8_request_change_nothing(save) -> None:
     response = Lab().api.send("POST", "/api/registry/register", content=save(json.dumps({"instances": [member("a")]})))
     assert (response.json()["response_status"]["status"], "warning" in response.headers) == ("success", False)
 
@@ -72,7 +80,8 @@ def test_invisible_differences_change_nothing(save, run, tmp_path) -> None:
     [
         (b"", "is empty"),
         (codecs.BOM_UTF8 + b" \r\n", "is empty"),
-        *(("artemis_abc\r\n".encode(encoding), "is UTF-16; save it as UTF-8") for encoding in UTF16),
+        *(("artemis_abc\r\n".encode(encoding), "is UTF-16 or UTF-32 without a") for encoding in WITHOUT_MARK),
+        ("artemis_abc".encode("utf-16")[:-1], "is UTF-16, but is truncated"),
         (b"# for ci\nartemis_abc\n", "has several lines"),
         (b'"artemis_abc"\n', "has spaces, quotes"),
         (b"Bearer artemis_abc\n", "has spaces, quotes"),
@@ -85,7 +94,7 @@ def test_an_unusable_token_file_is_named_with_the_cause(content, cause, tmp_path
     assert "artemis_abc" not in raised.value.message
 
 
-@pytest.mark.parametrize("encoding", UTF16)
+@pytest.mark.parametrize("encoding", WITHOUT_MARK)
 @pytest.mark.parametrize(
     ("line", "name"),
     [
@@ -94,9 +103,9 @@ def test_an_unusable_token_file_is_named_with_the_cause(content, cause, tmp_path
         ("convert-config java.properties out --also more.properties", "more.properties"),
     ],
 )
-def test_utf16_settings_are_refused_by_name(run, line, name, encoding) -> None:
+def test_utf16_settings_without_a_mark_are_refused_by_name(run, line, name, encoding) -> None:
     code, error = run(line, {"java.properties": JAVA.encode(), name: "zone = 'a'\n".encode(encoding)})
-    assert (code, error["message"]) == (2, f"{name}: is UTF-16; save it as UTF-8")
+    assert (code, error["message"]) == (2, f"{name}: is UTF-16 or UTF-32 without a byte order mark; save it as UTF-8")
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ def test_a_bad_setting_is_named(flags, message, tmp_path, monkeypatch):
     monkeypatch.setattr(cli, "Sync", None)  # nothing may get as far as a connection
     for name, text in {"good": json.dumps(KUBECONFIG), "empty": "", "broken": "token: [secret"}.items():
         Path(name).write_text(text)
-    Path("wide").write_text("secret", "utf-16")
+    Path("wide").write_text("secret", "utf-16-le")
     unset = dict.fromkeys(name for name in os.environ if name.startswith(("ARTEMIS_", "KUBE")))
     result = CliRunner().invoke(cli.command, f"{BASE} {flags}".split(), env=unset)
     assert (result.exit_code, message in result.output) == (2, True), result.output
