@@ -20,6 +20,7 @@ from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.differential.consul import servers
 from tests.support import spring
+from tests.support.command_line import ARTEMIS
 from tests.support.environment import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -128,6 +129,60 @@ def test_consul_kv(server):
     consul(server, "kv", "get", "cli/a", code=1)
     consul(server, "kv", "import", "-", text=exported)
     assert consul(server, "kv", "export", "cli/") == exported
+
+
+IMPORTED_BY_BOTH = [
+    "null",
+    '[{"Key": "a", "VALUE": "eA==", "fLags": 18446744073709551615}]',
+    '[{"key": "a"}, {"key": "b", "value": null, "flags": null}, {"key": "folder/", "value": ""}]',
+    '[{"key": "a", "value": "e\\r\\nA=\\n=\\n"}, {"key": "b ?#%2F", "value": "eB=="}]',
+    '[{"key": "a", "namespace": "", "partition": null}]',
+]
+REFUSED_BY_BOTH = [
+    "",
+    '{"key": "a"}',
+    '[{"value": "eA=="}]',
+    '[{"key": "a", "flags": "1"}]',
+    '[{"key": "a", "namespace": 3}]',
+    *(json.dumps([{"key": "a", "value": value}]) for value in ("eA ==", "eA", "eA==eA==", "-_-_")),
+]
+DIFFERENCES = {
+    '[{"key": "a", "vaule": "eA=="}]': "consul",  # it writes an empty value
+    '[{"key": "a"}, {"key": "a", "value": "eA=="}]': "consul",  # the last entry wins
+    '[{"key": "a", "Key": "b"}]': "consul",
+    '[{"key": "/a"}]': "artemis",
+    '[{"key": "a", "namespace": "team"}]': "artemis",  # it takes Consul Enterprise
+}
+"""Files that only one of the commands imports."""
+
+
+@pytest.mark.needs("consul")
+def test_artemis_kv_import_reads_files_as_consul_kv_import_does(tmp_path_factory):
+    def imported(server, command, text):
+        assert server.delete("kv/?recurse").json() is True
+        variables = {**os.environ, **environment(server), "ARTEMIS_SERVERS": server.base_url.netloc.decode()}
+        options = {"env": variables, "input": text, "capture_output": True, "text": True, "timeout": 60}
+        if subprocess.run([command, "kv", "import", "-"], check=False, **options).returncode:
+            return None
+        return json.loads(consul(server, "kv", "export"))
+
+    with (
+        servers.consul(tmp_path_factory.mktemp("consul")) as real,
+        servers.artemis(tmp_path_factory.mktemp("artemis")) as own,
+        client_of(real.port) as theirs,
+        client_of(own.port) as ours,
+    ):
+        put(theirs, "folder/", b"")
+        put(theirs, "binary?flags=7", bytes(range(256)))
+        put(theirs, f"lock?acquire={theirs.put('session/create').json()['ID']}", b"holder")
+        dump = theirs.get("kv/?recurse").text
+        for text in (dump, *IMPORTED_BY_BOTH, *REFUSED_BY_BOTH, *DIFFERENCES):
+            results = {"consul": imported(theirs, "consul", text), "artemis": imported(ours, ARTEMIS, text)}
+            if text in DIFFERENCES:
+                assert [name for name, keys in results.items() if keys is not None] == [DIFFERENCES[text]], text
+            else:
+                assert results["artemis"] == results["consul"], text
+                assert (results["artemis"] is None) == (text in REFUSED_BY_BOTH), text
 
 
 def test_consul_watch(server, start):

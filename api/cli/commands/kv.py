@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 import sys
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
+from artemis.api.cli.commands.kv_import import parse_export
 from artemis.api.cli.commands.kv_versions import (
     KEY,
     NOT_UNDOABLE,
@@ -37,7 +37,7 @@ from artemis.api.cli.output import (
     warn,
 )
 from artemis.api.service.coordination import limits
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
     from artemis.client import KeyEntry, Put
@@ -248,7 +248,12 @@ def import_keys(file: Path) -> None:
 
     Example: artemis kv import keys.json
     """
-    steps = _parse_export(file)
+    try:
+        steps, warnings = parse_export(_read_input(file, IMPORT_BYTES_MAX))
+    except ValueError as exc:
+        raise CommandError(f"{file}: {exc}", EXIT_USAGE) from exc
+    for warning in warnings:
+        warn(warning)
     written = 0
     revisions = []
     with connect() as client:
@@ -298,49 +303,6 @@ def _read_input(path: Path, bytes_max: int) -> bytes:
     if len(data) > bytes_max:
         raise CommandError(f"{path}: must have at most {bytes_max} bytes", EXIT_USAGE)
     return data
-
-
-def _parse_export(path: Path) -> list[Put]:
-    try:
-        rows = json.loads(_read_input(path, IMPORT_BYTES_MAX))  # detects UTF-16 and byte order marks
-    except (ValueError, RecursionError) as exc:
-        raise CommandError(f"{path}: {exc}", EXIT_USAGE) from exc
-    if not isinstance(rows, list):
-        raise CommandError(f"{path}: must be a JSON list of objects with key and value", EXIT_USAGE)
-    steps: dict[str, Put] = {}
-    for number, row in enumerate(rows, 1):
-        try:
-            step = _parse_row(row)
-            if step.key in steps:
-                raise InvalidInput("key", f"{step.key!r} appears twice")
-        except InvalidInput as exc:
-            raise CommandError(f"{path}: entry {number}: {exc}; nothing was changed", EXIT_USAGE) from exc
-        steps[step.key] = step
-    return list(steps.values())
-
-
-def _parse_row(row: object) -> Put:
-    from artemis.client import Put
-
-    if not isinstance(row, dict):
-        raise InvalidInput("entry", "must be an object with key and value")
-    if unknown := sorted(row.keys() - {"key", "flags", "value"}):
-        raise InvalidInput(unknown[0], "is not a field; there are key, flags and value")
-    key, flags, text = row.get("key"), row.get("flags", 0), row.get("value")
-    if not isinstance(key, str):
-        raise InvalidInput("key", "must be a string")
-    if any("\ud800" <= character <= "\udfff" for character in key):
-        raise InvalidInput("key", "must be valid Unicode")
-    limits.check_name("key", key)
-    if type(flags) is not int or not 0 <= flags < 2**64:
-        raise InvalidInput("flags", "must be an integer from 0 to 2^64 - 1")
-    try:
-        value = base64.b64decode(text, validate=True) if isinstance(text, str) else None
-    except (binascii.Error, ValueError):
-        value = None
-    if value is None or len(value) > limits.KEY_VALUE_BYTES_MAX:
-        raise InvalidInput("value", f"must be base64 of at most {limits.KEY_VALUE_BYTES_MAX} bytes")
-    return Put(key, value, flags)
 
 
 def _batches(steps: list[Put]) -> Iterator[list[Put]]:

@@ -1,0 +1,120 @@
+"""Parses the files of ``artemis kv import``: exports of Artemis and Consul, and dumps of ``GET /v1/kv/?recurse``."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import TYPE_CHECKING, NamedTuple
+
+from artemis.api.service.coordination import limits
+from artemis.errors import InvalidInput
+from artemis.text_files import bom_encoding, decode_text
+
+if TYPE_CHECKING:
+    from artemis.client import Put
+
+_SCOPES = ("partition", "namespace")
+_INDEXES = ("createindex", "modifyindex", "lockindex")
+"""The server assigns these, so Consul does not import them either."""
+_FIELDS = ("key", "flags", "value", "session", *_SCOPES, *_INDEXES)
+
+
+class _Entry(NamedTuple):
+    step: Put
+    scope: str
+    """The partition and namespace in Consul Enterprise, for messages. Empty if they are the default ones."""
+    is_locked: bool
+
+
+def parse_export(data: bytes) -> tuple[list[Put], list[str]]:
+    """Return the writes in a file, and warnings about what they do not preserve. Raises ``ValueError``."""
+    try:
+        # json detects UTF-16 itself, even without a byte order mark, but does not explain a damaged file.
+        rows = json.loads(decode_text(data) if bom_encoding(data) else data)
+    except RecursionError as exc:
+        raise ValueError("is nested too deeply") from exc
+    if not isinstance(rows, list | None):  # Go writes an empty list as null
+        raise ValueError("must be a JSON list of objects with key and value")
+    entries: list[_Entry] = []
+    numbers: dict[str, int] = {}
+    for number, row in enumerate(rows or (), 1):
+        try:
+            entry = _parse_entry(row)
+            if (earlier := numbers.setdefault(entry.step.key, number)) != number:
+                raise _collision(entry, entries[earlier - 1], earlier)
+        except InvalidInput as exc:
+            raise ValueError(f"entry {number}: {exc}; nothing was changed") from exc
+        entries.append(entry)
+    return [entry.step for entry in entries], _warnings(entries)
+
+
+def _collision(entry: _Entry, earlier: _Entry, earlier_number: int) -> InvalidInput:
+    rule = f"{entry.step.key!r} appears twice, also in entry {earlier_number}"
+    if entry.scope != earlier.scope:
+        here, there = (each.scope or "the default namespace" for each in (entry, earlier))
+        rule += f"; here in {here} and there in {there}, but Artemis has one key space, so rename one of them"
+    return InvalidInput("key", rule)
+
+
+def _warnings(entries: list[_Entry]) -> list[str]:
+    warnings = []
+    if scoped := [entry for entry in entries if entry.scope]:
+        example = f"{scoped[0].step.key!r} in {scoped[0].scope}"
+        warnings.append(
+            "Namespaces and partitions are not kept, because Artemis has one key space. "
+            f"This affects {len(scoped)} of the keys, such as {example}."
+        )
+    if locked := [entry for entry in entries if entry.is_locked]:
+        warnings.append(
+            "Sessions are not kept, so locked keys become ordinary keys that never expire. "
+            f"This affects {len(locked)} of the keys, such as {locked[0].step.key!r}."
+        )
+    return warnings
+
+
+def _parse_entry(row: object) -> _Entry:
+    from artemis.client import Put
+
+    fields = _fields(row)
+    key, flags = fields.get("key"), fields.get("flags", 0)
+    if not isinstance(key, str):
+        raise InvalidInput("key", "must be a string")
+    if any("\ud800" <= character <= "\udfff" for character in key):
+        raise InvalidInput("key", "must be valid Unicode")
+    limits.check_name("key", key)
+    if type(flags) is not int or not 0 <= flags < 2**64:
+        raise InvalidInput("flags", "must be an integer from 0 to 2^64 - 1")
+    for name in _SCOPES:
+        if not isinstance(fields.get(name, ""), str):
+            raise InvalidInput(name, "must be a string")
+    scope = ", ".join(f"{name} {fields[name]!r}" for name in _SCOPES if fields.get(name, "") not in ("", "default"))
+    return _Entry(Put(key, _value(fields.get("value", "")), flags), scope, bool(fields.get("session")))
+
+
+def _fields(row: object) -> dict[str, object]:
+    """Return the fields of an entry as Go reads them: the case of names is ignored, and null counts as absent."""
+    if not isinstance(row, dict):
+        raise InvalidInput("entry", "must be an object with key and value")
+    fields: dict[str, object] = {}
+    for name, value in row.items():
+        # Consul ignores unknown fields. A misspelled "value" would then overwrite the key with an empty one.
+        if name.lower() not in _FIELDS:
+            raise InvalidInput(name, "is not a field; there are key, flags and value")
+        if value is None:
+            continue
+        if name.lower() in fields and fields[name.lower()] != value:
+            raise InvalidInput(name.lower(), "is given twice, with different values")
+        fields[name.lower()] = value
+    return fields
+
+
+def _value(text: object) -> bytes:
+    try:
+        # Like Go, skip the line breaks of wrapped base64, and nothing else.
+        unwrapped = text.replace("\r", "").replace("\n", "") if isinstance(text, str) else None
+        value = None if unwrapped is None else base64.b64decode(unwrapped, validate=True)
+    except ValueError:
+        value = None
+    if value is None or len(value) > limits.KEY_VALUE_BYTES_MAX:
+        raise InvalidInput("value", f"must be base64 of at most {limits.KEY_VALUE_BYTES_MAX} bytes")
+    return value
