@@ -39,6 +39,8 @@ def api_server(path: Path | None, context: str | None, *, in_cluster: bool) -> A
         raise click.UsageError(f"{source}: {exc}") from exc
     except KeyError as exc:
         raise click.UsageError(f"{source}: {exc} is missing") from exc
+    except RecursionError as exc:
+        raise click.UsageError(f"{source}: is nested too deeply") from exc
     except (YAMLError, msgspec.MsgspecError, httpx2.InvalidURL, AttributeError, TypeError, ValueError) as exc:
         # The library does not validate the file. Its errors may quote a line, which could be a credential.
         raise click.UsageError(f"{source}: is not a valid kubeconfig ({type(exc).__name__})") from exc

@@ -19,6 +19,7 @@ from lightkube import ConfigError, KubeConfig, SingleConfig
 from lightkube.config.client_adapter import user_auth, verify_cluster
 
 from artemis.api.kubernetes.credential_plugin import CredentialPlugin, PluginConfig
+from artemis.api.yaml_loader import YamlLoader
 
 TIMEOUT = httpx2.Timeout(10.0)
 
@@ -50,7 +51,8 @@ def from_files(paths: Sequence[Path], context: str | None) -> Target:
     """
     current = None
     merged: dict[str, dict[str, Json]] = {section: {} for section in _SECTIONS}
-    documents = {path: document for path in paths if (document := yaml.safe_load(path.read_bytes())) is not None}
+    loaded = {path: yaml.load(path.read_bytes(), YamlLoader) for path in paths}
+    documents = {path: document for path, document in loaded.items() if document is not None}
     if not documents:
         raise ValueError("no content")
     for path, document in documents.items():

@@ -12,6 +12,7 @@ import tomli_w
 import yaml
 
 from artemis.api.cli.apply.locations import Lines, Path, json_lines, toml_lines
+from artemis.api.yaml_loader import YamlLoader
 
 SUFFIXES = {".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
 DEPTH_MAX = 20
@@ -105,7 +106,7 @@ def _repeated(path: Path, line: int, earlier_line: int) -> Flaw:
     return Flaw(line, path, f"is given twice, also in line {earlier_line}")
 
 
-class _Loader(yaml.SafeLoader):
+class _Loader(YamlLoader):
     def resolve(self, kind: type, value: str, implicit: tuple[bool, bool]) -> str:
         """Mark unquoted scalars instead of guessing their type by the rules of YAML 1.1."""
         if kind is yaml.ScalarNode and implicit[0]:

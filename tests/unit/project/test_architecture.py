@@ -133,7 +133,7 @@ LAYERS = {
         "server",
         "service",
         "load",
-        "config",
+        "config yaml_loader",
     ),
     PROTOCOLS: (
         "openapi",

@@ -148,6 +148,7 @@ def test_every_error_is_reported_with_its_line_and_field(suffix, line_end):
         ("a.yaml", "keys: [{key: a, value: !!binary AA==}]", "keys[0].value: YAML tags are not supported; use"),
         ("a.yaml", "keys: [{key: a, value: }]", "keys[0].value: is required"),
         ("a.yaml", "keys: [{key: a, value_base64: a-b}]", "keys[0].value_base64: is not valid Base64"),
+        ("a.yaml", "keys:\t# tab\n" + "- " * 100_000, ": is nested too deeply"),
         ("a.yaml", "keys: &a [*a]", "nested too deeply"),
         ("a.yaml", "keys: [&a {<<: *a}]", "nested too deeply"),
         ("a.yaml", "failover:\n- service_id: *\n", ":2: expected alphabetic or numeric character"),

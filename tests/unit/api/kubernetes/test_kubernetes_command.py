@@ -48,6 +48,8 @@ EXPORT = "--kubeconfig=good --export-namespace=shop"
         (f"{IMPORT} --kubeconfig=missing", "does not exist"),
         (f"{IMPORT} --kubeconfig=empty", "--kubeconfig empty: is not a valid kubeconfig"),
         (f"{IMPORT} --kubeconfig=broken", "--kubeconfig broken: is not a valid kubeconfig"),
+        (f"{IMPORT} --kubeconfig=deep", "--kubeconfig deep: is nested too deeply"),
+        (f"{IMPORT} --kubeconfig=tabs --context=other", "Context 'other' not found"),
         (f"{EXPORT} --export=a,b", "must name one service"),
         (f"{EXPORT} --export=a*b", "only at the end"),
         (f"{EXPORT} --export=a*=b", "cannot share one name"),
@@ -63,6 +65,8 @@ def test_a_bad_setting_is_named(flags, message, tmp_path, monkeypatch):
     monkeypatch.setattr(cli, "Sync", None)  # nothing may get as far as a connection
     for name, text in {"good": json.dumps(KUBECONFIG), "empty": "", "broken": "token: [secret"}.items():
         Path(name).write_text(text)
+    Path("deep").write_text("- " * 10_000)
+    Path("tabs").write_text(json.dumps(KUBECONFIG) + "\t# comment\n")
     Path("wide").write_text("secret", "utf-16-le")
     unset = dict.fromkeys(name for name in os.environ if name.startswith(("ARTEMIS_", "KUBE")))
     result = CliRunner().invoke(cli.command, f"{BASE} {flags}".split(), env=unset)

@@ -1,0 +1,56 @@
+"""A YAML loader that accepts tabs as white space wherever they are not indentation.
+
+PyYAML's Python scanner refuses every tab outside comments, quotes and block scalars. Its C loader is no replacement:
+it still refuses a line with only a tab, or a tab and a comment. It also refuses block scalars that the Python scanner
+reads, overflows the stack on deep nesting, and is missing from some installations.
+"""
+
+from __future__ import annotations
+
+import re
+
+import yaml
+
+_LINE = re.compile(r"[^\r\n\x85\u2028\u2029\0]+")
+_INDENTATION = re.compile(r"\ufeff?(?:[ \t]|[-?:](?=[ \t]))*+")
+"""Includes indicators, because in ``- a: b`` the width of the white space decides what the next lines belong to."""
+
+
+def _without_separating_tabs(line: re.Match[str]) -> str:
+    """Replace the tabs of a line by spaces, except those that indent something other than a comment."""
+    text = line[0]
+    indentation = _INDENTATION.match(text)
+    assert indentation is not None
+    rest = text[indentation.end() :]
+    if not rest or rest.startswith("#"):
+        return text.replace("\t", " ")
+    return indentation[0] + rest.replace("\t", " ")
+
+
+class YamlLoader(yaml.SafeLoader):
+    """Shows the scanner a space for each such tab. Values keep their tabs, because they are cut from ``buffer``."""
+
+    def __init__(self, text: str | bytes) -> None:
+        super().__init__(text)  # decodes all of the text into buffer
+        self._spaced = _LINE.sub(_without_separating_tabs, self.buffer) if "\t" in self.buffer else self.buffer
+        self._visible = self._spaced
+
+    def peek(self, index: int = 0) -> str:
+        return self._visible[self.pointer + index]
+
+    def scan_flow_scalar(self, style: str) -> yaml.ScalarToken:
+        self._visible = self.buffer  # in quotes, a backslash may escape a tab
+        token: yaml.ScalarToken = super().scan_flow_scalar(style)
+        self._visible = self._spaced
+        return token
+
+    def scan_block_scalar_ignored_line(self, start_mark: yaml.Mark) -> None:
+        super().scan_block_scalar_ignored_line(start_mark)
+        self._visible = self.buffer  # after the header of a block scalar, every tab is content
+
+    def scan_block_scalar(self, style: str) -> yaml.ScalarToken:
+        token: yaml.ScalarToken = super().scan_block_scalar(style)
+        # A block that ends at a tab stays an error: that line may be meant as content, and would be lost as a comment.
+        if self.peek() != "\t":
+            self._visible = self._spaced
+        return token
