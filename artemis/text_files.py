@@ -50,3 +50,22 @@ def parse_token(text: str) -> str:
     if not (token.isascii() and token.isprintable()) or any(each in token for each in " \"'"):
         raise ValueError("has spaces, quotes or characters that are not ASCII; it must contain only the token")
     return token
+
+
+def env_file_warning(name: str, value: str) -> str | None:
+    """Return a warning if a variable seems to have the syntax of an env file in it. It never shows the value.
+
+    Shells keep the carriage return of a Windows line ending, and ``docker run --env-file`` keeps quotes.
+    """
+    if "\n" in value:
+        return None  # the content of a file, which is not from one line of an env file
+    text = value.strip()
+    found = []
+    if "\r" in value:
+        found.append("a carriage return")
+    # With more of the same quotes inside, as in "a" = "b", they are syntax of the value itself.
+    if text[:1] in ("'", '"') and text.endswith(text[0]) and text.count(text[0]) == 2:
+        found.append("surrounding quotes")
+    if not found:
+        return None
+    return f"{name} has {' and '.join(found)} as part of its value; check the env file or script that sets it"

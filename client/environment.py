@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from artemis.client.connection.nodes import split_nodes
+from artemis.client.variables import read_variable, warn_about
 from artemis.errors import InvalidInput
 from artemis.text_files import parse_token
 
@@ -46,17 +47,19 @@ def client_arguments(overrides: Mapping[str, Any]) -> dict[str, Any]:
     arguments: dict[str, Any] = {}
     if "nodes" not in overrides:
         servers = values["SERVERS"] or DEFAULT_SERVER
+        warn_about("ARTEMIS_SERVERS", servers.replace("\r", " "))  # split() removes carriage returns
         clusters_used.add(servers)
         arguments["nodes"] = split_nodes(servers.split())
     if "token" not in overrides and "token_file" not in overrides:
         if values["TOKEN_FILE"]:
-            arguments["token_file"] = values["TOKEN_FILE"]
+            arguments["token_file"] = read_variable("ARTEMIS_TOKEN_FILE")
         elif token := environment_token():
             arguments["token"] = token
-    if values["CACERT"]:
-        arguments["verify"] = values["CACERT"]
-    if values["CERT"]:
-        arguments["cert"] = (values["CERT"], values["KEY"]) if values["KEY"] else values["CERT"]
+    if values["CACERT"] and "verify" not in overrides:
+        arguments["verify"] = read_variable("ARTEMIS_CACERT")
+    if values["CERT"] and "cert" not in overrides:
+        certificate, key = read_variable("ARTEMIS_CERT"), read_variable("ARTEMIS_KEY")
+        arguments["cert"] = (certificate, key) if key else certificate
     elif values["KEY"] and "cert" not in overrides:
         raise InvalidInput("ARTEMIS_KEY", "requires ARTEMIS_CERT")
     return {**arguments, **overrides}

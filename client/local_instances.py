@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from artemis.client.variables import read_variable
 from artemis.errors import InvalidInput
 from artemis.model import Instance
 from artemis.worker_ids import worker_instance
@@ -45,8 +46,8 @@ def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, A
 
     host = f"[{ip}]" if ":" in ip else ip
     defaults = {
-        "region_id": os.environ.get("ARTEMIS_REGION"),
-        "zone_id": os.environ.get("ARTEMIS_ZONE"),
+        "region_id": None if "region_id" in given else read_variable("ARTEMIS_REGION"),
+        "zone_id": None if "zone_id" in given else read_variable("ARTEMIS_ZONE"),
         "instance_id": f"{host_name}-{port}" if has_address else host_name,
         "url": f"{given.get('protocol', 'http')}://{host}:{port}/"
         if has_address

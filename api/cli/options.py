@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Callable
@@ -10,6 +11,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import click
+from click.core import ParameterSource
+
+from artemis.text_files import env_file_warning
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -115,6 +119,22 @@ def _common_options(*, top_level: bool) -> list[click.Option]:
 _TOP_LEVEL, _NESTED = _common_options(top_level=True), _common_options(top_level=False)
 
 
+def warn_about_environment(context: click.Context | None) -> None:
+    """Warn of carriage returns and quotes in the variables from which a command and its groups have taken options."""
+    overridden = set()
+    while context is not None:
+        for option in context.command.get_params(context):
+            source = context.get_parameter_source(option.name or "")
+            if source is ParameterSource.COMMANDLINE:
+                overridden.add(option.name)
+            elif source is ParameterSource.ENVIRONMENT and option.name not in overridden:
+                name = str(option.envvar)
+                value = os.environ[name].strip() if option.multiple else os.environ[name]  # click splits at white space
+                if (warning := env_file_warning(name, value)) and not options().quiet:
+                    click.echo(f"warning: {warning}", err=True)
+        context = context.parent
+
+
 class CliCommand(click.Command):
     """A command that accepts the common options, and lists them in a separate section of its help."""
 
@@ -122,6 +142,12 @@ class CliCommand(click.Command):
         super().__init__(*args, **kwargs)
         # The backspace marker stops click from wrapping the example, so that it can be pasted.
         self.help = re.sub(r"(?m)^( *)Example:", "\\1\b\n\\1Example:", self.help or "")
+
+    def invoke(self, ctx: click.Context) -> Any:
+        # A group is invoked before the options of its subcommand are parsed, which may override the variables.
+        if not isinstance(self, click.Group):
+            warn_about_environment(ctx)
+        return super().invoke(ctx)
 
     def get_short_help_str(self, limit: int = 0) -> str:
         """Return the summary untruncated; command lists wrap it instead."""

@@ -6,7 +6,7 @@ import difflib
 import json
 import re
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,7 +17,7 @@ from artemis.api.config.permissions import read_failure
 from artemis.api.config.rules import check, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
-from artemis.text_files import decode_text
+from artemis.text_files import decode_text, env_file_warning
 
 
 def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None) -> Config:
@@ -81,6 +81,18 @@ def uses_legacy_access(config: Config, given: Mapping[str, ExplicitValue]) -> bo
 def warnings_of(given: Mapping[str, ExplicitValue]) -> list[str]:
     """The warnings about values that are valid, but may not be what was meant."""
     return [warning for item in given.values() for warning in item.warnings]
+
+
+def environment_warnings(
+    flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None
+) -> list[str]:
+    """The warnings about the variables that ``read`` uses with these arguments. They may also explain its errors."""
+    values = {} if config_file else {ENV_PREFIX + "CONFIG": environ.get(ENV_PREFIX + "CONFIG", "")}
+    for key, setting in settings().items():
+        if flags.get(key) is None:
+            value = environ.get(setting.env, "")
+            values[setting.env] = value.strip() if setting.is_list else value
+    return [warning for name, value in values.items() if (warning := env_file_warning(name, value))]
 
 
 def _parse(source: str, key: str, value: object, text: str, *, is_text: bool) -> ExplicitValue:
@@ -232,8 +244,12 @@ class ReloadResult(NamedTuple):
 class LiveSettings:
     """The settings in effect for a running node."""
 
-    def __init__(self, read: Callable[[], Mapping[str, ExplicitValue]]) -> None:
-        """``read`` reads all sources. Raises ``ConfigError``, also for an invalid secret file."""
+    def __init__(self, read: Callable[[], Mapping[str, ExplicitValue]], warnings: Sequence[str] = ()) -> None:
+        """``read`` reads all sources. Raises ``ConfigError``, also for an invalid secret file.
+
+        ``warnings`` are those about the sources themselves.
+        """
+        self._source_warnings = warnings
         self._read = read
         self._given = read()
         self.config = complete(self._given)
@@ -245,7 +261,7 @@ class LiveSettings:
 
     @property
     def warnings(self) -> list[str]:
-        return warnings_of(self._given)
+        return [*self._source_warnings, *warnings_of(self._given)]
 
     def reload(self, validate: Callable[[Config], None] = lambda _: None) -> ReloadResult:
         """Apply the settings that can change while the node runs.

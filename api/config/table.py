@@ -127,15 +127,19 @@ class Setting(NamedTuple):
     def env(self) -> str:
         return ENV_PREFIX + self.key.upper()
 
+    @property
+    def is_list(self) -> bool:
+        """Whether text is split at commas, and the white space around the items is dropped."""
+        return isinstance(self.kind, inspect.DictType | inspect.VarTupleType)
+
     def read(self, value: object, *, is_text: bool) -> Any:
         """Parse a value. ``is_text`` is for flags and variables; in TOML, ``"5"`` is not a number.
 
         Raises ``ValueError`` with a message that can follow "key = value: ".
         """
-        is_list = isinstance(self.kind, inspect.DictType | inspect.VarTupleType)
         if self.is_path_list and isinstance(value, str) and os.path.exists(os.path.expanduser(value)):
             value = [value]  # one file, even if its name has a comma or a leading space
-        elif is_list and isinstance(value, str):
+        elif self.is_list and isinstance(value, str):
             items = [item.strip() for item in value.split(",")] if value else []
             value, is_text = (_parse_pairs(items, self.key) if isinstance(self.kind, inspect.DictType) else items), True
         elif isinstance(value, list) and not self.is_path_list and all(isinstance(item, str) for item in value):
@@ -145,7 +149,7 @@ class Setting(NamedTuple):
         try:
             return msgspec.convert(value, self.type, strict=not is_text, dec_hook=_decode_custom)
         except msgspec.ValidationError as exc:
-            cause = f"{exc.__cause__}; " if is_list and exc.__cause__ else ""
+            cause = f"{exc.__cause__}; " if self.is_list and exc.__cause__ else ""
             raise ValueError(f"{cause}must be {self.allowed}") from exc
 
 

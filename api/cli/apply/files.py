@@ -18,7 +18,7 @@ from artemis.api.cli.apply.scanning import stable_scan
 from artemis.api.cli.apply.validation import INVALID, Validator, is_null
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, File, label_of
 from artemis.ownership import ObjectRef
-from artemis.text_files import decode_text
+from artemis.text_files import decode_text, env_file_warning
 
 _PATH_PART = re.compile(r"\[(\d+)\]|([^.\[]+)")
 
@@ -78,6 +78,7 @@ class FileSet:
         self.errors = [FileError(str(path), None, "", message) for path, message in scan.errors.items()]
         self.warnings: list[FileError] = []
         self._environment = environment
+        self._checked_variables = set[str]()
         self._file_type = inspect.type_info(File)
         self._first_sources: dict[ObjectRef, Source] = {}
         for file, content in scan.contents.items():
@@ -132,6 +133,11 @@ class FileSet:
                 self.warnings.append(FileError(file, document.line_of(path), _field_name(path), message))
             validator = Validator(self._environment, renamed)
             fields = validator.fields(document.value, self._file_type, ()) or {}
+        for path, variable in validator.variables.items():
+            if variable not in self._checked_variables:
+                self._checked_variables.add(variable)
+                if warning := env_file_warning(variable, self._environment.get(variable, "")):
+                    self.warnings.append(FileError(file, document.line_of(path), _field_name(path), warning))
         for path, message in validator.errors:
             self.errors.append(FileError(file, document.line_of(path), _field_name(path), message))
         if isinstance(name := fields.get("set"), str):

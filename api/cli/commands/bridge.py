@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from typing import TYPE_CHECKING, Any
 
@@ -10,8 +11,9 @@ import click
 
 from artemis.api.cli.api_client import servers
 from artemis.api.cli.options import FILE, CliCommand, not_blank, options, seconds, seconds_or_zero
-from artemis.api.cli.output import EXIT_NO, EXIT_UNAVAILABLE, CommandError, hint, printable, show
+from artemis.api.cli.output import EXIT_NO, EXIT_UNAVAILABLE, CommandError, hint, printable, show, warn
 from artemis.model import canonical
+from artemis.text_files import env_file_warning
 
 if TYPE_CHECKING:
     from artemis.api.bridge.bridge import Bridge, Report
@@ -109,6 +111,14 @@ def _settings(given: dict[str, Any]) -> Settings:
     )
 
 
+def _check_password_variable(*, is_logging: bool) -> None:
+    warning = env_file_warning("ARTEMIS_OLD_PASSWORD", os.environ.get("ARTEMIS_OLD_PASSWORD", ""))
+    if warning and is_logging:
+        logging.getLogger(__name__).warning("%s", warning)
+    elif warning:
+        warn(warning)
+
+
 async def _run(given: dict[str, Any]) -> int:
     from artemis.api.bridge.connections import OldCredentials, old_registry, open_bridge, serve
     from artemis.api.bridge.settings import Status
@@ -119,6 +129,8 @@ async def _run(given: dict[str, Any]) -> int:
         probe_address = None if given["probe_listen"] is None else listen_address(given["probe_listen"])
     except click.BadParameter as exc:
         raise click.UsageError(f"--probe-listen {exc.message}") from exc
+    if given["old_user"] is not None and given["old_password_file"] is None:
+        _check_password_variable(is_logging=not (given["dry_run"] or given["check"] or given["clean"]))
     http = old_registry(given["urls"], OldCredentials(*(given[f"old_{name}"] for name in OldCredentials._fields)))
     client = artemis_client(
         servers(), settings.region, token_file=common.token_file, cacert=common.cacert, cert=common.cert, key=common.key

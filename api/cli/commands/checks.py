@@ -13,7 +13,7 @@ import click
 from artemis.api.cli.api_client import connect_to, read, timeout_s
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.services import fail_not_found
-from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds, single_option
+from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds, single_option, warn_about_environment
 from artemis.api.cli.output import EXIT_NO, CommandError, hint, show, table, time_of
 from artemis.errors import ArtemisError
 from artemis.model import Verdict
@@ -86,6 +86,7 @@ def checks(context: click.Context) -> None:
     Example: artemis checks orders
     """
     if context.invoked_subcommand is None:
+        warn_about_environment(context)
         context.invoke(list_checks)
 
 

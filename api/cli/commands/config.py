@@ -152,14 +152,17 @@ def _certificate_error(found: Mapping[str, Any]) -> CommandError | None:
 
 def _read(file: Path | None, config_file: Path | None) -> tuple[Config, Mapping[str, ExplicitValue]]:
     """Return the complete configuration and the settings that were set explicitly. Raises ``CommandError``."""
-    from artemis.api.config.sources import complete, read
+    from artemis.api.config.sources import complete, environment_warnings, read
     from artemis.api.config.table import ConfigError
 
     if file and config_file and file != config_file:
         raise click.UsageError("give either FILE or --config")
     file = file or config_file
+    path = None if file is None else str(file)
+    for warning in environment_warnings({}, os.environ, path):
+        warn(warning)
     try:
-        given = read({}, os.environ, str(file) if file is not None else None)
+        given = read({}, os.environ, path)
         return complete(given), given
     except ConfigError as exc:
         raise CommandError(str(exc), EXIT_USAGE) from exc

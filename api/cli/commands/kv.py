@@ -108,6 +108,10 @@ def put(
     if file is not None:
         data = _read_input(file, limits.KEY_VALUE_BYTES_MAX)
     elif value is not None:
+        if value == "-":
+            warn("The value is the character -. Unlike consul kv put, this does not read stdin; use --file - for that.")
+        elif value.startswith("@") and value != "@":
+            warn("The value is stored with its @. Unlike consul kv put, this reads no file; use --file PATH for that.")
         data = value.encode(errors="surrogateescape")  # the bytes of the argument, whatever their encoding
     else:
         earlier = _existing_entry(name, from_revision)

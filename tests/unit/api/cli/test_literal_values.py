@@ -1,0 +1,119 @@
+"""Values that are probably not meant literally get a warning, and are used as they are."""
+
+import json
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from artemis.api.cli import node, tools
+from artemis.api.config.sources import environment_warnings
+from artemis.api.server import logs
+from artemis.client import variables
+from artemis.client.environment import client_arguments
+from artemis.client.local_instances import local_instance
+from artemis.text_files import env_file_warning
+from tests.support.applying import Site
+
+PLAIN = st.text(st.characters(exclude_characters="\r\n\"'"))
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def site(monkeypatch, capsys):
+    return Site(monkeypatch, capsys)
+
+
+@given(PLAIN, st.sampled_from(["", "'", '"']), st.sampled_from(["", "\r"]))
+def test_the_warning_names_what_an_env_file_has_left_but_not_the_value(text, quote, ending):
+    warning = env_file_warning("NAME", f"{quote}{text}{quote}{ending}") or ""
+    assert ("quotes" in warning, "carriage return" in warning) == (bool(quote), bool(ending))
+    assert warning == (env_file_warning("NAME", f"{quote}other{quote}{ending}") or "")
+
+
+@given(st.dictionaries(st.text(), st.text()) | st.lists(st.text()), PLAIN)
+def test_structured_values_and_the_content_of_files_get_no_warning(document, text):
+    for value in (json.dumps(document), f'"{text}" = "b"', f"{text}\r\n{text}\r", f'{text}"', f"\"{text}'"):
+        assert env_file_warning("NAME", value) is None
+
+
+@pytest.mark.parametrize(("value", "is_warned"), [("-", True), ("@s3cret", True), ("@", False), ("a@b-", False)])
+def test_kv_put_warns_of_what_consul_would_read_from_elsewhere(site, value, is_warned):
+    printed = site.run(f"kv put a {value}")
+    assert ("use --file" in printed, "s3cret" in printed) == (is_warned, False)
+    assert site.stdout.startswith("wrote a at")
+    assert site.keys() == {"a": value.encode()}
+
+
+def test_apply_warns_once_for_each_variable(site, monkeypatch):
+    monkeypatch.setenv("PASSWORD", "s3cret\r")
+    for name in "ab":
+        Path(f"{name}.yaml").write_text(f"set: s\nkeys: [{{key: {name}, value: {{env: PASSWORD}}}}]")
+    printed = site.run("apply -f .")
+    assert "warning: a.yaml:2: keys[0].value: PASSWORD has a carriage return" in printed
+    assert (printed.count("PASSWORD has"), "s3cret" in printed, "warning" in site.stdout) == (1, False, False)
+    assert site.keys() == {"a": b"s3cret\r", "b": b"s3cret\r"}
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "line", "count"),
+    [
+        ("ARTEMIS_ZONE", '"a"', "register orders o1 --port 80", 1),
+        ("ARTEMIS_ZONE", '"a"', "register orders o1 --port 80 --zone b", 0),
+        ("ARTEMIS_ZONE", '"a"', "register orders o1 --port 80 --quiet", 0),
+        ("ARTEMIS_ZONE", '"a"', "config check", 1),
+        ("ARTEMIS_TOKEN_FILE", "token\r", "kv list", 1),
+        ("ARTEMIS_TOKEN_FILE", "token\r", "checks", 1),
+        ("ARTEMIS_TOKEN_FILE", "token\r", "kv list --token-file other", 0),
+        ("ARTEMIS_SERVERS", "127.0.0.1:1\r", "kv list", 0),
+    ],
+)
+def test_a_command_warns_once_of_a_variable_that_it_uses(site, monkeypatch, name, value, line, count):
+    monkeypatch.setenv(name, value)
+    assert site.run(line).count(f"warning: {name} has") == count
+    assert f"{name} has" not in site.stdout
+
+
+def test_the_bridge_warns_of_its_password(monkeypatch, capsys):
+    monkeypatch.setenv("ARTEMIS_OLD_PASSWORD", "'s3cret'")
+    assert tools.main(["bridge", "eureka", "no-url", "--old-user", "ann", "--dry-run"]) == 2
+    assert "warning: ARTEMIS_OLD_PASSWORD has surrounding quotes" in capsys.readouterr().err
+
+
+def test_the_node_gets_warnings_only_for_what_enters_a_setting():
+    environ = {"ARTEMIS_DATA_DIR": "d\r", "ARTEMIS_SECRET_FILE": "s\r", "ARTEMIS_ZONE": '"a"', "ARTEMIS_REGION": "'r'"}
+    assert [each.split()[0] for each in environment_warnings({"zone": "b", "region": None}, environ)] == [
+        "ARTEMIS_DATA_DIR",
+        "ARTEMIS_REGION",
+    ]
+
+
+def test_the_node_has_the_warning_for_its_log(monkeypatch):
+    logged = []
+    monkeypatch.setattr(node, "run_node", lambda live, rejoin: logged.append((live.config.data_dir, *live.warnings)))
+    monkeypatch.setenv("ARTEMIS_DATA_DIR", "data\r")
+    assert node.main([]) == 0
+    assert logged == [(Path("data\r"), env_file_warning("ARTEMIS_DATA_DIR", "\r"))]
+
+
+def test_a_node_that_fails_before_it_logs_prints_the_warning(monkeypatch, capsys):
+    monkeypatch.setattr(logs, "is_configured", lambda: False)
+    monkeypatch.setenv("ARTEMIS_CONFIG", "node.toml\r")
+    assert node.main([]) == 2
+    assert capsys.readouterr().err.startswith("artemis-node: warning: ARTEMIS_CONFIG has a carriage return")
+
+
+def test_the_client_logs_each_variable_that_it_uses_once(monkeypatch, caplog):
+    monkeypatch.setattr(variables, "_logged", set())
+    values = {"SERVERS": "127.0.0.1:1\r", "TOKEN": "abc\r", "CACERT": "'ca'", "CERT": "cert\r", "KEY": "key"}
+    for name, value in {**values, "ZONE": "a\r", "REGION": "r\r"}.items():
+        monkeypatch.setenv(f"ARTEMIS_{name}", value)
+    for _ in range(2):
+        assert client_arguments({"verify": True})["cert"] == ("cert\r", "key")
+        assert local_instance([], "orders", {"ip": "127.0.0.1", "region_id": "eu"}).zone_id == "a\r"
+    assert [message.split()[0] for message in caplog.messages] == ["ARTEMIS_CERT", "ARTEMIS_ZONE"]
