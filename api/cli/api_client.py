@@ -58,7 +58,6 @@ def connect(
     """Return a client for ``urls`` (default: ``--server``) whose calls time out after ``budget_s`` seconds."""
     from artemis.client import RetryPolicy
 
-    logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands report errors themselves
     urls = urls or servers()
     budget_s = budget_s or timeout_s()
     # Two rounds over all members suffice, because a member without a leader holds the request until there is one.
@@ -92,6 +91,7 @@ def _new_client(urls: Sequence[str], policy: RetryPolicy) -> ArtemisClient:
     from artemis.client import ArtemisClient
     from artemis.client.base import access_token_of
 
+    logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands report errors themselves
     verify, certificate = _tls()
     token_file = options().token_file
     secret = token() if token_file is None else None  # the client reads a file itself, and again after a refusal
