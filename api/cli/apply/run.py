@@ -16,7 +16,6 @@ from artemis.api.cli import changes as traffic_changes
 from artemis.api.cli.apply import report
 from artemis.api.cli.apply.files import FileError, FileSet
 from artemis.api.cli.apply.pruning import confirm_prune, is_ci_job, prune_warnings
-from artemis.api.cli.commands.kv_versions import hint_undo
 from artemis.api.cli.options import options
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
@@ -34,7 +33,7 @@ from artemis.api.cli.output import (
 )
 from artemis.api.service.declarative.definitions import Definition, Objects
 from artemis.api.service.declarative.describing import HIDDEN, may_hold_secret
-from artemis.api.service.declarative.service import ApplyRequest, ApplyResult, Change, KeyDeletion
+from artemis.api.service.declarative.service import ApplyRequest, ApplyResult, Change
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
 
@@ -74,7 +73,6 @@ class Run:
         self._skips_question = skips_question
         self._done: list[Change] = []
         self._revision: int | None = None
-        self._key_deletions: list[KeyDeletion] = []
         self._prune_warnings: list[str] = []
         self._sends_variables = False
 
@@ -142,8 +140,6 @@ class Run:
 
     def _record(self, expected: Sequence[Change], result: ApplyResult) -> list[Change]:
         """Note what a request has changed, and return what it has left to do."""
-        if isinstance(result.key_deletion, KeyDeletion):
-            self._key_deletions.append(result.key_deletion)
         if result.replayed:
             left = {change.object for change in result.changes}
             self._done += [change for change in expected if change.object not in left]
@@ -219,8 +215,9 @@ class Run:
         rows = [{"action": it.action, "object": it.object, "fields": msgspec.to_builtins(it.fields)} for it in changes]
         found = {"set": self._request.set, "dry_run": self._request.dry_run, "revision": self._revision}
         show({**found, "changes": rows, **details}, [*report.change_lines(changes), *last_lines])
-        for deletion in self._key_deletions:
-            hint_undo(deletion.revision, deletion.undoable)
+        # Not `kv undo`: it would restore only the keys, and the set would no longer own them.
+        if pruned := sum(change.action == "delete" for change in self._done):
+            hint(f"To restore the {counted(pruned, 'pruned object')}, apply the previous files with their variables.")
 
     def _without_secrets(self, change: Change) -> Change:
         """Hide what comes from a variable, and old values that the cluster cannot vouch for."""

@@ -143,7 +143,9 @@ def test_a_prune_and_a_deletion_through_consul_can_be_undone(site):
     site.run("apply -f team")
     before = site.keys()
     write(Path("team"), set="team", keys=[{"key": f"k/{name}", "value": "new"} for name in "ab"])
-    site.run(undo_command(site.run("apply -f team --prune")))
+    site.run("apply -f team --prune")
+    site.run("kv history k/ --json")
+    site.run(f"kv undo {json.loads(site.stdout)['events'][-1]['revision']}")
     assert site.keys() == before
     assert site.api.send("DELETE", "/v1/kv/k/?recurse", headers=ADMIN).json() is True
     site.run("kv history k/ --json")
