@@ -210,5 +210,5 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
     artemis(add)
     assert "not a wildcard" in artemis("token create tags --issuer fixed --claim ref=v* --right read").err
     assert "urn:fixed" in artemis("issuer list").out
-    assert artemis("issuer remove fixed").err.endswith(": tags\n")
+    assert artemis("issuer remove fixed").err.splitlines()[0].endswith(": tags")
     assert "cannot be reached" in artemis("issuer add wrong --url http://127.0.0.1:1 --audience a", 2).err

@@ -13,6 +13,8 @@ from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.history import table_with_actors
 from artemis.api.cli.options import CliGroup, combine
 from artemis.api.cli.output import hint, printable, show, table, time_of
+from artemis.api.cli.removals.notice import report_removals
+from artemis.api.cli.removals.regions import failover_policy
 
 _change_options = combine(
     click.argument("service", shell_complete=service_names),
@@ -74,7 +76,9 @@ def list_policies() -> None:
 
 
 def _change(done: str, policy: Mapping[str, object], params: Mapping[str, Any]) -> None:
-    reply = submit("failover", policy, params)
+    subject = failover_policy(str(policy["service_id"]))
+    with report_removals(subject, deletes=not policy["regions"], dry_run=params["dry_run"]):
+        reply = submit("failover", policy, params)
     found = {**reply.content, "revision": reply.revision}
     action = f"{'would have ' if params['dry_run'] else ''}{done} the policy of {policy['service_id']}"
     if not policy["regions"] and not found["existed"]:

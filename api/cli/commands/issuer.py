@@ -11,6 +11,8 @@ from artemis.api.cli.api_client import allow_long_requests, read, write
 from artemis.api.cli.option_files import read_option_file
 from artemis.api.cli.options import FILE, CliGroup, not_blank
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
+from artemis.api.cli.removals.access import jwt_issuer
+from artemis.api.cli.removals.notice import report_removals
 from artemis.text_files import parse_token
 
 
@@ -56,9 +58,11 @@ def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, 
         body["ca"] = read_option_file("--ca-file", ca_file, str)
     if jwks_file is not None:
         body["jwks"] = read_option_file("--jwks-file", jwks_file, _parse_jwks)
-    allow_long_requests()  # the node waits for the provider
-    result = write("issuers/add", body).content
-    added = result["issuer"]
+    with report_removals(jwt_issuer(str(body["name"]))) as removal:
+        allow_long_requests()  # the node waits for the provider
+        result = write("issuers/add", body).content
+        added = result["issuer"]
+        removal.after = {added["name"]: added}
     verb = "replaced" if result["existed"] else "added"
     options = f"audience: {', '.join(added['audiences'])}; name claim: {added['name_claim']}"
     show(result, [f"{verb} issuer {added['name']}; {options}; signing keys: {len(added['key_ids'])}"])
@@ -101,7 +105,8 @@ def remove(name: str) -> None:
 
     Example: artemis issuer remove corp
     """
-    result = write("issuers/remove", {"name": name}).content
+    with report_removals(jwt_issuer(name), deletes=True):
+        result = write("issuers/remove", {"name": name}).content
     show(result, [f"removed issuer {name}"] if result["existed"] else [])
     if not result["existed"]:
         warn(f"There is no issuer {name}, so nothing was removed. See artemis issuer list.")

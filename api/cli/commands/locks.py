@@ -18,6 +18,8 @@ from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, 
 from artemis.api.cli.extras import require_unix
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
+from artemis.api.cli.removals.notice import report_removals
+from artemis.api.cli.removals.traffic import election
 from artemis.api.cli.wrapper import flags
 from artemis.errors import ArtemisError
 
@@ -265,7 +267,8 @@ def disable(service: str) -> None:
 
     Example: artemis primary disable proxy
     """
-    result = write("primaries/disable", {"service_id": service}).content
+    with report_removals(election(service), deletes=True):
+        result = write("primaries/disable", {"service_id": service}).content
     text = f"{service} no longer has a primary" if result["existed"] else f"the cluster chose no primary of {service}"
     show(result, [printable(text)])
 

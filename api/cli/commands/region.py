@@ -26,6 +26,8 @@ from artemis.api.cli.output import (
     time_of,
     warn,
 )
+from artemis.api.cli.removals.notice import report_removals
+from artemis.api.cli.removals.regions import region_export, region_import
 from artemis.model import canonical
 
 ADDED_NAMES_SHOWN = 20
@@ -77,7 +79,9 @@ def export(
     if rotate:
         body["rotate"] = True  # earlier versions refuse the field
     unmatched = [prefix for prefix in services if not _has_service(prefix)]
-    result = write("regions/export", body).content
+    with report_removals(region_export(name)) as removal:
+        result = write("regions/export", body).content
+        removal.after = dict.fromkeys(removal.before, result)
     for prefix in unmatched:
         advice = " For several prefixes, repeat --service." if "," in prefix else ""
         warn(f"No service begins with {prefix!r} now.{advice}")
@@ -124,7 +128,8 @@ def unexport(name: str) -> None:
 
     Example: artemis region unexport us
     """
-    reply = write("regions/unexport", {"name": name})
+    with report_removals(region_export(name), deletes=True):
+        reply = write("regions/unexport", {"name": name})
     text = f"stopped exporting to {name}" if reply.content["existed"] else f"there is no export to {name}"
     show({**reply.content, "revision": reply.revision}, [printable(text)])
 
@@ -152,7 +157,8 @@ def import_region(file: str, urls: tuple[str, ...], instances_max: int | None) -
         body |= {"urls": urls, "pinned": True}
     if instances_max is not None:
         body["instances_max"] = instances_max
-    reply = write("regions/import", body)
+    with report_removals(region_import(invitation.region)):
+        reply = write("regions/import", body)
     name = reply.content["name"]
     text = f"importing {name}: its services appear as SERVICE@{name}"
     if not invitation.urls:
@@ -167,7 +173,8 @@ def remove(name: str) -> None:
 
     Example: artemis region remove eu
     """
-    reply = write("regions/remove", {"name": name})
+    with report_removals(region_import(name), deletes=True):
+        reply = write("regions/remove", {"name": name})
     text = f"removed the import of {name}" if reply.content["existed"] else f"there is no import of {name}"
     show({**reply.content, "revision": reply.revision}, [printable(text)])
 

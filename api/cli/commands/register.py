@@ -28,6 +28,9 @@ from artemis.api.cli.output import (
     time_of,
     warn,
 )
+from artemis.api.cli.removals.instances import permanent_instance
+from artemis.api.cli.removals.notice import report_removals
+from artemis.api.cli.removals.quoting import masked_url
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import canonical
@@ -118,8 +121,9 @@ def register(service: str, instance: str, ttl: float, permanent: bool, request_i
     checks = check_fields(given, fields["url"])
     body = {"instances": [{**fields, **lease, **({"checks": checks} if checks else {})}]}
     replaced = [] if instance else _other_urls(fields)
-    reply = write("registry/register", body, request_id)
-    _raise_if_rejected(reply.content)
+    with report_removals(permanent_instance(service, fields["instance_id"], fields["region_id"] or "")):
+        reply = write("registry/register", body, request_id)
+        _raise_if_rejected(reply.content)
     how_long = "permanently" if permanent else f"for {exact_duration(round(ttl * 1000))}"
     text = f"registered {fields['instance_id']} of {service} {how_long} (revision {reply.revision})"
     show({"instance": fields, "revision": reply.revision}, [text])
@@ -136,7 +140,7 @@ def _other_urls(fields: Mapping[str, Any]) -> list[str]:
     except ArtemisError:
         return []  # the write reports the cause
     same = (row for row in rows if canonical(row.get("region_id")) == canonical(fields["region_id"]))
-    return [row["url"] for row in same if row.get("url") not in (None, fields["url"])]
+    return [masked_url(row["url"]) for row in same if row.get("url") not in (None, fields["url"])]
 
 
 @click.command(cls=CliCommand, short_help="Remove an instance.")
@@ -165,9 +169,11 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
         if not rows:
             raise CommandError(f"{instance!r} is not in the region {region!r}, but in {regions}", code="not-found")
     keys = [{"region_id": "", **{name: row[name] for name in _KEY if name in row}} for row in rows]
-    reply = write("registry/unregister", {"instance_keys": keys}, request_id)
-    # Each instance succeeds or fails by itself, so a refusal must not hide the removal of the others.
-    refused = [_identity(each) for each in reply.content.get("failed_instance_keys", ())]
+    with report_removals(permanent_instance(service, instance, region)) as removal:
+        reply = write("registry/unregister", {"instance_keys": keys}, request_id)
+        # Each instance succeeds or fails by itself, so a refusal must not hide the removal of the others.
+        refused = [_identity(each) for each in reply.content.get("failed_instance_keys", ())]
+        removal.after = {key: row for key, row in removal.before.items() if _identity(row) in refused}
     removed = [key for key in keys if _identity(key) not in refused]
     if len(keys) == 1:
         names = [f"{instance} of {service}" for _ in removed]

@@ -12,6 +12,8 @@ from artemis.api.cli.changes import change_options, change_traffic
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.options import CliCommand, CliGroup
 from artemis.api.cli.output import hint, printable
+from artemis.api.cli.removals.notice import report_removals
+from artemis.api.cli.removals.traffic import route_rule
 from artemis.model import canonical
 from artemis.weights import CANARY
 
@@ -146,7 +148,8 @@ def delete_rule(service: str, name: str, **params: Any) -> None:
 
     Example: artemis rule delete orders colors --reason "blue is retired"
     """
-    _change("rules/delete", "deleted", service, name, {}, params)
+    with report_removals(route_rule(service, name), deletes=True, dry_run=params["dry_run"]):
+        _change("rules/delete", "deleted", service, name, {}, params)
 
 
 @click.command(cls=CliCommand, short_help="Apply the staged weights of a route rule.")

@@ -18,6 +18,8 @@ from artemis.api.cli.commands.register import instance_fields, instance_options
 from artemis.api.cli.extras import require_unix
 from artemis.api.cli.options import CliCommand, seconds, seconds_or_zero, single_option
 from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.api.cli.removals.instances import permanent_instance
+from artemis.api.cli.removals.notice import announce_replacement
 from artemis.api.cli.wrapper import flags
 
 
@@ -100,6 +102,7 @@ def run(
     ttl_ms = round(ttl * 1000)
     described = Instance(**fields)
     port = program_port(described, listen_port, servers(), is_ip_detected=not given["ip"] and given["url"] is None)
+    announce_replacement(permanent_instance(service, described.instance_id, described.region_id or ""))
     with SignalRelay(is_same_job=same_job) as signals:
         with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
             signals.start()

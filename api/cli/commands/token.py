@@ -10,6 +10,8 @@ import click
 from artemis.api.cli.api_client import read, write
 from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds_or_zero, service_prefix
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, show_secret, table, time_of, warn
+from artemis.api.cli.removals.access import access_token
+from artemis.api.cli.removals.notice import report_removals
 from artemis.auth.tokens import PERMISSIONS
 
 Row = Mapping[str, Any]
@@ -132,7 +134,10 @@ def create(name: str, certificate: bool, **options: Any) -> None:
     fields = _given(options)
     if fields.keys().isdisjoint(("right", "read_keys", "write_keys", "locks")):
         raise CommandError("Missing option '--right'. Choose from: " + ", ".join(PERMISSIONS), EXIT_USAGE)
-    created = write("tokens/create", {"id": name, "right": "none", "certificate": certificate, **fields}).content
+    body = {"id": name, "right": "none", "certificate": certificate, **fields}
+    with report_removals(access_token(name)) as removal:
+        created = write("tokens/create", body).content
+        removal.after = {name: body}
     if certificate:
         show(created, [])
     elif "issuer" in fields:
@@ -226,7 +231,8 @@ def delete(name: str) -> None:
 
     Example: artemis token delete orders
     """
-    reply = write("tokens/delete", {"id": name})
+    with report_removals(access_token(name), deletes=True):
+        reply = write("tokens/delete", {"id": name})
     existed = reply.content.get("existed", True)  # nodes before 0.3.0 do not say
     text = f"deleted token {name}" if existed else f"there is no token {name}; see artemis token list"
     show({"id": name, "existed": existed, "revision": reply.revision}, [text])

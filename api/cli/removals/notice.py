@@ -1,0 +1,138 @@
+"""Reads the objects that a write concerns before and after it, and reports what they have lost.
+
+The reads are optional. If one fails or is slow, the command goes on as if it had not been made.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import click
+
+from artemis.api.cli.api_client import connect_briefly, timeout_s
+from artemis.api.cli.options import options
+from artemis.api.cli.output import EXIT_UNKNOWN, CommandError, hint, printable
+from artemis.api.cli.removals.quoting import MASK, command_line, document_line
+from artemis.errors import ArtemisError, Unavailable
+
+READ_S_MAX = 2.0
+READ_SHARE = 0.2
+"""The part of the command's timeout that reading a subject may take."""
+LOSSES_SHOWN_MAX = 20
+DOCUMENT_FILE = "restored.json"
+
+Row = Mapping[str, Any]
+Rows = Mapping[str, Row]
+"""Objects in the API's format, by any key that identifies them."""
+Get = Callable[..., Row]
+"""Takes a path below ``/api/`` and query parameters, and returns the response. Raises ``ArtemisError``."""
+
+
+class Loss(NamedTuple):
+    """Something durable that is gone."""
+
+    what: str
+    """A noun phrase, such as "the token shop"."""
+    commands: Sequence[str] = ()
+    document: Row | None = None
+    """For ``artemis apply``, if no flags can express the object."""
+    notes: Sequence[str] = ()
+    """Sentences about what the commands or the document cannot restore."""
+
+
+class Subject(NamedTuple):
+    """The objects that a write may replace or delete."""
+
+    read: Callable[[Get], Rows]
+    loss: Callable[[Row, Row | None], Loss | None]
+    """Compares an object with what took its place, if anything. Returns None if nothing durable is gone."""
+
+
+@dataclass
+class Removal:
+    """The state of a subject around a write."""
+
+    before: Rows
+    after: Rows | None = None
+    """A command that knows the result of its write sets this, which saves the second read."""
+
+
+@contextmanager
+def report_removals(subject: Subject, *, deletes: bool = False, dry_run: bool = False) -> Iterator[Removal]:
+    """Report what the enclosed write takes from ``subject``. With ``deletes``, nothing of the subject remains."""
+    removal = Removal({} if dry_run else _read_durable(subject), {} if deletes else None)
+    try:
+        yield removal
+    except CommandError as exc:
+        # A retry would find nothing left to report. But with --json, stderr must remain one JSON error.
+        if exc.exit_code == EXIT_UNKNOWN and not options().json:
+            _print(_lines(subject, removal.before, {}, "This may have replaced or removed"))
+        raise
+    if not removal.before:
+        return
+    after = _read(subject) if removal.after is None else removal.after
+    lines = _lines(subject, removal.before, after or {}, "This may have replaced" if after is None else None)
+    click.get_current_context().call_on_close(partial(_print, lines))  # below the command's own output
+
+
+def announce_replacement(subject: Subject) -> None:
+    """Report what a write that happens later, in the background, is going to replace."""
+    _print(_lines(subject, _read_durable(subject), {}, "This will replace"))
+
+
+def _read_durable(subject: Subject) -> Rows:
+    given = options()
+    # A pipe, as from --token-file <(…), can be read only once, and the write needs it.
+    has_pipe = any(
+        path and not os.path.isfile(path) for path in (given.token_file, given.cacert, given.cert, given.key)
+    )
+    rows = {} if given.quiet or has_pipe else _read(subject) or {}
+    return {key: row for key, row in rows.items() if subject.loss(row, None) is not None}
+
+
+def _read(subject: Subject) -> Rows | None:
+    deadline = time.monotonic() + min(READ_S_MAX, READ_SHARE * timeout_s())
+
+    def get(path: str, **query: str | None) -> Row:
+        if (left_s := deadline - time.monotonic()) <= 0:
+            raise Unavailable("the time for optional reads has passed", definite=True)
+        with connect_briefly(left_s) as client:
+            return client.request(f"/api/{path}", {"consistency": "linearizable", **query}).content
+
+    try:
+        return subject.read(get)
+    except (ArtemisError, CommandError, KeyError):  # KeyError: the response of an older node lacks a field
+        return None
+
+
+def _lines(subject: Subject, before: Rows, after: Rows, opening: str | None) -> list[str]:
+    losses = [(key, loss) for key, row in before.items() if (loss := subject.loss(row, after.get(key)))]
+    lines: list[str] = []
+    for key, loss in losses[:LOSSES_SHOWN_MAX]:
+        lines += _lines_of(loss, opening or ("This replaced" if key in after else "This removed"))
+    if len(losses) > LOSSES_SHOWN_MAX:
+        lines.append(f"{len(losses) - LOSSES_SHOWN_MAX} more are not shown.")
+    return lines
+
+
+def _lines_of(loss: Loss, opening: str) -> Iterator[str]:
+    advice, steps = " To restore it:" if loss.commands else "", loss.commands
+    if loss.document is not None:
+        advice = f" To restore it, save the first line as {DOCUMENT_FILE} and run the second:"
+        steps = [document_line(loss.document), command_line("apply", [], [("file", DOCUMENT_FILE)]), *steps]
+    yield printable(f"{opening} {loss.what}.{advice}")
+    yield from (f"    {step}" for step in steps)
+    yield from map(printable, loss.notes)
+    if any(MASK in step for step in steps):
+        yield f"Put the secret in place of {MASK}."
+
+
+def _print(lines: Sequence[str]) -> None:
+    for line in lines:
+        hint(line)
