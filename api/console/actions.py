@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.content import TARGETS, PageContent, build_url, target_of
+from artemis.api.console.content import TARGETS, PageContent, build_url, command_line, target_of
 from artemis.api.console.formatting import pull_out_id
 from artemis.api.console.forms import (
     REASON,
@@ -18,7 +18,6 @@ from artemis.api.console.forms import (
     require_typed_name,
 )
 from artemis.api.console.instance import find_instance, region_names
-from artemis.api.service.text import command_line
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import canonical
 from artemis.worker_ids import WORKER_OF

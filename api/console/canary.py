@@ -7,7 +7,7 @@ from contextlib import suppress
 from http import HTTPStatus
 
 from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
-from artemis.api.console.content import PageContent, build_url
+from artemis.api.console.content import PageContent, build_url, command_line
 from artemis.api.console.forms import (
     REASON,
     Form,
@@ -19,7 +19,6 @@ from artemis.api.console.forms import (
     require_typed_name,
     required_field,
 )
-from artemis.api.service.text import command_line
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import canonical
 from artemis.weights import CANARY

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import shlex
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -29,6 +30,18 @@ class PageContent(NamedTuple):
     """The equivalent command, from ``command_line``."""
     path: str = ""
     """The equivalent API path, after ``/api/``."""
+
+
+def command_line(name: str, *arguments: str, options: Iterable[str] = ()) -> str:
+    """Return an ``artemis`` command that is safe to paste into a shell, whatever the ids in it are.
+
+    Empty arguments are omitted. The result is empty if an id has control characters, which a terminal would interpret.
+    """
+    given = [each for each in arguments if each]
+    # After "--", an id such as "--server=…" cannot pass for an option.
+    words = [*options, "--", *given] if any(each.startswith("-") for each in given) else [*given, *options]
+    line = shlex.join(("artemis", *name.split(), *words))
+    return line if line.isprintable() else ""
 
 
 def build_url(path: str, /, **query: object) -> str:

@@ -8,9 +8,8 @@ from http import HTTPStatus
 from starlette.datastructures import QueryParams
 
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.content import PageContent, build_url
+from artemis.api.console.content import PageContent, build_url, command_line
 from artemis.api.console.forms import Form, FormPage, FormResponse, required_field
-from artemis.api.service.text import command_line
 from artemis.model import canonical
 from artemis.weights import CANARY
 

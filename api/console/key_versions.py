@@ -8,7 +8,7 @@ from http import HTTPStatus
 
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.content import PageContent, build_url
+from artemis.api.console.content import PageContent, build_url, command_line
 from artemis.api.console.events import end_of_second
 from artemis.api.console.forms import (
     Form,
@@ -19,7 +19,7 @@ from artemis.api.console.forms import (
     number_field,
     required_field,
 )
-from artemis.api.service.text import command_line, whole_number
+from artemis.api.service.text import whole_number
 
 
 async def key_version(api: ApiClient, query: Form) -> PageContent:

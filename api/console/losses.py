@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from artemis.api.console.api_client import ApiClient
-from artemis.api.console.content import PageContent, build_url
+from artemis.api.console.content import PageContent, build_url, command_line
 from artemis.api.console.forms import Form, FormPage, required_field
-from artemis.api.service.text import command_line
 
 
 async def lost(api: ApiClient, query: Form) -> PageContent:

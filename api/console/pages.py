@@ -9,13 +9,12 @@ import orjson
 from starlette.datastructures import QueryParams
 
 from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
-from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, target_of
+from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, command_line, target_of
 from artemis.api.console.events import HOUR_MS, collapse_events, end_of_second, sparkline
 from artemis.api.console.instance import instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
 from artemis.api.console.tokens import tokens
-from artemis.api.service.text import command_line
 from artemis.health.table import NODES
 from artemis.model import canonical
 

@@ -14,7 +14,7 @@ from starlette.datastructures import QueryParams
 
 from artemis.api.config.addresses import NAME, NAME_RULE
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.content import PAGE_ROWS, PageContent, build_url
+from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
 from artemis.api.console.forms import (
     Form,
     FormPage,
@@ -25,7 +25,6 @@ from artemis.api.console.forms import (
     require_typed_name,
     required_field,
 )
-from artemis.api.service.text import command_line
 
 PREFIX_FIELDS = ("services", "read_services", "read_keys", "write_keys", "locks")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 
@@ -62,15 +61,3 @@ def region_warnings(stale: Iterable[str], failover_count: int, services: Sequenc
         more = ", …" if failover_count > len(services) else ""
         count = counted(failover_count, "service")
         yield "failover", f"{count} in failover: {names}{more}; see `artemis failover list`"
-
-
-def command_line(name: str, *arguments: str, options: Iterable[str] = ()) -> str:
-    """Return an ``artemis`` command that is safe to paste into a shell, whatever the ids in it are.
-
-    Empty arguments are omitted. The result is empty if an id has control characters, which a terminal would interpret.
-    """
-    given = [each for each in arguments if each]
-    # After "--", an id such as "--server=…" cannot pass for an option.
-    words = [*options, "--", *given] if any(each.startswith("-") for each in given) else [*given, *options]
-    line = shlex.join(("artemis", *name.split(), *words))
-    return line if line.isprintable() else ""

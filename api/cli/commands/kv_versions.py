@@ -11,8 +11,9 @@ from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, write
 from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, end_time, hint_extent, table_with_actors
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
+from artemis.api.cli.removals.quoting import command_line
 from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
-from artemis.api.service.text import command_line, counted
+from artemis.api.service.text import counted
 from artemis.errors import InvalidInput
 from artemis.sorted_names import common_prefix
 
@@ -46,7 +47,8 @@ def hint_restore(keys: Sequence[str], revision: int) -> None:
     """Say how to revert several writes of ``keys`` at once, if those share a folder."""
     shared = common_prefix(min(keys), max(keys))
     folder = shared[: shared.rfind("/") + 1]
-    if folder and (command := command_line("kv restore", folder, options=[f"--to={revision}"])):
+    if folder:
+        command = command_line("kv restore", [folder], [("to", revision)])
         hint(f"To return the whole folder to its earlier state, run {command}")
 
 
