@@ -8,6 +8,7 @@ _MARKS = (  # UTF-32 first: its little-endian mark begins with that of UTF-16
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "UTF-16"),
 )
+_INDENTATION = " \t\N{NO-BREAK SPACE}".encode()
 
 
 def bom_encoding(data: bytes) -> str | None:
@@ -50,6 +51,19 @@ def parse_token(text: str) -> str:
     if not (token.isascii() and token.isprintable()) or any(each in token for each in " \"'"):
         raise ValueError("has spaces, quotes or characters that are not ASCII; it must contain only the token")
     return token
+
+
+def pem_problem(data: bytes) -> str | None:
+    """Say why OpenSSL may have refused a PEM file, if the cause is how the file was pasted or saved."""
+    if is_utf16(data):
+        return "is UTF-16; save it as UTF-8"
+    for number, line in enumerate(data.removeprefix(codecs.BOM_UTF8).splitlines(), 1):
+        text = line.lstrip(_INDENTATION)
+        if text != line and text.startswith((b"-----BEGIN ", b"-----END ")):
+            return f"line {number} is indented; remove the indentation of all lines"
+        if text.startswith(b"-----BEGIN ") and b"-----END " in text:
+            return "has lost its line breaks"
+    return None
 
 
 def env_file_warning(name: str, value: str) -> str | None:

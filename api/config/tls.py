@@ -12,6 +12,7 @@ from artemis.api.config.settings import Config
 from artemis.api.config.table import ConfigError, flatten, format_value, quote
 from artemis.consensus.tls.certificates import Certificates, TlsFiles, TlsPolicy
 from artemis.errors import InvalidInput
+from artemis.text_files import pem_problem
 
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
@@ -43,12 +44,15 @@ def read_check_cas(config: Config) -> str | None:
     path = config.http.checks.ca_file
     if path is None:
         return None
+    content = b""
     try:
+        content = path.read_bytes()
         # Only the certificates: the comments of a bundle need not be ASCII, which the ssl module insists on.
-        pem = b"\n".join(_PEM_CERTIFICATE.findall(path.read_bytes())).decode("ascii")
+        pem = b"\n".join(_PEM_CERTIFICATE.findall(content)).decode("ascii")
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
     except (ssl.SSLError, ValueError) as exc:
-        raise config_error(config, InvalidInput("check_ca_file", "must contain certificates in PEM format")) from exc
+        rule = pem_problem(content) or "must contain certificates in PEM format"
+        raise config_error(config, InvalidInput("check_ca_file", rule)) from exc
     except OSError as exc:
         raise config_error(config, InvalidInput("check_ca_file", read_failure(path, exc))) from exc
     return pem
@@ -63,6 +67,9 @@ def check_import_certificate(config: Config) -> None:
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, password="")
     except ssl.SSLError as exc:
+        for setting, path in ("import_cert_file", cert_file), ("import_key_file", key_file):
+            if path.is_file() and (problem := pem_problem(path.read_bytes())):
+                raise config_error(config, InvalidInput(setting, problem)) from exc
         rule = "must be a PEM certificate that belongs to import_key_file"
         raise config_error(config, InvalidInput("import_cert_file", rule)) from exc
     except OSError as exc:

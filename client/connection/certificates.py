@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import ssl
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import httpx
 
 from artemis.client.runtime.greenlets import socket_patcher
 from artemis.errors import InvalidInput
+from artemis.text_files import pem_problem
 
 logger = logging.getLogger("artemis.client")
 
@@ -50,6 +52,15 @@ def _certificate_files(cert: object) -> tuple[str, ...]:
     if not isinstance(cert, tuple | list | None):
         raise InvalidInput("cert", f"must be a path, or those of a certificate and its key, not {type(cert).__name__}")
     return tuple(os.fspath(part) if isinstance(part, os.PathLike) else part for part in cert or ())
+
+
+def _pem_error(*paths: str) -> str | None:
+    """Name the first file that was pasted or saved in a way that OpenSSL cannot read, with the cause."""
+    for path in paths:
+        with suppress(OSError):
+            if os.path.isfile(path) and (problem := pem_problem(Path(path).read_bytes())):  # a pipe would block
+                return f"{path}: {problem}"
+    return None
 
 
 def _absolute(path: str) -> str:
@@ -109,7 +120,8 @@ class _ReloadingContext(ssl.SSLContext):
             else:
                 context = ssl.create_default_context(cafile=self._verify)
         except (ssl.SSLError, OSError) as exc:
-            raise InvalidInput("verify", f"{self._verify}: has no PEM certificates") from exc
+            rule = _pem_error(str(self._verify)) or f"{self._verify}: has no PEM certificates"
+            raise InvalidInput("verify", rule) from exc
         # From Python 3.13 on, the default would refuse certificates that worked before, such as a CA without key usage.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         try:
@@ -117,5 +129,6 @@ class _ReloadingContext(ssl.SSLContext):
                 context.load_cert_chain(*self._certificate)
         except (ssl.SSLError, OSError) as exc:
             files = " and ".join(self._certificate[:2])
-            raise InvalidInput("cert", f"{files}: must have a PEM certificate and its key") from exc
+            rule = _pem_error(*self._certificate[:2]) or f"{files}: must have a PEM certificate and its key"
+            raise InvalidInput("cert", rule) from exc
         return context

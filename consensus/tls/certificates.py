@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from artemis.consensus.tls.validation import client_error, link_error
 from artemis.errors import InvalidInput
+from artemis.text_files import pem_problem
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -166,6 +167,13 @@ def _load(files: TlsFiles, contents: list[bytes], clients: ClientCertificates) -
     # OpenSSL reads the files again by path, so make sure that it saw the same ``contents``.
     try:
         contexts = _build_contexts(files, contents, clients)
+    except InvalidInput as exc:
+        # OpenSSL reports a certificate that it cannot read like a key that does not match.
+        suspects = ("tls_cert_file", exc.field) if exc.field == "tls_key_file" else (exc.field,)
+        for field, content in zip(files._fields, contents, strict=True):
+            if f"tls_{field}" in suspects and (problem := pem_problem(content)):
+                raise InvalidInput(f"tls_{field}", problem) from exc
+        raise
     except OSError as exc:
         raise InvalidInput("tls_cert_file", f"cannot be loaded: {exc}") from exc
     if _read(files) != contents:
