@@ -181,14 +181,15 @@ class KeyVersions(Part):
     def version_of(self, write: KeyEntry | str, replaced: KeyEntry | None, revision: int, position: int) -> Version:
         """The version that an element of ``KeysChanged.writes`` leaves."""
         key, written_bytes = (write, None) if isinstance(write, str) else (write.key, len(write.value))
-        size = VERSION_BYTES + len(key.encode())
         if replaced is None:
-            return Version(key, revision, position, written_bytes, None, None, size)
+            return Version(key, revision, position, written_bytes, None, None, VERSION_BYTES + len(key.encode()))
+        size = VERSION_BYTES + replaced.size
         withheld = _withheld_by_key(replaced)
         if withheld is None and self._ownership.origins and self._is_from_variable(key):
             withheld = "variable"
         if withheld is None:
-            return Version(key, revision, position, written_bytes, replaced, None, size + len(replaced.value))
+            return Version(key, revision, position, written_bytes, replaced, None, size)
+        size -= len(replaced.value)
         return Version(key, revision, position, written_bytes, replaced.without_value(), withheld, size)
 
     def _is_from_variable(self, key: str) -> bool:
@@ -267,8 +268,7 @@ class KeyVersions(Part):
             return
         write = _new_write(change, account, len(versions), repeat_count, size, state)
         table.add_write(write)
-        for version in versions.values():
-            table.add(write, version)
+        table.add(write, versions.values())
 
     def _is_entry_full(self, key_count: int) -> bool:
         return key_count > _SMALL_WRITE_KEYS and self._entry_versions + key_count > ENTRY_VERSIONS_MAX
@@ -413,8 +413,9 @@ def restore_outcome(plan: Restore, revision: int) -> KeysRestored:
 def _repeat_of(before: KeyEntry, revision: int, position: int) -> Version:
     """The version of an identical put. It has no value, because the key still has that after the put."""
     key, withheld = before.key, _withheld_by_key(before)
-    size = VERSION_BYTES + len(key.encode())
-    return Version(key, revision, position, len(before.value), before.without_value(), withheld, size, revision, True)
+    value_bytes = len(before.value)
+    size = VERSION_BYTES + before.size - value_bytes
+    return Version(key, revision, position, value_bytes, before.without_value(), withheld, size, revision, True)
 
 
 def _withheld_by_key(entry: KeyEntry) -> Withheld | None:

@@ -5,6 +5,7 @@ in turn, one second at a time, so that both meet the same load on the machine. T
 including the kernel's. Each ratio is the median over the pairs of samples.
 
 ``--only miss`` measures the reads that a cache of responses can only slow down, because no query is sent twice.
+``--only write`` measures writes of keys.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from functools import partial
 import click
 import msgspec
 
-from benchmarks import cache_misses, consul_load, peers, wrk
+from benchmarks import cache_misses, consul_load, key_writes, peers, wrk
 from benchmarks.cpu_cost import alternate, sample
 from benchmarks.registry_load import Artemis
 from benchmarks.report import as_text, machine
@@ -29,7 +30,7 @@ from benchmarks.wrk import BenchmarkError
 from jepsen_lite.process import ClusterError
 from tools.releases import Release, ReleaseUnavailable, git, releases
 
-WORKLOADS = {**peers.OPERATIONS, **cache_misses.OPERATIONS}
+WORKLOADS = {**peers.OPERATIONS, **cache_misses.OPERATIONS, **key_writes.OPERATIONS}
 OPERATIONS = ("look up 10, linearizable", "look up 10, stale", "heartbeat of one", "register one")
 """The default. Registrations come last, because they empty the caches and cause snapshots."""
 WARM_UP_S = 3
@@ -102,7 +103,7 @@ def compare(earlier: Artemis, ours: Artemis, operation: str, connections: int, r
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def main(against: str, only: str, connections: Sequence[int], rounds: int, size: int, as_json: bool) -> None:
     """Compare the CPU time of single requests on real nodes with that of an earlier release."""
-    known = (*cache_misses.OPERATIONS, *OPERATIONS)
+    known = (*cache_misses.OPERATIONS, *key_writes.OPERATIONS, *OPERATIONS)
     operations = [name for name in known if only in name] if only else OPERATIONS
     if not operations:
         raise click.BadParameter(f"one of: {'; '.join(known)}; or a part of one", param_hint="--only")

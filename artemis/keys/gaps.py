@@ -56,7 +56,9 @@ class Gaps:
                 yield name.removesuffix(_END), name.endswith(_END), Moment(*gap)
 
     def add_key(self, key: str, gap: tuple[int, int]) -> None:
-        self.add_prefix(key + _END, gap)
+        name = key + _END  # add_prefix, inlined because nearly every write comes through here
+        if gap > self.by_prefix.get(name, BEGINNING):
+            self.by_prefix[name] = gap
 
     def add_prefix(self, prefix: str, gap: tuple[int, int]) -> None:
         if gap > self.by_prefix.get(prefix, BEGINNING):

@@ -179,17 +179,18 @@ class Keys(Part):
         writes: list[KeyEntry | str] = []
         replaced: list[KeyEntry | None] = []
         deleted = 0
-        if any(isinstance(operation, PutKey) for operation in operations):
+        if not state.revision and any(isinstance(operation, PutKey) for operation in operations):
             state.skip_first_revision()
         revision = state.revision + 1
         for operation in operations:
+            if isinstance(operation, PutKey):  # several times faster than a class pattern
+                former = self.by_name.get(operation.key)
+                if former is None:
+                    self.names.add(operation.key)
+                replaced.append(former)
+                writes.append(self._put(operation, former, revision))
+                continue
             match operation:
-                case PutKey():
-                    former = self.by_name.get(operation.key)
-                    if former is None:
-                        self.names.add(operation.key)
-                    replaced.append(former)
-                    writes.append(self._put(operation, former, revision))
                 case DeleteKey(key) if key in self.by_name:
                     self.names.remove(key)
                     replaced += self._remove([key])
@@ -343,9 +344,10 @@ class KeyLedger(Ledger):
         return not (self._puts or self._deleted or self._prefixes)
 
     def note(self, operation: KeyOperation) -> None:
+        if isinstance(operation, PutKey):  # several times faster than a class pattern
+            self._puts[operation.key] = operation
+            return
         match operation:
-            case PutKey(key):
-                self._puts[key] = operation
             case DeleteKey(key):
                 self._puts.pop(key, None)
                 self._deleted.add(key)

@@ -56,7 +56,7 @@ def restore(
         version = reader.row(Version)
         if version.revision not in table.writes:
             raise ValueError(f"has a version of revision {version.revision} without its write")
-        table.add(table.writes[version.revision], version)
+        table.add(table.writes[version.revision], [version])
     table.gaps, table.session_gaps, table.repeat_gaps = (
         Gaps([reader.row(tuple[str, tuple[int, int]]) for _ in range(count)])
         for count in (gap_count, session_gap_count, repeat_gap_count)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Collection
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import Literal
@@ -10,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from artemis.auth.actor import Actor
+from artemis.keys import gaps
 from artemis.keys.gaps import Gaps
 from artemis.keys.model import KeyEntry
 
@@ -136,26 +138,36 @@ class VersionTable:
         account.size_bytes += write.size
         self.size_bytes += write.size
 
-    def add(self, write: Write, version: Version) -> None:
-        """Add the newest version of a key, and drop those beyond ``VERSIONS_PER_KEY``."""
-        key = version.key
-        versions = self.by_key.get(key, ())
-        if len(versions) >= VERSIONS_PER_KEY:
-            position = len(versions) - VERSIONS_PER_KEY
-            if versions[position].is_repeat:
-                self._drop_version(self.writes[versions[position].revision], key)
-                versions = versions[:position] + versions[position + 1 :]
-            if not version.is_repeat:
-                repeat_count = sum(map(_is_repeat, versions)) if self._repeats else 0
-                # Identical puts are only among the last writes, so the first version is a change.
-                if len(versions) - repeat_count >= VERSIONS_PER_KEY:
-                    self._drop_version(self.writes[versions[0].revision], key)
-                    versions = versions[1:]
-        self.by_key[key] = (*versions, version)
-        write.versions[key] = version
-        if version.is_repeat:
-            self._repeats[write.revision] = self._repeats.get(write.revision, 0) + 1
-        self._count(write, version, 1)
+    def add(self, write: Write, added: Collection[Version]) -> None:
+        """Add the newest versions of some keys, and drop those beyond ``VERSIONS_PER_KEY``."""
+        size = repeat_count = 0
+        for version in added:
+            key = version.key
+            versions = self.by_key.get(key, ())
+            if len(versions) >= VERSIONS_PER_KEY:
+                leaving = versions[-VERSIONS_PER_KEY]  # will no longer be among the last writes
+                if leaving.is_repeat:
+                    self._drop_version(self.writes[leaving.revision], key)
+                    later = versions[1 - VERSIONS_PER_KEY :]
+                    versions = later if leaving is versions[0] else versions[:-VERSIONS_PER_KEY] + later
+                if not version.is_repeat:
+                    change_count = len(versions) - sum(map(_is_repeat, versions)) if self._repeats else len(versions)
+                    # Identical puts are only among the last writes, so the first version is a change.
+                    if change_count >= VERSIONS_PER_KEY:
+                        self._drop_version(self.writes[versions[0].revision], key)
+                        versions = versions[1:]
+            self.by_key[key] = (*versions, version)
+            write.versions[key] = version
+            size += version.size
+            repeat_count += version.is_repeat
+            if version.replaced is not None:
+                self.checksum += version.replaced.checksum
+        # As ``_count``, but once for all.
+        self._accounts[write.account].size_bytes += size
+        self.size_bytes += size
+        self.version_count += len(added)
+        if repeat_count:
+            self._repeats[write.revision] = self._repeats.get(write.revision, 0) + repeat_count
 
     def purge(self, key: str) -> set[tuple[str, int]]:
         """Erase the values in the versions of a key. Returns the key and revision of each."""
@@ -223,8 +235,9 @@ class VersionTable:
         return dropped
 
     def compact_gaps(self) -> None:
-        for gaps in self.gaps, self.session_gaps, self.repeat_gaps:
-            gaps.compact(spare_recent=self.aging_since_ms is not None)
+        for each in self.gaps, self.session_gaps, self.repeat_gaps:
+            if len(each.by_prefix) > gaps.GAPS_MAX:
+                each.compact(spare_recent=self.aging_since_ms is not None)
 
     def _drop_write(self, write: Write) -> int:
         keys = list(write.versions)
@@ -246,15 +259,16 @@ class VersionTable:
         """Remove a version from its write, and the write with its last version. The caller updates ``by_key``."""
         version = write.versions.pop(key)
         self._count(write, version, -1)
-        gaps = self.gaps
+        recorded = self.gaps
         if version.is_repeat:
-            gaps = self.repeat_gaps
-            self._repeats[write.revision] -= 1
-            if not self._repeats[write.revision]:
+            recorded = self.repeat_gaps
+            if remaining := self._repeats[write.revision] - 1:
+                self._repeats[write.revision] = remaining
+            else:
                 del self._repeats[write.revision]
         elif (version.withheld == "session" or write.account == SESSIONS_ACCOUNT) and self.aging_since_ms is not None:
-            gaps = self.session_gaps
-        gaps.add_key(key, (write.revision, write.at_ms))
+            recorded = self.session_gaps
+        recorded.add_key(key, (write.revision, write.at_ms))
         if not write.versions:
             self._remove_write(write)
 
@@ -272,5 +286,5 @@ class VersionTable:
         self._accounts[write.account].size_bytes += size
         self.size_bytes += size
         self.version_count += sign
-        if version.replaced is not None:
-            self.checksum += sign * version.replaced.checksum
+        if (replaced := version.replaced) is not None:
+            self.checksum += sign * replaced.checksum
