@@ -80,6 +80,7 @@ def create_app(
     metrics, requests = metrics or CollectorRegistry(), HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
     deps = Dependencies(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, authorizer, processes)
+    deployment.job_findings.append(deps.layer.credentials.findings)
     sockets = OpenSockets(deps.resources, settings.sockets_max, deps.layer.guard)
     components = Components(deps, deployment, sockets, Views(deps, skipped or SkippedInstances()))
     sessions = PushSessions(node, settings.push, deps.resources.queue)

@@ -311,6 +311,7 @@ def _parts(
         tasks.append(_start_capacity_job(node, app.resources, reloader, metrics))
         if workers is not None:
             workers.start(node, token, skipped)
+            tasks.append(asyncio.ensure_future(app.state.deps.layer.credentials.run()))
         reloader.attach(node, app, workers)
         return app
 

@@ -107,6 +107,12 @@ groups:
         annotations:
           summary: "a token in use expires within a week, or has just expired; see artemis status"
           runbook_url: docs/troubleshooting.md#requests-are-denied
+      - alert: ArtemisCredentialsOutdated
+        expr: max by (job, code) (artemis_finding{code=~"jwt-expired|token-rotated"})
+        for: 1m
+        annotations:
+          summary: "clients send credentials that were not renewed ({{ $labels.code }}); see artemis status"
+          runbook_url: docs/troubleshooting.md#requests-are-denied
       - alert: ArtemisBackupOld
         expr: artemis_backup_age_seconds > 2 * artemis_backup_interval_seconds
         annotations:

@@ -30,6 +30,7 @@ from artemis.api.console.formatting import FILTERS, last_use, timestamp
 from artemis.api.console.forms import Form, FormPage, FormResponse
 from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
 from artemis.api.console.pages import PAGES
+from artemis.api.console.relogin import redirect_once, relogin_url
 from artemis.api.console.viewer import COOKIE, Viewer, bearer_header, identify_viewer
 from artemis.api.http.auth import authorize, grant_of
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, accepts_gzip
@@ -238,9 +239,16 @@ class Console:
         except ConsoleError:
             report = {}
         # Somebody whose company login matches no token may still have a secret.
-        lacks_token = error.status == HTTPStatus.FORBIDDEN and self._viewer(request).is_unmatched
+        viewer, fields = self._viewer(request), dict[str, object](message=error.message)
+        lacks_token = error.status == HTTPStatus.FORBIDDEN and viewer.is_unmatched
+        if viewer.principal is not None:
+            fields["claims"] = self._guard.authorizer.authenticator.unmatched_claims(viewer.principal)
+        if error.status == HTTPStatus.UNAUTHORIZED and (url := relogin_url(request, viewer, _return_page(request))):
+            if (redirect := redirect_once(request, url)) is not None:
+                return redirect
+            fields["relogin_url"] = url
         template = "log_in" if error.status == HTTPStatus.UNAUTHORIZED or lacks_token else "error"
-        body = self._render(request, report, template, PageContent({"message": error.message}))
+        body = self._render(request, report, template, PageContent(fields))
         return await self._respond(request, body, error.status)
 
     async def _post(self, request: Request, api: ApiClient, name: str) -> Response:

@@ -3,6 +3,9 @@
 The browser's flow with an identity provider is left to a proxy such as oauth2-proxy, which passes on the ID token in
 ``Authorization``. But that header may also hold a login that only the proxy understands, and must then not lock out a
 viewer whom the cookie, a client certificate or the address admits.
+
+A JWT of a known issuer is no such login. The certificate and the address are those of the proxy, so falling back to
+them would show a viewer more once their token is deleted.
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ from artemis.api.http.responses import Headers
 from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.service.access.authenticator import Authenticator
 from artemis.api.service.access.guard import DENIALS
-from artemis.api.service.access.principal import NO_PERMISSION, Principal
+from artemis.api.service.access.jwts import JwtExpired
+from artemis.api.service.access.principal import NO_PERMISSION, ClientCredentials, Principal
 
 COOKIE: Final = "artemis-token"
 
@@ -28,6 +32,8 @@ class Viewer(NamedTuple):
     """The headers with which the console calls the API for the viewer."""
     principal: Principal | None
     """None if the credentials are invalid."""
+    has_expired_jwt: bool = False
+    """Whether a proxy has forwarded an expired JWT, and nothing else identifies the viewer."""
 
     @property
     def tokens(self) -> list[str]:
@@ -56,17 +62,23 @@ def bearer_header(secret: str) -> tuple[bytes, bytes]:
 def identify_viewer(authenticator: Authenticator, request: Request) -> Viewer:
     """Choose the credentials of a request. This refuses nothing: the API does that."""
 
+    def credentials_in(headers: Headers) -> ClientCredentials:
+        return credentials_of({**request.scope, "headers": headers})
+
     def viewer_with(headers: Headers) -> Viewer:
         try:
-            return Viewer(headers, authenticator.authenticate(credentials_of({**request.scope, "headers": headers})))
-        except DENIALS:
-            return Viewer(headers, None)
+            return Viewer(headers, authenticator.authenticate(credentials_in(headers)))
+        except DENIALS as denial:
+            return Viewer(headers, None, isinstance(denial, JwtExpired))
 
     forwarded = [(name, value) for name, value in request.scope["headers"] if name in TOKEN_HEADERS]
     if COOKIE in request.cookies:
-        return viewer_with([bearer_header(request.cookies[COOKIE]), *forwarded])
+        viewer = viewer_with([bearer_header(request.cookies[COOKIE]), *forwarded])
+        if viewer.principal is None:
+            return viewer._replace(has_expired_jwt=bool(forwarded) and viewer_with(forwarded).has_expired_jwt)
+        return viewer
     viewer = viewer_with(forwarded)
-    if viewer.tokens or not forwarded:
+    if viewer.tokens or not forwarded or authenticator.has_known_issuer(credentials_in(forwarded)):
         return viewer
     without = viewer_with([])
     is_admitted = without.tokens or (without.principal is not None and without.principal.rank != NO_PERMISSION)

@@ -23,6 +23,7 @@ from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.authenticator import Authenticator
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
+from artemis.api.service.access.jwts import KeyPending
 from artemis.api.service.access.principal import ClientCredentials, Principal
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import Operation
@@ -105,6 +106,8 @@ def denial_error(denial: ArtemisError, headers: Mapping[str, str] | None = None)
         return HTTPException(HTTPStatus.UNAUTHORIZED, denial.message, {**_CHALLENGE, **(headers or {})})
     if isinstance(denial, PermissionDenied):
         return HTTPException(HTTPStatus.FORBIDDEN, denial.message, {**denied_service_header(denial), **(headers or {})})
+    if isinstance(denial, KeyPending):  # the challenge says that other credentials might work at once (RFC 9110)
+        return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, denial.message, {**_CHALLENGE, **(headers or {})})
     return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, denial.message, headers)
 
 

@@ -33,6 +33,7 @@ from artemis.api.service.discovery.routing import Router
 from artemis.api.service.discovery.service import DiscoveryService
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.eureka.service import EurekaService
+from artemis.api.service.identity.credential_monitor import CredentialMonitor
 from artemis.api.service.identity.issuers import IssuerService
 from artemis.api.service.identity.refresh import KeyRefresher
 from artemis.api.service.identity.tokens import TokenService
@@ -100,7 +101,8 @@ class ServiceLayer:
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)
         self.issuers = IssuerService(node)
         self.key_refresher = KeyRefresher(node, processes)
-        self.authorizer.authenticator.refresh_keys = self.key_refresher.request
+        self.authorizer.authenticator.unknown_keys.request_fetch = self.key_refresher.request
+        self.credentials = CredentialMonitor(node, self.authorizer.authenticator.outdated, self.clock, processes)
         self.regions = RegionService(node, settings)
         self.exports = ExportService(node, settings, self.feed, processes.usage("exports"))
         self.failover = FailoverService(node, self.authorizer)

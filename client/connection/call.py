@@ -192,6 +192,7 @@ class Call(Generic[T_co]):
         self._refused_tokens: list[dict[str, str]] = []
         self._invalid_token: dict[str, str] | None = None
         """The header with the first token, if that got HTTP 401 and the call has changed to another."""
+        self._has_used_predecessor = False
         self._operation = operation
         self._policy = policy
         self._nodes = nodes
@@ -345,6 +346,8 @@ class Call(Generic[T_co]):
                 if self._operation.changes and response.headers.get("x-artemis-outcome") == "unknown":
                     result.definite = False
                 raise self._with_definite(result)
+            case Retryable() if "www-authenticate" in response.headers and self._use_predecessor(response):
+                return self._send(now)
             case Retryable():
                 self._session.retry_after.note(self._node, self._operation.path, response.headers, now, self._rng)
                 return self._on_failure(
@@ -368,6 +371,17 @@ class Call(Generic[T_co]):
             # The token may have expired late in a long poll, whose deadline has no room for a second whole wait.
             self._operation = replace(self._operation, wait_ms=1)
         self._token_rejections.clear()
+        return True
+
+    def _use_predecessor(self, response: HttpResponse) -> bool:
+        """Change once to the previous JWT, while the node fetches the key of the new one. That one is not refused."""
+        if self._token is None or self._has_used_predecessor or response.headers.get("x-artemis-outcome") == "unknown":
+            return False
+        previous = self._token.predecessor_of(self.token_headers)
+        if previous is None or previous in self._refused_tokens:
+            return False
+        self._has_used_predecessor = True
+        self._operation = replace(self._operation, headers={**self._operation.headers, **previous})
         return True
 
     def _lower_limit(self, rejected_field: str) -> bool:

@@ -94,8 +94,14 @@ class AccessToken:
         current = self.file_headers()
         if current != refused:
             return current
-        # A renewed JWT may have a signing key that the cluster has not fetched yet.
-        if status == 401 and time.time() < (jwt_expiry_s(self._predecessor) or 0):
+        return self.predecessor_of(refused) if status == 401 else None
+
+    def predecessor_of(self, headers: Mapping[str, str]) -> dict[str, str] | None:
+        """Return the header with the unexpired JWT that the one in ``headers`` has renewed, if there is one.
+
+        A renewed JWT may have a signing key that the cluster has not fetched yet.
+        """
+        if _token_in(headers) == self._token and time.time() < (jwt_expiry_s(self._predecessor) or 0):
             return _headers_of(self._predecessor)
         return None
 

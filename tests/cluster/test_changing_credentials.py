@@ -151,8 +151,9 @@ def test_applications_lose_nothing(cluster, artemis):
         assert statuses(cluster, provider.issue(key="k2")) == {200}
 
         def reports_outage():
-            assert statuses(cluster, pod.tokens[-1]) == {401}
-            return '"issuer-keys"' in cluster.text("n1", "/api/status/report", 30)
+            found = statuses(cluster, pod.tokens[-1])
+            assert found <= {401, 503}  # a member refuses the key once two of its fetches have failed
+            return found == {401} and '"issuer-keys"' in cluster.text("n1", "/api/status/report", 30)
 
         until(reports_outage)
 
@@ -212,3 +213,19 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
     assert "urn:fixed" in artemis("issuer list").out
     assert artemis("issuer remove fixed").err.splitlines()[0].endswith(": tags")
     assert "cannot be reached" in artemis("issuer add wrong --url http://127.0.0.1:1 --audience a", 2).err
+
+
+def test_status_names_outdated_credentials_whichever_process_gets_them(cluster, artemis):
+    with Provider() as provider:
+        artemis(f"issuer add pods --url {provider.url} --audience artemis")
+        former = artemis("token create batch --right read").out.strip()
+        artemis("token rotate batch --overlap 4s")
+        expired = provider.issue(-1, sub="stuck-pod")
+
+        def is_reported():
+            for token in former, expired:
+                statuses(cluster, token)
+            printed = artemis("status").out
+            return "such as stuck-pod" in printed and "a former secret of token batch" in printed
+
+        until(is_reported)

@@ -37,15 +37,20 @@ def browser():
 
 @pytest.fixture
 def registry(tmp_path):
-    """One node with TLS and a worker, through which the actor has to reach the log."""
-    with Cluster(tmp_path / "registry", size=1, secure=True, arguments=["--readers=1"]) as cluster:
+    """One node with TLS and a worker, through which the actor has to reach the log. The proxy's address may read."""
+    arguments = ["--readers=1", "--anonymous-read=127.0.0.0/8"]
+    with Cluster(tmp_path / "registry", size=1, secure=True, arguments=arguments) as cluster:
         (tmp_path / "ca.pem").write_text(cluster.ca_pem)
         yield cluster
 
 
 @pytest.fixture
-def urls(registry, tmp_path, monkeypatch):
-    """Start the provider, and the proxy with the example configuration. Yields the URLs of these two and the node."""
+def urls(registry, tmp_path, monkeypatch, request):
+    """Start the provider, and the proxy with the example configuration. Yields the URLs of these two and the node.
+
+    The optional parameter is a short lifetime of ID tokens, in seconds.
+    """
+    lifetime_s = getattr(request, "param", None)
     issuer, proxy = (f"http://{HOST}:{port}" for port in free_ports(2))
     node = f"https://{HOST}:{registry.addresses['n1'].http_port}"
     config = (ROOT / "configs" / "oauth2-proxy.cfg").read_text()
@@ -57,6 +62,8 @@ def urls(registry, tmp_path, monkeypatch):
     ):
         assert f'"{example}' in config
         config = config.replace(f'"{example}', f'"{local}')
+    if lifetime_s:
+        config = config.replace('cookie_refresh = "4m"', 'cookie_refresh = "1s"')
     (tmp_path / "proxy.cfg").write_text(config)
     source = shutil.copytree(ROOT / "tests" / "oidc_provider", tmp_path / "provider")
     subprocess.run(["npm", "ci", "--prefer-offline"], cwd=source, env=download_environment(), check=True, timeout=120)
@@ -64,7 +71,8 @@ def urls(registry, tmp_path, monkeypatch):
     monkeypatch.setenv("OAUTH2_PROXY_CLIENT_SECRET", CLIENT_SECRET)
     monkeypatch.setenv("OAUTH2_PROXY_COOKIE_SECRET", secrets.token_hex(16))
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
-    with running(tmp_path, "node", str(source / "provider.js"), issuer, f"{proxy}/oauth2/callback", CLIENT_SECRET):
+    arguments = issuer, f"{proxy}/oauth2/callback", CLIENT_SECRET, str(lifetime_s or 3_600)
+    with running(tmp_path, "node", str(source / "provider.js"), *arguments):
         eventually(lambda: httpx.get(f"{issuer}/jwks", trust_env=False), "the provider listens")
         with running(tmp_path, "oauth2-proxy", f"--config={tmp_path / 'proxy.cfg'}"):
             eventually(lambda: httpx.get(f"{proxy}/ping", trust_env=False), "the proxy listens")
@@ -78,20 +86,26 @@ def log_in(page, url, email):
     page.wait_for_url(url)
 
 
-def test_a_person_logs_in_drains_an_instance_and_is_named_in_its_history(browser, registry, urls, tmp_path, capsys):
-    issuer, proxy, node = urls
+@pytest.fixture
+def artemis(registry, urls, tmp_path, capsys):
+    """Follow the manual's recipe, and return a function that runs further commands."""
+    issuer, _, node = urls
     token_file = registry.data_dir("n1") / "admin-token"
 
-    def artemis(command):
+    def run(command):
         access = [f"--server={node}", f"--cacert={tmp_path / 'ca.pem'}", f"--token-file={token_file}", "--timeout=30s"]
         assert tools.main([*command.split(), *access]) == 0
         return capsys.readouterr().out
 
-    artemis(f"issuer add corp --url {issuer} --audience artemis --name-claim email")
-    artemis("token create shop-people --issuer corp --claim groups=shop --right operate --service shop-")
+    run(f"issuer add corp --url {issuer} --audience artemis --name-claim email")
+    run("token create shop-people --issuer corp --claim groups=shop --right operate --service shop-")
     for port in (1, 2):
-        artemis(f"register shop-cart cart-{port} --url http://{HOST}:{port}/ --permanent")
+        run(f"register shop-cart cart-{port} --url http://{HOST}:{port}/ --permanent")
+    return run
 
+
+def test_a_person_logs_in_drains_an_instance_and_is_named_in_its_history(browser, registry, urls, artemis):
+    _, proxy, _ = urls
     link = f"{proxy}/ui/service?id=shop-cart"
     with new_page(browser, refusals=True) as page:
         log_in(page, link, ANN)
@@ -107,11 +121,31 @@ def test_a_person_logs_in_drains_an_instance_and_is_named_in_its_history(browser
     # The provider knows this person too, but no token names her group.
     with new_page(browser, refusals=True) as page:
         log_in(page, link, "eve@sales.example")
-        assert page.reload().status in (401, 403)
+        assert page.reload().status == 403
+        expect(page.get_by_role("row", name="groups sales")).to_be_visible()
         assert "cart-1" not in page.content()
+
+    with new_page(browser, refusals=True) as page:
+        log_in(page, link, "many@shop.example")
+        assert page.reload().status == 200
+        expect(page.locator("main")).to_contain_text("cart-1")
 
     registry.kill("n1")
     registry.restart("n1")
     registry.wait_ready()
     _, row = artemis(f"history --actor {ANN}").splitlines()
     assert row.endswith(f"{ANN} (shop-people)")
+
+
+@pytest.mark.parametrize("urls", [8], indirect=True)
+def test_an_open_page_outlasts_a_refresh_without_an_id_token(browser, urls, artemis, tmp_path):
+    _, proxy, _ = urls
+    link = f"{proxy}/ui/service?id=shop-cart"
+    with new_page(browser, refusals=True) as page:
+        log_in(page, link, ANN)
+        with page.expect_response(lambda response: "/oauth2/callback" in response.url, timeout=30_000):
+            pass  # the event stream ends with the ID token, and the page loads again
+        page.wait_for_url(link)
+        expect(page.locator("header")).to_contain_text(ANN)
+        expect(page.locator("main")).to_contain_text("cart-1")
+    assert any("refreshed without an ID token" in log.read_text() for log in tmp_path.glob("node*"))

@@ -2,7 +2,10 @@
 
 import asyncio
 import ssl
+import threading
+from itertools import chain, repeat
 
+import httpx
 import pytest
 import trustme
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -10,6 +13,7 @@ from jwt.algorithms import RSAAlgorithm
 
 from artemis.api.service.access import authenticator
 from artemis.api.service.identity import refresh
+from artemis.api.service.identity.jwks import parse_jwks
 from artemis.auth.issuers import SetIssuerKeys
 from jepsen_lite.waiting import until_async
 from tests.support.identity import DISCOVERY, Company, Provider, jwk, sign
@@ -114,6 +118,52 @@ def test_the_first_jwt_with_a_new_key_is_accepted(site, provider):
     assert (site.status(old), provider.requests) == (200, [])
     provider.publish("k2")
     assert [site.status(site.jwt("k2")), site.status(old)] == [200, 401]
+
+
+def key_set(*names):
+    return {"keys": [jwk(name) for name in names]}
+
+
+@pytest.mark.parametrize("first", [key_set("k1"), 503], ids=["outdated", "failed"])
+def test_one_bad_response_of_the_provider_refuses_no_new_key(site, provider, first):
+    provider.documents["/keys"] = chain([first], repeat(key_set("k1", "k2")))
+    assert site.status(site.jwt("k2")) == 200
+
+
+def test_a_key_that_an_outdated_set_has_removed_is_fetched_again(site, provider):
+    text = site.jwt()
+    assert site.status(text) == 200
+    issuer = site.node.registry.issuers.by_name["corp"]
+    asyncio.run(site.node.propose(SetIssuerKeys("corp", issuer.version, parse_jwks(key_set("k0"))), timeout_ms=1_000))
+    assert (site.status(text), provider.requests) == (200, [DISCOVERY, "/keys"])
+
+
+@pytest.mark.parametrize(("published", "final_status"), [("k2", 200), ("k1", 401)])
+def test_until_a_slow_fetch_ends_the_error_is_one_to_retry(site, provider, monkeypatch, published, final_status):
+    monkeypatch.setattr(authenticator, "KEYS_WAIT_S", 0)
+    may_respond = threading.Event()
+    provider.documents["/keys"] = (may_respond.wait(60) and key_set(published) for _ in repeat(None))
+
+    async def story():
+        transport, headers = httpx.ASGITransport(site.app), {"authorization": f"Bearer {site.jwt('k2')}"}
+        async with httpx.AsyncClient(transport=transport, base_url=site.url, headers=headers) as client:
+            for response in await client.get("/api/services"), await client.post("/api/keys/put", json={}):
+                assert (response.status_code, "www-authenticate" in response.headers) == (503, True)
+            assert response.headers["x-artemis-outcome"] == "not-applied"
+            may_respond.set()
+            await until_async(lambda: not site.app.state.deps.layer.authorizer.authenticator._key_searches)
+            assert (await client.get("/api/services")).status_code == final_status
+
+    play(story)
+
+
+def test_beyond_the_rate_limit_a_new_key_waits_and_a_missing_one_stays_refused(site, provider, monkeypatch):
+    monkeypatch.setattr(refresh, "DEMAND_INTERVAL_S", 1_000)
+    assert [site.status(site.jwt("forged")) for _ in range(3)] == [401] * 3
+    provider.publish("k2")
+    assert [site.status(site.jwt(key)) for key in ("k2", "forged")] == [503, 401]
+    site.app.state.deps.layer.key_refresher._progress["corp"].next_demand_at = 0
+    assert site.status(site.jwt("k2")) == 200
 
 
 @pytest.mark.slow

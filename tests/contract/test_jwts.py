@@ -301,6 +301,6 @@ def test_the_console_shows_each_viewer_behind_a_proxy_its_own_page(site):
 @pytest.mark.slow
 def test_a_login_that_only_the_proxy_knows_keeps_the_console_open_to_an_address():
     site = Company(anonymous_read=("192.0.2.0/24",))
-    for login in (PROXY_LOGIN, f"Bearer {site.jwt(iss='urn:proxy')}", f"Bearer {site.jwt()}"):
+    for login in (PROXY_LOGIN, f"Bearer {site.jwt(iss='urn:proxy')}", "Bearer of-the-proxy"):
         assert site.ask("/ui/", method="GET", authorization=login).status_code == 200
         assert site.ask("/ui/", method="GET", authorization=login, address="10.0.0.1").status_code in (401, 403)

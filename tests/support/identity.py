@@ -3,6 +3,7 @@
 import json
 import threading
 import time
+from collections.abc import Iterator
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -40,7 +41,7 @@ def sign(claims, key="k1", algorithm="ES256", **headers):
 
 
 class Provider:
-    """Serves ``documents`` by path: JSON, bytes, or an HTTP status. A context manager."""
+    """Serves ``documents`` by path: JSON, bytes, an HTTP status, or an iterator over those. A context manager."""
 
     def __init__(self, tls=None, bearer=None):
         provider = self
@@ -49,6 +50,8 @@ class Provider:
             def do_GET(self):
                 provider.requests.append(self.path)
                 found = 503 if provider.is_down else provider.documents.get(self.path, 404)
+                if isinstance(found, Iterator):
+                    found = next(found)
                 if bearer is not None and self.headers["authorization"] != f"Bearer {bearer}":
                     found = 403
                 self.send_response(found if isinstance(found, int) else 200)

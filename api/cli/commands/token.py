@@ -256,7 +256,9 @@ def whoami() -> None:
         caller = f"no token; the address {result['address']} has the permission {result['right']}"
     if "ends_at" in result:
         caller += f", until {time_of(result['ends_at'])}"
-    show(result, [caller, *(_token_table(tokens) if tokens else ())])
+    claims = [(each["name"], each["value"]) for each in result.get("claims", ())]
+    claim_lines = table(("CLAIM", "VALUE"), *claims) if claims else ()
+    show(result, [caller, *(_token_table(tokens) if tokens else claim_lines)])
     if "subject" in result and not tokens:
         warn("The claims of this JWT match no token, so it has no permission.")
     if result["access"] != "enforce":

@@ -143,6 +143,11 @@ class DeletedToken(Struct):
     existed: Annotated[bool, Meta(description="Whether there was such a token before the request.")]
 
 
+class JwtClaim(Struct, frozen=True):
+    name: Annotated[str, Meta(description="A claim, or a JSON pointer to a nested one.")]
+    value: Annotated[str, Meta(description="Its value, or one item of its list.")]
+
+
 class Identity(Struct, kw_only=True):
     access: Annotated[str, Meta(description="The setting of this node: `off`, `warn` or `enforce`.")]
     address: str
@@ -151,6 +156,9 @@ class Identity(Struct, kw_only=True):
     subject: Annotated[str | UnsetType, Meta(description="The name in the caller's JWT.")] = UNSET
     issuer: str | UnsetType = UNSET
     ends_at: Annotated[int | UnsetType, Meta(description="When its secret, its JWT or a token expires.")] = UNSET
+    claims: Annotated[
+        list[JwtClaim] | UnsetType, Meta(description="If the caller's JWT matches no token, what one could require.")
+    ] = UNSET
 
 
 class TokenRoutes:
@@ -183,6 +191,8 @@ class TokenRoutes:
         if principal.subject is not None:
             identity.subject = principal.subject.name
             identity.issuer = principal.subject.issuer
+        if claims := authorizer.authenticator.unmatched_claims(principal):
+            identity.claims = [JwtClaim(*each) for each in claims]
         if principal.expires_at_ms != inf:
             identity.ends_at = int(principal.expires_at_ms)
         return self._respond(request, identity)

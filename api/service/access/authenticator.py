@@ -11,7 +11,7 @@ import codecs
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
 from importlib import import_module
 from ipaddress import ip_network
@@ -22,9 +22,20 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
 from artemis.api.load.limits import address_of
-from artemis.api.service.access.claims import ClaimIndex
-from artemis.api.service.access.jwts import JwtVerifier, Throttled, UnknownSigner, VerifiedJwt, claims_of, is_jwt
+from artemis.api.service.access.claims import ClaimIndex, matchable_claims
+from artemis.api.service.access.jwts import (
+    JwtExpired,
+    JwtVerifier,
+    KeyPending,
+    Throttled,
+    UnknownSigner,
+    VerifiedJwt,
+    claims_of,
+    is_jwt,
+)
+from artemis.api.service.access.outdated_credentials import OutdatedCredentials
 from artemis.api.service.access.principal import NO_PERMISSION, RANKS, ClientCredentials, Policy, Principal
+from artemis.api.service.access.unknown_keys import FETCHES_TO_CONFIRM, UnknownKeys
 from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.auth.issuers import Issuer
@@ -41,6 +52,9 @@ USES_SECONDS = 60.0
 """How long a node collects the ids of used tokens before it records their use in the log."""
 KEYS_WAIT_S: Final = 1.0
 """How long a request waits for the keys of its issuer. It is less than the default timeout of a request."""
+
+KEY_SEARCHES_MAX: Final = 1_000
+"""Unknown keys for which requests wait at once. The others need no fetch of their own: one is under way."""
 
 UNKNOWN_TOKEN: Final = "the token is unknown; the admin-token of a member is valid on that member only"
 _NO_POLICY: Final = (Policy(NO_PERMISSION),)
@@ -72,8 +86,10 @@ class Authenticator:
         self._by_claims = ClaimIndex()
         self._jwts = JwtVerifier()
         self._has_library = "jwt" in sys.modules
-        self.refresh_keys: Callable[[str], asyncio.Future[None] | None] = lambda _url: None
-        """Starts to fetch the keys of the issuers with a URL, or joins the fetch that is under way."""
+        self.unknown_keys = UnknownKeys()
+        self._key_searches: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """By the URL of an issuer and a key id. A search outlasts the requests that wait for it."""
+        self.outdated = OutdatedCredentials()
         self.used = set[str]()
         """Ids of tokens whose use is not recorded yet."""
         self._recording: asyncio.Task[None] | None = None
@@ -95,6 +111,7 @@ class Authenticator:
         if registry.issuers.by_name is not self._issuers:
             self._issuers = registry.issuers.by_name
             self._jwts.use(self._issuers)
+            self.unknown_keys.use(self._issuers)
             self._version += 1
         return self._version
 
@@ -117,6 +134,19 @@ class Authenticator:
         """The caller with only the permission of its address."""
         return Principal(credentials, self._policies_at(credentials.address), self._version)
 
+    def has_known_issuer(self, credentials: ClientCredentials) -> bool:
+        """Whether the caller presents a JWT of one of the issuers. Valid or not, that decides what it may do."""
+        self.version()
+        texts = [_bare(each) for each in (credentials.secret, credentials.other_secret) if each is not None]
+        return any(is_jwt(text) and self._jwts.knows_issuer(text) for text in texts)
+
+    def unmatched_claims(self, principal: Principal) -> list[tuple[str, str]]:
+        """If the caller's JWT is valid but matches no token, the claims that a token could require."""
+        secret = principal.credentials.secret
+        if principal.subject is None or principal.token is not None or secret is None:
+            return []
+        return matchable_claims(claims_of(_bare(secret)))
+
     def pending(self, credentials: ClientCredentials) -> Awaitable[object] | None:
         """What a request has to wait for before its JWT can be judged: new keys, or the end of its throttling.
 
@@ -124,7 +154,12 @@ class Authenticator:
         """
         self.version()
         for secret in (credentials.secret, credentials.other_secret):
-            if secret is None or secret in self._jwts.verified or not is_jwt(text := _bare(secret)):
+            if secret is None:
+                continue
+            # After a change of the issuers, a verified JWT may have lost its key.
+            if (jwt := self._jwts.verified.get(secret)) is not None and jwt.policy_version == self._version:
+                continue
+            if not is_jwt(text := _bare(secret)):
                 continue
             if not self._has_library and self._issuers:
                 return self._import_library(credentials)
@@ -133,11 +168,38 @@ class Authenticator:
             except Throttled as exc:
                 return asyncio.sleep(exc.wait_s + 0.01)  # a timer may fire a little early
             except UnknownSigner as exc:
-                if (refresh := self.refresh_keys(exc.url)) is not None:
-                    return asyncio.wait([refresh], timeout=KEYS_WAIT_S)
+                if (search := self._search_key(text, credentials.address, exc)) is not None:
+                    return asyncio.wait([search], timeout=KEYS_WAIT_S)
             except Unauthenticated:
                 continue
         return None
+
+    def _search_key(self, text: bytes, address: str, signer: UnknownSigner) -> asyncio.Task[None] | None:
+        """Fetch the issuer's keys until they verify a JWT or certainly lack its key, or the rate limit is reached."""
+        name = signer.url, signer.key_id
+
+        async def search() -> None:
+            try:
+                for _ in range(FETCHES_TO_CONFIRM):
+                    has_fetched = await self.unknown_keys.fetch(signer)
+                    self.version()
+                    if not has_fetched or self.unknown_keys.is_absent(signer) or not self._lacks_key(text, address):
+                        return
+            finally:
+                del self._key_searches[name]
+
+        if name not in self._key_searches:
+            if not self.unknown_keys.can_fetch(signer) or len(self._key_searches) >= KEY_SEARCHES_MAX:
+                return None
+            self._key_searches[name] = asyncio.ensure_future(search())
+        return self._key_searches[name]
+
+    def _lacks_key(self, text: bytes, address: str) -> bool:
+        try:
+            self._jwts.verify(text, address, self._now_ms())
+        except (Unauthenticated, Throttled) as exc:
+            return isinstance(exc, UnknownSigner)
+        return False
 
     async def _import_library(self, credentials: ClientCredentials) -> None:
         """Import PyJWT, which would block the event loop for 100 ms. Then wait for whatever else is ``pending``."""
@@ -155,6 +217,7 @@ class Authenticator:
         self._tokens = tokens
         self._by_digest = {}
         with_claims = []
+        overlaps = []
         for token in tokens:
             if token.right == "export":  # during a rotation, each caller gets it with the digest of its own secret
                 self._by_digest |= {digest: (replace(token, digest=digest), inf) for digest in token.digests}
@@ -163,11 +226,13 @@ class Authenticator:
             if isinstance(token, ExtendedToken):
                 for former in token.former_secrets:
                     self._by_digest[former.digest] = token, former.ends_at_ms
+                    overlaps.append((token.id, former.ends_at_ms))
                 if token.issuer is not None:
                     with_claims.append(token)
         if self._own is not None:
             self._by_digest[self._own.digest] = self._own, inf
         self._by_claims = ClaimIndex(with_claims)
+        self.outdated.use_overlaps(overlaps, self._node.registry.at_ms or self._now_ms())
         self._by_secret.clear()
         self._policies.clear()
 
@@ -178,13 +243,17 @@ class Authenticator:
 
     def _holder_of_either(self, credentials: ClientCredentials, *secrets: bytes) -> Principal:
         """The holder of the first secret that proves a token. If none does, the first one decides."""
+        is_key_pending = False
         for secret in secrets:
             try:
                 principal = self._holder_of(credentials, secret)
-            except (Unauthenticated, Unavailable):
+            except (Unauthenticated, Unavailable) as exc:
+                is_key_pending |= isinstance(exc, KeyPending)
                 continue
             if principal.token is not None:
                 return principal
+        if is_key_pending:
+            raise KeyPending
         return self._holder_of(credentials, secrets[0])
 
     def _holder_of(self, credentials: ClientCredentials, secret: bytes) -> Principal:
@@ -213,6 +282,8 @@ class Authenticator:
         token = policies[0].token
         assert token is not None
         now_ms = self._now_ms()
+        if ends_at_ms != inf:
+            self.outdated.note_former_secret(token.id, ends_at_ms, credentials.address, now_ms)
         if token.ends_at_ms is not None:
             if now_ms >= token.ends_at_ms:
                 raise Unauthenticated(f"token {token.id} has expired")
@@ -227,8 +298,13 @@ class Authenticator:
         """Verify a JWT, and find its tokens."""
         try:
             jwt = self._jwts.verify(text, address, now_ms)
-        except Unauthenticated:
+        except Unauthenticated as exc:
             self.require_ready()
+            if isinstance(exc, UnknownSigner) and not self.unknown_keys.is_absent(exc):
+                raise KeyPending from None
+            if isinstance(exc, JwtExpired) and self._has_library:
+                verify = partial(self._jwts.subject_of_expired, text, address)
+                self.outdated.note_expired_jwt(digest_of(text), exc.expired_at_ms, address, now_ms, verify)
             raise
         claims = claims_of(text)
         tokens = [token for issuer in jwt.issuers for token in self._by_claims.matching(issuer, claims)]

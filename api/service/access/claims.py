@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 
 from artemis.auth.tokens import ExtendedToken
 
 Claims = Mapping[str, object]
+
+LISTED_CLAIMS_MAX = 1_000
+_LISTED_NAME_CHARACTERS_MAX = 256
 
 
 def claim_value(claims: Claims, name: str) -> object:
@@ -39,6 +43,23 @@ def claim_texts(claims: Claims, name: str) -> set[str]:
         elif isinstance(item, str | int):
             texts.add(str(item))
     return texts
+
+
+def matchable_claims(claims: Claims) -> list[tuple[str, str]]:
+    """The names and values by which a token can match ``claims``, in order. Nested names are JSON pointers."""
+
+    def names(value: Claims, parent: str) -> Iterator[str]:
+        for name, child in sorted(value.items(), key=lambda item: item[0]):
+            pointer = f"{parent}/{name.replace('~', '~0').replace('/', '~1')}"
+            if len(pointer) > _LISTED_NAME_CHARACTERS_MAX:  # this also bounds the recursion
+                continue
+            if isinstance(child, dict):
+                yield from names(child, pointer)
+            else:
+                yield pointer if parent or name.startswith("/") else name
+
+    pairs = ((name, text) for name in names(claims, "") for text in sorted(claim_texts(claims, name)))
+    return list(islice(pairs, LISTED_CLAIMS_MAX))
 
 
 class ClaimIndex:

@@ -33,6 +33,8 @@ from artemis.errors import Unavailable
 JWT_BYTES_MAX: Final = 16 * 1024
 SUBJECT_CHARACTERS_MAX: Final = 255
 """The limit of OpenID Connect for ``sub``."""
+URL_CHARACTERS_MAX: Final = 1_024
+KEY_ID_CHARACTERS_MAX: Final = 256
 CLOCK_SKEW_MS: Final = 60_000
 """How far the clock of a provider may be ahead. There is no tolerance for ``exp``: clients renew before it."""
 VERIFIED_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -64,9 +66,26 @@ Trust = tuple[tuple[str, tuple[str, ...], str], ...]
 class UnknownSigner(Unauthenticated):
     """No stored key has made the signature. The issuers with ``url`` may have a new one."""
 
-    def __init__(self, message: str, url: str) -> None:
+    def __init__(self, message: str, url: str, key_id: str) -> None:
         super().__init__(message)
         self.url = url
+        self.key_id = key_id
+        """The header ``kid``, or empty."""
+
+
+class KeyPending(Unavailable):
+    """No stored key has made the signature, but the provider has yet to confirm that it has no such key."""
+
+    def __init__(self) -> None:
+        super().__init__("the signing key of the JWT is unknown, and is being fetched; retry", definite=True)
+
+
+class JwtExpired(Unauthenticated):
+    """The JWT of a known issuer has expired. Its signature was not checked."""
+
+    def __init__(self, expired_at_ms: float) -> None:
+        super().__init__("the JWT has expired")
+        self.expired_at_ms = expired_at_ms
 
 
 class Throttled(Unavailable):
@@ -132,8 +151,16 @@ class JwtVerifier:
         self._by_url: dict[str, list[Issuer]] = {}
         for issuer in issuers.values():
             self._by_url.setdefault(issuer.url, []).append(issuer)
-        self._rejected = BoundedCache[bytes, tuple[str, bool]](REJECTED_BYTES_MAX, _entry_bytes)
-        """By JWT, the reason, and whether a new key could change it."""
+        self._rejected = BoundedCache[bytes, tuple[str, str | None]](REJECTED_BYTES_MAX, _entry_bytes)
+        """By JWT, the reason, and its key id if a new key could change that."""
+
+    def knows_issuer(self, text: bytes) -> bool:
+        """Whether a JWT names one of the issuers, valid or not."""
+        try:
+            url = claims_of(text).get("iss")
+        except Unauthenticated:
+            return False
+        return isinstance(url, str) and url in self._by_url
 
     def verify(self, text: bytes, address: str, now_ms: int) -> VerifiedJwt:
         """Raises ``Unauthenticated`` with the reason, or ``Throttled``."""
@@ -152,23 +179,36 @@ class JwtVerifier:
         if not isinstance(url, str):
             raise Unauthenticated("the claim iss of the JWT is not a string")
         if url not in self._by_url:
-            raise Unauthenticated(f"the issuer of the JWT, {shown(url)}, is unknown; see artemis issuer list")
-        if now_ms >= _time_ms(claims, "exp"):
-            raise Unauthenticated("the JWT has expired")
+            # In full, because it often differs from a known one only by a final slash.
+            named = repr(url) if len(url) <= URL_CHARACTERS_MAX else shown(url)
+            raise Unauthenticated(f"the issuer of the JWT, {named}, is unknown; see artemis issuer list")
+        if now_ms >= (expires_at_ms := _time_ms(claims, "exp")):
+            raise JwtExpired(expires_at_ms)
         if max(_time_ms(claims, "nbf"), _time_ms(claims, "iat")) > now_ms + CLOCK_SKEW_MS:
             raise Unauthenticated("the JWT is not valid yet; compare the clocks of its issuer and this node")
 
-        if text in self._rejected:
-            reason, needs_key = self._rejected[text]
-            raise UnknownSigner(reason, url) if needs_key else Unauthenticated(reason)
-        try:
-            found = self._accept(claims, url, self._find_signer(text, url, address))
-        except Unauthenticated as exc:
-            self._rejected.put(text, (exc.message, isinstance(exc, UnknownSigner)))
-            raise
+        found = self._check_signature(text, claims, url, address)
         self._drop_expired(now_ms)
         self.verified.put(text, found)
         return found
+
+    def subject_of_expired(self, text: bytes, address: str) -> Subject | None:
+        """Whom a JWT identifies for which ``verify`` has raised ``JwtExpired``. None if it never was valid."""
+        claims = claims_of(text)
+        try:
+            return self._check_signature(text, claims, str(claims["iss"]), address).subject
+        except (Unauthenticated, Throttled):
+            return None
+
+    def _check_signature(self, text: bytes, claims: Claims, url: str, address: str) -> VerifiedJwt:
+        if text in self._rejected:
+            reason, key_id = self._rejected[text]
+            raise Unauthenticated(reason) if key_id is None else UnknownSigner(reason, url, key_id)
+        try:
+            return self._accept(claims, url, self._find_signer(text, url, address))
+        except Unauthenticated as exc:
+            self._rejected.put(text, (exc.message, exc.key_id if isinstance(exc, UnknownSigner) else None))
+            raise
 
     def _trust(self, url: str, key: SigningKey) -> Trust:
         issuers = self._by_url.get(url, ())
@@ -184,8 +224,9 @@ class JwtVerifier:
             raise Unauthenticated("the algorithm of the JWT is not accepted; it must be asymmetric, such as RS256")
         keys = dict.fromkeys(key for issuer in self._by_url[url] for key in issuer.keys)
         named = [key for key in keys if "kid" not in header or key.id in ("", header["kid"])]
+        key_id = kid[:KEY_ID_CHARACTERS_MAX] if isinstance(kid := header.get("kid"), str) else ""
         if not named:
-            raise UnknownSigner("the JWT is signed with an unknown key; see artemis issuer list", url)
+            raise UnknownSigner("the JWT is signed with an unknown key; see artemis issuer list", url, key_id)
         self._check_rate(address)
         for key in [each for each in named if algorithm in each.algorithms][:KEYS_TRIED_MAX]:
             try:
@@ -197,7 +238,7 @@ class JwtVerifier:
                 raise Unauthenticated(_MALFORMED) from None
             else:
                 return key
-        raise UnknownSigner("the signature of the JWT is invalid", url)
+        raise UnknownSigner("the signature of the JWT is invalid", url, key_id)
 
     def _accept(self, claims: Claims, url: str, key: SigningKey) -> VerifiedJwt:
         """Check the audience and the name of a JWT that ``key`` has signed."""

@@ -7,11 +7,10 @@ from typing import Final
 
 import orjson
 
-from artemis.api.service.access.jwts import ALGORITHMS, public_key
+from artemis.api.service.access.jwts import ALGORITHMS, KEY_ID_CHARACTERS_MAX, public_key
 from artemis.auth.issuers import SigningKey
 
 KEYS_MAX: Final = 64
-KEY_ID_CHARACTERS_MAX: Final = 256
 JWK_BYTES_MAX: Final = 1_500
 RSA_BITS: Final = range(2048, 8193)
 _PUBLIC_PARAMETERS: Final = ("kty", "crv", "n", "e", "x", "y")

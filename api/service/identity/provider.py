@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import orjson
 
 from artemis.api.config.addresses import Url
+from artemis.api.service.access.jwts import URL_CHARACTERS_MAX
 from artemis.api.service.identity.jwks import parse_jwks
 from artemis.auth.issuers import ISSUERS_MAX, KeySource, SigningKey
 
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 
 DISCOVERY_PATH: Final = "/.well-known/openid-configuration"
 DOCUMENT_BYTES_MAX: Final = 256 * 1024
-URL_CHARACTERS_MAX: Final = 1_024
 
 
 class FetchError(Exception):

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from artemis.api.load.processes import Processes
+from artemis.api.load.processes import CALL_SECONDS, Processes
+from artemis.api.service.access.unknown_keys import FetchCounts
 from artemis.api.service.identity.provider import FetchError, fetch_keys
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.auth.issuers import Issuer, KeySource, SetIssuerKeys
@@ -39,6 +40,8 @@ class _Progress:
     task: asyncio.Task[None] | None = None
     failure: str | None = None
     failed_version: int = 0
+    ended: int = 0
+    """Fetches that have shown which keys the provider has, or that it does not respond."""
 
 
 class KeyRefresher:
@@ -48,11 +51,13 @@ class KeyRefresher:
         self._node = node
         self._progress: dict[str, _Progress] = {}
         """By the name of the issuer."""
-        self._requests: dict[str, asyncio.Future[None]] = {}
+        self._requests: dict[str, asyncio.Future[FetchCounts | None]] = {}
         """By the URL of the issuer. All requests of this process share one call."""
-        self._demand_in_consensus = processes.in_consensus("refresh-keys", self._on_demand)
+        self._demand_in_consensus = processes.in_consensus(
+            "refresh-keys", self._on_demand, FETCH_TIMEOUT_S + CALL_SECONDS
+        )
 
-    def request(self, url: str) -> asyncio.Future[None]:
+    def request(self, url: str) -> asyncio.Future[FetchCounts | None]:
         """Fetch the keys of the issuers with this URL, if the rate allows it. The future ends with the attempt."""
         if url not in self._requests:
             self._requests[url] = asyncio.ensure_future(self._call_consensus(url))
@@ -86,29 +91,33 @@ class KeyRefresher:
                 if status.ready and clock() >= progress.started_at + interval_s:
                     self._start(issuer, progress)
 
-    async def _call_consensus(self, url: str) -> None:
+    async def _call_consensus(self, url: str) -> FetchCounts | None:
         try:
-            await self._demand_in_consensus(url)
+            return await self._demand_in_consensus(url)
         except Unavailable as exc:
             logger.debug("the keys of %s were not refreshed: %s", url, exc)
+            return None
         finally:
             del self._requests[url]
 
-    async def _on_demand(self, url: str) -> None:
+    async def _on_demand(self, url: str) -> FetchCounts:
         now = asyncio.get_running_loop().time()
-        tasks = []
+        tasks, followed = [], []
         for issuer in self._node.registry.issuers.by_name.values():
-            if issuer.url != url:
+            if issuer.url != url or issuer.source is None:
                 continue
             progress = self._progress.setdefault(issuer.name, _Progress())
+            followed.append(progress)
             if progress.task is None and now >= progress.next_demand_at:
                 unused_since = max(progress.next_demand_at, now - (DEMAND_BURST - 1) * DEMAND_INTERVAL_S)
                 progress.next_demand_at = unused_since + DEMAND_INTERVAL_S
                 self._start(issuer, progress)
             if progress.task is not None:
                 tasks.append(progress.task)
+        before = min([each.ended for each in followed], default=0)
         if tasks:
             await asyncio.wait(tasks)
+        return before, min([each.ended for each in followed], default=0)
 
     def _start(self, issuer: Issuer, progress: _Progress) -> None:
         if issuer.source is not None and progress.task is None:
@@ -124,10 +133,13 @@ class KeyRefresher:
                 if isinstance(outcome, Stored):
                     logger.info("the signing keys of the issuer %s have changed; it has %d", issuer.name, len(keys))
             progress.failure = None
+            progress.ended += 1
         except (FetchError, Unavailable) as exc:
             if progress.failure is None:
                 logger.warning("the keys of the issuer %s cannot be refreshed, and stay in use: %s", issuer.name, exc)
             progress.failure = str(exc)
             progress.failed_version = issuer.version
+            # Without a quorum, the fetched keys are not stored, so they say nothing about a JWT.
+            progress.ended += isinstance(exc, FetchError)
         finally:
             progress.task = None

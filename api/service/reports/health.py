@@ -163,7 +163,8 @@ def warning_texts(findings: list[HealthFinding], node_id: str) -> list[str]:
         # Readiness and regions have fields of their own. The problem of an xDS client may quote a service.
         if finding.service is not None or finding.code in ("not-ready", "import-stale", "failover", "xds-client"):
             continue
-        if finding.code in ("token-expiring", "issuer-keys"):  # tokens are usually named after services
+        # Tokens and subjects are usually named after services.
+        if finding.code in ("token-expiring", "token-rotated", "issuer-keys", "jwt-expired"):
             continue
         if finding.member in (None, node_id):
             texts.append(finding.message)

@@ -90,6 +90,26 @@ def test_a_jwt_gives_way_to_its_successor_before_it_expires(tmp_path, left_s, su
     assert sent == [texts[name] for name in expected]
 
 
+@pytest.mark.parametrize(
+    ("headers", "old_status", "expected"),
+    [({"www-authenticate": "Bearer"}, 200, "no"), ({"www-authenticate": "Bearer"}, 401, "non"), ({}, 200, "nn")],
+)
+def test_the_previous_jwt_serves_while_the_key_of_its_successor_is_fetched(tmp_path, headers, old_status, expected):
+    texts = {name: sign({"sub": "pod", "exp": time.time() + left_s}) for name, left_s in (("o", 600), ("n", 900))}
+    path, sent = tmp_path / "token", []
+    path.write_text(texts["o"])
+
+    def handle(request):
+        sent.append("o" if texts["o"] in request.headers["authorization"] else "n")
+        status = old_status if sent[-1] == "o" else 503 if len(sent) == 1 else 200
+        return httpx.Response(status, headers=headers, stream=httpx.ByteStream(b"{}"))
+
+    with ArtemisClient(["n1"], token_file=path, transport=httpx.MockTransport(handle)) as client:
+        path.write_text(texts["n"])
+        client.request("/api/keys")
+    assert "".join(sent) == expected
+
+
 def test_a_call_follows_its_file_through_several_expiries(tmp_path):
     path, sent = tmp_path / "token", []
     path.write_text("0")

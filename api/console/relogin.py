@@ -1,0 +1,40 @@
+"""Sends a viewer through the login of oauth2-proxy again when the JWT that it forwards has expired.
+
+Some providers return no new ID token when the proxy refreshes its session. The proxy then keeps forwarding the expired
+one, and the viewer would be stuck at a form that asks for a secret.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from artemis.api.console.content import build_url
+from artemis.api.console.viewer import Viewer
+
+PROXY_COOKIE: Final = "_oauth2_proxy"
+"""The default name of the proxy's session cookie. A large one is split into several with a suffix."""
+PROXY_LOGIN: Final = "/oauth2/start"
+REDIRECTED_COOKIE: Final = "artemis-relogin"
+REDIRECTED_SECONDS: Final = 30
+"""No second redirect follows within this time, so that a JWT that arrives expired causes no loop."""
+
+
+def relogin_url(request: Request, viewer: Viewer, page: str) -> str | None:
+    """The proxy's login, which returns to ``page`` of the console. None unless it would help this viewer."""
+    if not (viewer.has_expired_jwt and any(name.startswith(PROXY_COOKIE) for name in request.cookies)):
+        return None
+    return build_url(PROXY_LOGIN, rd=f"{request.url.path.rpartition('/')[0]}/{page}")
+
+
+def redirect_once(request: Request, url: str) -> Response | None:
+    """Redirect a navigation to the login. A script could not follow it, and a form would lose its input unnoticed."""
+    is_navigation = request.method == "GET" and request.headers.get("sec-fetch-mode", "navigate") == "navigate"
+    if not is_navigation or "hx-request" in request.headers or REDIRECTED_COOKIE in request.cookies:
+        return None
+    response = RedirectResponse(url, HTTPStatus.SEE_OTHER, {"cache-control": "no-store"})
+    response.set_cookie(REDIRECTED_COOKIE, "1", REDIRECTED_SECONDS, path=None, httponly=True, samesite="lax")
+    return response
