@@ -12,6 +12,7 @@ from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds_or_ze
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, show_secret, table, time_of, warn
 from artemis.api.cli.removals.access import access_token
 from artemis.api.cli.removals.notice import report_removals
+from artemis.api.cli.removals.restrictions import token_restrictions
 from artemis.auth.tokens import PERMISSIONS
 
 Row = Mapping[str, Any]
@@ -154,6 +155,14 @@ def create(name: str, certificate: bool, **options: Any) -> None:
 @click.argument("name")
 @_TOKEN_FIELDS
 @click.option(
+    "--set-claim",
+    "set_claims",
+    type=_claim,
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Change or add this claim, and keep the others.",
+)
+@click.option(
     "--unset",
     type=click.Choice((*LISTS, "days")),
     multiple=True,
@@ -164,10 +173,13 @@ def update(name: str, unset: tuple[str, ...], **options: Any) -> None:
     """Change the token NAME. Its secret stays, and so do the leases, locks and watches that it still permits.
 
     Each option replaces all its earlier values, so repeat those that you want to keep. Other options stay as they are.
+    To change one claim, use --set-claim.
 
     Example: artemis token update shop --service shop- --service cart-
     """
     fields = _given(options)
+    if "claims" in fields and "set_claims" in fields:
+        raise CommandError("--set-claim cannot be combined with --claim, which replaces all claims", EXIT_USAGE)
     for option in dict.fromkeys(unset):
         field = LISTS.get(option, option)
         if field in fields:
@@ -175,8 +187,12 @@ def update(name: str, unset: tuple[str, ...], **options: Any) -> None:
         fields[field] = None if option == "days" else ()
     if not fields:
         raise CommandError("name at least one option to change; see artemis token update --help", EXIT_USAGE)
-    result = write("tokens/update", {"id": name, **fields}).content
-    before, after = result["before"], result["after"]
+    with report_removals(token_restrictions(name, fields)) as removal:
+        result = write("tokens/update", {"id": name, **fields}).content
+        before, after = result["before"], result["after"]
+        removal.after = {name: after}
+        if before != after:  # the response to a retry no longer has the earlier token
+            removal.before = {name: before}
     show(result, _token_table([after]))
     _warn_of_patterns(fields)
     for option, field in LISTS.items():
@@ -277,7 +293,7 @@ def _warn_of_patterns(fields: Row) -> None:
             if "," in value:
                 kind = "service" if field == "exact_services" else "prefix"
                 warn(f"{value!r} is one {kind}. For several, repeat --{option}.")
-    for claim in fields.get("claims", ()):
+    for claim in (*fields.get("claims", ()), *fields.get("set_claims", ())):
         if "*" in claim["value"]:
             warn(f"The claim {claim['name']} must be exactly {claim['value']!r}; * is not a wildcard.")
         elif "," in claim["value"]:

@@ -28,19 +28,27 @@ def _token_loss(old: Row, new: Row | None) -> Loss | None:
     """``new`` is the request that has replaced the token. Its command says itself that the secret has changed."""
     if old["right"] == "export":  # an export is stored as a token
         return export_loss({"name": old["id"].removeprefix("export-"), "services": old["services"]}, None)
-    flags = _token_flags(old)
-    if new is not None and set(flags) == set(_token_flags(new)) and bool(old.get("ends_at")) == ("days" in new):
+    flags = token_flags(old)
+    if new is not None and set(flags) == set(token_flags(new)) and bool(old.get("ends_at")) == ("days" in new):
         return None
-    notes = []
-    if ends_at := old.get("ends_at"):
-        flags.append(("days", min(_DAYS_MAX, max(1, math.ceil((ends_at / 1000 - time.time()) / _DAY_S)))))
-        notes.append(f"Its expiry was {time_of(ends_at)}.")
+    expiry, notes = expiry_of(old)
+    flags += expiry
     if not old.get("certificate") and "issuer" not in old:
         notes.append("It gets a new secret, which its clients then need.")
     return Loss(f"the token {old['id']}", [command_line("token create", [old["id"]], flags)], notes=notes)
 
 
-def _token_flags(token: Row) -> list[Flag]:
+def expiry_of(token: Row) -> tuple[list[Flag], list[str]]:
+    """The option that comes closest to the expiry of a token, and a note with the exact time. Empty if it has none."""
+    if not (ends_at := token.get("ends_at")):
+        return [], []
+    days = min(_DAYS_MAX, max(1, math.ceil((ends_at / 1000 - time.time()) / _DAY_S)))
+    return [("days", days)], [f"Its expiry was {time_of(ends_at)}."]
+
+
+def token_flags(token: Row) -> list[Flag]:
+    """The options of ``token create`` that describe a token, except for its expiry."""
+
     def prefixes(field: str) -> list[str]:
         # The options drop one final *, which also stands for the empty prefix.
         values = [canonical(each) if "services" in field else each for each in token.get(field, ())]

@@ -44,6 +44,8 @@ class Loss(NamedTuple):
     """For ``artemis apply``, if no flags can express the object."""
     notes: Sequence[str] = ()
     """Sentences about what the commands or the document cannot restore."""
+    warning: str | None = None
+    """A sentence to print as a warning, in place of the one about ``what``."""
 
 
 class Subject(NamedTuple):
@@ -126,7 +128,8 @@ def _lines_of(loss: Loss, opening: str) -> Iterator[str]:
     if loss.document is not None:
         advice = f" To restore it, save the first line as {DOCUMENT_FILE} and run the second:"
         steps = [document_line(loss.document), command_line("apply", [], [("file", DOCUMENT_FILE)]), *steps]
-    yield printable(f"{opening} {loss.what}.{advice}")
+    summary = f"{opening} {loss.what}." if loss.warning is None else f"warning: {loss.warning}"
+    yield printable(summary + advice)
     yield from (f"    {step}" for step in steps)
     yield from map(printable, loss.notes)
     if any(MASK in step for step in steps):

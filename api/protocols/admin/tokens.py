@@ -22,7 +22,7 @@ from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import NO_PERMISSION
 from artemis.api.service.context import CallContext
 from artemis.api.service.history import ActorInfo
-from artemis.api.service.identity.tokens import TokenFields
+from artemis.api.service.identity.tokens import CLAIMS_MAX, TokenFields
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.auth.tokens import PERMISSIONS, Token, TokenPermission
 from artemis.errors import ArtemisError
@@ -67,7 +67,8 @@ class _TokenLimits(TokenName, frozen=True, kw_only=True, forbid_unknown_fields=T
         Annotated[Name, Meta(description="The token has no secret: clients present a JWT of this issuer.")] | UnsetType
     ) = UNSET
     claims: (
-        Annotated[tuple[RequiredClaim, ...], Meta(max_length=16, description="A JWT must have all.")] | UnsetType
+        Annotated[tuple[RequiredClaim, ...], Meta(max_length=CLAIMS_MAX, description="A JWT must have all.")]
+        | UnsetType
     ) = UNSET
 
 
@@ -82,6 +83,13 @@ class NewToken(_TokenLimits, frozen=True, forbid_unknown_fields=True):
 class TokenUpdate(_TokenLimits, frozen=True, forbid_unknown_fields=True):
     right: Right | UnsetType = UNSET
     days: Days | UnsetType | None = UNSET
+    set_claims: (
+        Annotated[
+            tuple[RequiredClaim, ...],
+            Meta(max_length=CLAIMS_MAX, description="Replaces the claims with these names, and keeps the others."),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class TokenRotation(TokenName, frozen=True, forbid_unknown_fields=True):
@@ -272,6 +280,6 @@ class TokenRoutes:
 
 def _fields_of(body: NewToken | TokenUpdate) -> TokenFields:
     given = {name: value for name, value in asdict(body).items() if value is not UNSET}
-    if body.claims is not UNSET:
-        given["claims"] = tuple((claim.name, claim.value) for claim in body.claims)
+    for field in given.keys() & {"claims", "set_claims"}:
+        given[field] = tuple((claim.name, claim.value) for claim in given[field])
     return {name: value for name, value in given.items() if name not in ("id", "certificate")}

@@ -34,6 +34,7 @@ from artemis.model import canonical
 from artemis.outcomes import Transacted
 
 FORMER_SECRETS_MAX: Final = 8
+CLAIMS_MAX: Final = 16
 EXPIRY_WARNING_MS: Final = 7 * DAY_MS
 IN_USE_MS: Final = 8 * DAY_MS
 """A token counts as in use for this long after a recorded use, which covers a weekly job."""
@@ -41,7 +42,8 @@ _SERVICE_FIELDS: Final = ("services", "exact_services", "read_services")
 _PREFIX_FIELDS: Final = ("read_keys", "write_keys", "locks")
 
 TokenFields = Mapping[str, object]
-"""Fields of ``ExtendedToken`` that grant permissions, and ``days``: the lifetime from now, or None for no expiry."""
+"""Fields of ``ExtendedToken`` that grant permissions, and ``days``: the lifetime from now, or None for no expiry.
+``set_claims`` replaces only the claims with the same names."""
 
 
 class IssuedToken(NamedTuple):
@@ -116,9 +118,11 @@ class TokenService:
         call.describe = lambda: {"updated": token_id, "changed": dict(fields)}
         if not fields:
             raise InvalidInput("body", "must name a field to change")
+        if "claims" in fields and "set_claims" in fields:
+            raise InvalidInput("set_claims", "cannot be combined with claims")
 
         def change(token: ExtendedToken) -> ExtendedToken:
-            if token.issuer is None and (fields.get("issuer") or fields.get("claims")):
+            if token.issuer is None and (fields.get("issuer") or fields.get("claims") or fields.get("set_claims")):
                 raise StateConflict(f"token {token_id} is not for JWTs; create another token with an issuer")
             changed = self._with_fields(token, fields)
             if "issuer" in fields:
@@ -204,6 +208,9 @@ class TokenService:
         for name, value in fields.items():
             if name == "days":
                 values["ends_at_ms"] = self._clock.now_ms() + value * DAY_MS if isinstance(value, int) else None
+            elif name == "set_claims" and isinstance(value, tuple):
+                kept = [claim for claim in token.claims if claim[0] not in dict(value)]
+                values["claims"] = tuple(dict.fromkeys((*kept, *value)))
             elif isinstance(value, tuple):
                 values[name] = tuple(dict.fromkeys(map(canonical, value) if name in _SERVICE_FIELDS else value))
             else:
@@ -239,6 +246,8 @@ def _validate(token: ExtendedToken) -> None:
             check_text(field, prefix)
     if token.right == "none" and not (token.read_keys or token.write_keys or token.locks):
         raise InvalidInput("right", "none requires a prefix in read_keys, write_keys or locks")
+    if len(token.claims) > CLAIMS_MAX:
+        raise InvalidInput("claims", f"a token may have at most {CLAIMS_MAX}")
     if token.issuer is None and token.claims:
         raise InvalidInput("claims", "require an issuer")
     if token.issuer is not None and not token.claims:
