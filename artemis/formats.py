@@ -134,3 +134,5 @@ RETENTION_ON_LEASE_CLOCK: Final = 10
 VERSIONS_BY_CONTENT: Final = 10
 """An identical put is not one of a key's ten versions, and no conflict for an undo. A version shares its value with a
 later write of the same content. Snapshots store that, and the gaps of sessions' keys and identical puts separately."""
+EXPORT_ACTORS: Final = 10
+"""An export token may be an ``ExtendedToken``. Version 0.6.0 would change one with an unreadable ``PutToken``."""

@@ -103,7 +103,7 @@ class ServiceLayer:
         self.key_refresher = KeyRefresher(node, processes)
         self.authorizer.authenticator.unknown_keys.request_fetch = self.key_refresher.request
         self.credentials = CredentialMonitor(node, self.authorizer.authenticator.outdated, self.clock, processes)
-        self.regions = RegionService(node, settings)
+        self.regions = RegionService(node, settings, self.clock)
         self.exports = ExportService(node, settings, self.feed, processes.usage("exports"))
         self.failover = FailoverService(node, self.authorizer)
         self.cluster = ClusterService(node, settings, self.consistency)

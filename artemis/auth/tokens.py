@@ -161,6 +161,15 @@ class PutExtendedToken(PutToken, frozen=True, tag=170):
         return self.since_format
 
 
+def put_token(token: Token) -> PutToken:
+    """The oldest command that can store ``token``, so that it also works during a rolling upgrade."""
+    if isinstance(token, ExtendedToken):
+        return PutExtendedToken(token)
+    if isinstance(token, PrefixToken):
+        return PutPrefixToken(token)
+    return PutToken(token)
+
+
 class DeleteToken(Command, frozen=True, tag=10):
     """Delete a token, if it exists."""
 

@@ -21,12 +21,10 @@ from artemis.auth.tokens import (
     DeleteToken,
     ExtendedToken,
     FormerSecret,
-    PrefixToken,
     PutExtendedToken,
-    PutPrefixToken,
-    PutToken,
     Token,
     TokenEquals,
+    put_token,
 )
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
@@ -109,7 +107,7 @@ class TokenService:
             stored = token
             if self._node.registry.log_format >= PutExtendedToken.since_format:
                 stored = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
-            return await commit(self._node, call, optimistic([_put(stored.simplified())]), Transacted)
+            return await commit(self._node, call, optimistic([put_token(stored.simplified())]), Transacted)
 
         return IssuedToken(secret, existed(await update(self._node, call, plan)))
 
@@ -257,12 +255,3 @@ def _validate(token: ExtendedToken) -> None:
 def _granted(token: ExtendedToken) -> dict[str, object]:
     """What a token grants and to whom, for the audit log."""
     return {name: getattr(token, name) for name in ("right", *_SERVICE_FIELDS, *_PREFIX_FIELDS, "issuer", "claims")}
-
-
-def _put(token: Token) -> PutToken:
-    """The oldest command that can store ``token``, so that it also works during a rolling upgrade."""
-    if isinstance(token, ExtendedToken):
-        return PutExtendedToken(token)
-    if isinstance(token, PrefixToken):
-        return PutPrefixToken(token)
-    return PutToken(token)

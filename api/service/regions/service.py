@@ -16,10 +16,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis import formats
 from artemis.api.config.addresses import Url
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import new_secret
 from artemis.api.service.access.authenticator import digest_of
+from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, Deadline, read_barrier
 from artemis.api.service.errors import NotFound, StateConflict
 from artemis.api.service.regions.export import URLS_MAX, member_urls
@@ -29,7 +31,8 @@ from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
 from artemis.api.service.writes.commit import Outdated, commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
-from artemis.auth.tokens import DeleteToken, PutToken, Token, TokenIs
+from artemis.auth.actor import Actor
+from artemis.auth.tokens import DeleteToken, PutToken, Token, TokenIs, put_token
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import canonical
 from artemis.outcomes import Transacted
@@ -83,9 +86,10 @@ class Widening(NamedTuple):
 class RegionService:
     """Link administration. The methods raise ``ArtemisError``."""
 
-    def __init__(self, node: ReplicatedRegistry, settings: HttpSettings) -> None:
+    def __init__(self, node: ReplicatedRegistry, settings: HttpSettings, clock: WallClock) -> None:
         self.own_name = canonical(settings.region_id)
         self._node = node
+        self._clock = clock
 
     def imports(self) -> list[Import]:
         """The links to other regions, the oldest first."""
@@ -115,7 +119,8 @@ class RegionService:
 
         async def attempt() -> tuple[str, ...] | None:
             former = self._export_token(name)
-            await commit(self._node, call, optimistic([PutToken(token)], [_unchanged(token.id, former)]), Transacted)
+            step = self._put(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
+            await commit(self._node, call, optimistic([step], [_unchanged(token.id, former)]), Transacted)
             return None if former is None else former.services
 
         return Invitation(self.own_name, reachable, secret, await update(self._node, call, attempt))
@@ -134,7 +139,7 @@ class RegionService:
             if former is None:
                 raise NotFound(f"there is no export to {name} that could be updated")
             # Without the condition, this could bring back a secret that was revoked in the meantime.
-            step = PutToken(replace(former, services=services))
+            step = self._put(replace(former, services=services), updated_by=_actor_of(call))
             await commit(self._node, call, optimistic([step], [_unchanged(former.id, former)]), Transacted, key)
             return former.services
 
@@ -175,7 +180,8 @@ class RegionService:
             former = self._export_token(name)
             if former is None:
                 raise NotFound(f"there is no export to {name} whose secret could be rotated")
-            step = PutToken(replace(former, digest=former.digests[0] + digest_of(secret.encode())))
+            digests = former.digests[0] + digest_of(secret.encode())
+            step = self._put(replace(former, digest=digests), rotated_by=_actor_of(call))
             if self._node.registry.log_format < step.required_format():
                 raise Unavailable("a secret can be rotated only when all members run 0.4.0 or later", definite=True)
             await commit(self._node, call, optimistic([step], [_unchanged(former.id, former)]), Transacted)
@@ -190,7 +196,7 @@ class RegionService:
         if token is None or presented.digest not in token.digests[1:]:
             return
         call = CallContext(Deadline(FINISH_ROTATION_MS, extension_ms_max=JOB_EXTENSION_MS_MAX))
-        step = PutToken(replace(token, digest=presented.digest))
+        step = self._put(replace(token, digest=presented.digest))
         with suppress(Outdated, ArtemisError):  # the importer's next request tries again
             await commit(self._node, call, optimistic([step], [_unchanged(token.id, token)]), Transacted)
 
@@ -310,6 +316,12 @@ class RegionService:
             await slicer.spend()
         return None
 
+    def _put(self, token: Token, **attribution: object) -> PutToken:
+        """The command that stores an export, with fields of ``ExtendedToken`` once all members can keep them."""
+        if self._node.registry.log_format >= formats.EXPORT_ACTORS:
+            token = replace(token.extended(), **attribution).simplified()
+        return put_token(token)
+
     def _export_token(self, name: str) -> Token | None:
         token = self._node.registry.tokens.get(EXPORT_PREFIX + name)
         if token is not None and token.right != "export":
@@ -318,6 +330,10 @@ class RegionService:
 
     async def _catch_up(self, call: CallContext) -> None:
         await read_barrier(self._node, call.deadline)
+
+
+def _actor_of(call: CallContext) -> Actor | None:
+    return None if call.principal is None else call.principal.actor
 
 
 def _unchanged(token_id: str, token: Token | None) -> TokenIs:
