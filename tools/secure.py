@@ -210,7 +210,7 @@ async def change(members: Members, applications: Applications) -> None:
 def openings(members: Members) -> list[str]:
     """What an unauthenticated client can still do."""
     found = []
-    with httpx.Client(verify=ssl.create_default_context(cafile=members.ca)) as client:
+    with httpx.Client(verify=ssl.create_default_context(cafile=members.ca), trust_env=False) as client:
         for plain, secure in zip(members.plain, members.secure, strict=True):
             for url, wanted in ((plain, 404), (secure, 401)):
                 status = client.get(f"{url}/api/discovery/services").status_code

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from codecs import BOM_UTF8
+from contextlib import AsyncExitStack
 from functools import lru_cache
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -17,6 +18,7 @@ import orjson
 from artemis.api.config.addresses import Url
 from artemis.api.service.access.jwts import URL_CHARACTERS_MAX
 from artemis.api.service.identity.jwks import parse_jwks
+from artemis.api.service.identity.proxies import proxy_for
 from artemis.auth.issuers import ISSUERS_MAX, KeySource, SigningKey
 
 if TYPE_CHECKING:
@@ -43,13 +45,21 @@ async def fetch_keys(url: str, source: KeySource, timeout_s: float) -> FetchedKe
     target = source.jwks_url or url.rstrip("/") + DISCOVERY_PATH
     try:
         is_local = _is_loopback(target)
-        async with asyncio.timeout(timeout_s):
-            # In a thread, because importing httpx and loading the CAs of the system each take tens of milliseconds.
-            async with await asyncio.to_thread(_new_client, source, is_local=is_local) as client:
-                document = await _get_json(client, target, allows_plain=is_local)
-                if source.jwks_url is None:
-                    url, target = _parse_discovery(document, url)
-                    document = await _get_json(client, target, allows_plain=is_local and _is_loopback(target))
+        async with asyncio.timeout(timeout_s), AsyncExitStack() as stack:
+            clients: dict[str | None, httpx.AsyncClient] = {}  # by proxy: NO_PROXY may cover only one of the URLs
+
+            async def get(target: str, *, allows_plain: bool) -> object:
+                # In threads, because importing httpx and loading the CAs of the system each take tens of milliseconds.
+                proxy = None if is_local else await asyncio.to_thread(proxy_for, target)
+                if proxy not in clients:
+                    client = await asyncio.to_thread(_new_client, source, proxy)
+                    clients[proxy] = await stack.enter_async_context(client)
+                return await _get_json(clients[proxy], target, allows_plain=allows_plain)
+
+            document = await get(target, allows_plain=is_local)
+            if source.jwks_url is None:
+                url, target = _parse_discovery(document, url)
+                document = await get(target, allows_plain=is_local and _is_loopback(target))
             return FetchedKeys(url, await asyncio.to_thread(parse_jwks, document))
     except TimeoutError:
         raise FetchError(f"{target} did not respond within {timeout_s:.1f} s") from None
@@ -81,7 +91,7 @@ def _is_loopback(url: str) -> bool:
         raise ValueError("is not an https:// URL with only a host, a port and a path") from None
 
 
-def _new_client(source: KeySource, *, is_local: bool) -> httpx.AsyncClient:
+def _new_client(source: KeySource, proxy: str | None) -> httpx.AsyncClient:
     import httpx
 
     # Without compression, the limit on the response also bounds the memory.
@@ -90,7 +100,8 @@ def _new_client(source: KeySource, *, is_local: bool) -> httpx.AsyncClient:
         headers["authorization"] = f"Bearer {source.bearer}"
     try:
         # Many companies reach a public provider only through HTTPS_PROXY.
-        return httpx.AsyncClient(verify=tls_context(source.ca), headers=headers, timeout=None, trust_env=not is_local)
+        transport = httpx.AsyncHTTPTransport(tls_context(source.ca), proxy=httpx.Proxy(proxy) if proxy else None)
+        return httpx.AsyncClient(transport=transport, headers=headers, timeout=None, trust_env=False)
     except (ImportError, ValueError, httpx.InvalidURL):
         raise ValueError("cannot be reached: the proxy in the environment of this node is not supported") from None
 
