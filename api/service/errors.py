@@ -14,6 +14,10 @@ class Unauthenticated(ArtemisError):
     """The operation requires a token, and the caller has no valid one."""
 
 
+class RenewalDue(Unauthenticated):
+    """A call has lasted until its JWT expired. That is routine: the client repeats it with the next one."""
+
+
 class PermissionDenied(ArtemisError):
     """The caller lacks a permission, or belongs to a region or zone that this node does not serve."""
 

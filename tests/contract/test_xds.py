@@ -16,9 +16,11 @@ from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.protocols.xds import alternatives, process, publisher, server, service, streams
 from artemis.api.protocols.xds.messages import NAMES_MAX, SERVICE_CONFIG_KEY, TOKEN_KEY, TlsSettings
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
+from artemis.api.service.access import guard
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until_async
-from tests.support.http import ADMIN, Api, snake_instance, snake_key
+from tests.support.http import ADMIN, NOW_MS, Api, snake_instance, snake_key
+from tests.support.identity import jwk, sign
 from tests.support.loopback import LoopbackCluster
 from tests.support.xds import AdsStream, certificate_pem, resources_of, weights_of, xds_server
 
@@ -424,6 +426,44 @@ async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstar
     await site.register(instance(1))
     assert (await stream.status())[0] == "UNAUTHENTICATED"
     await until_async(lambda: site.process.report.refused == {"UNAUTHENTICATED": 3, "PERMISSION_DENIED": 1})
+
+
+@pytest.mark.parametrize("cause", ["renewed", "not renewed", "token deleted", "token expired"])
+async def test_the_end_of_a_jwt_is_reported_only_if_the_client_is_refused(unstarted, monkeypatch, caplog, cause):
+    site, day_s = unstarted, 86_400
+    monkeypatch.setattr(guard, "SWEEP_MS", 10)
+    await site.start(access=AccessSettings(mode="enforce"))
+    await site.post("issuers/add", name="k8s", url="urn:k8s", audiences=["artemis"], jwks={"keys": [jwk("k1")]})
+    await site.post(
+        "tokens/create", id="pods", right="read", days=1, issuer="k8s", claims=[{"name": "sub", "value": "a"}]
+    )
+
+    def jwt(seconds):
+        return sign({"iss": "urn:k8s", "aud": "artemis", "sub": "a", "exp": NOW_MS // 1000 + seconds})
+
+    def advance(seconds):
+        authorizer = site.app.state.deps.layer.authorizer
+        monkeypatch.setattr(authorizer, "now_ms", lambda: NOW_MS + seconds * 1000)
+        monkeypatch.setattr(authorizer.authenticator, "_now_ms", authorizer.now_ms)
+
+    lifetime_s = 2 * day_s if cause == "token expired" else 600
+    stream = site.stream(token=jwt(lifetime_s))
+    assert await stream.follow("orders") == []
+    if cause == "token deleted":
+        await site.post("tokens/delete", id="pods")
+    else:
+        advance(min(lifetime_s, day_s))
+    assert (await stream.status())[0] == ("PERMISSION_DENIED" if cause == "token deleted" else "UNAUTHENTICATED")
+    if cause == "renewed":
+        assert await site.stream(token=jwt(1_200)).follow("orders") == []
+    elif cause == "not renewed":
+        stream = site.stream(token=jwt(lifetime_s))
+        stream.send(LISTENER, ["orders"])
+        assert (await stream.status())[0] == "UNAUTHENTICATED"
+    await until_async(lambda: sum(site.process.report.refused.values()) == 1 + (cause == "not renewed"))
+    is_reported = any("was refused" in each.message for each in site.process.findings())
+    is_logged = any(record.levelname == "WARNING" for record in caplog.records)
+    assert is_reported == is_logged == (cause != "renewed")
 
 
 @pytest.mark.needs(address="::1")

@@ -10,8 +10,8 @@ from artemis.api.http.auth import credentials_of
 from artemis.api.protocols.xds.messages import Admit, Deny, Opened, StatusName
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
-from artemis.api.service.access.principal import ClientCredentials
-from artemis.api.service.errors import PermissionDenied, Unauthenticated
+from artemis.api.service.access.principal import ClientCredentials, Principal
+from artemis.api.service.errors import PermissionDenied, RenewalDue, Unauthenticated
 from artemis.api.service.operations import XDS
 from artemis.errors import ArtemisError
 
@@ -55,6 +55,9 @@ class StreamGrants:
                 self._deny(stream.stream_id, denial)
             return
         grant = self._grants[stream.stream_id] = Grant(self._guard.authorizer, XDS, credentials, XDS.name, principal)
+        if principal is not None and self._guard.authorizer.mode == "enforce" and _ends_with_jwt(principal):
+            # A stream cannot change its JWT, so each one ends like this. A client without a new one is refused next.
+            grant.renewal_due_ms = principal.expires_at_ms
         self._guard.monitor(grant, partial(self._deny, stream.stream_id))
         stream_id = stream.stream_id
         actor = grant.actor
@@ -77,4 +80,10 @@ class StreamGrants:
             status = "UNAUTHENTICATED"
         elif isinstance(denial, PermissionDenied):
             status = "PERMISSION_DENIED"
-        self._send(Deny(stream_id, status, denial.message))
+        self._send(Deny(stream_id, status, denial.message, is_routine=isinstance(denial, RenewalDue)))
+
+
+def _ends_with_jwt(principal: Principal) -> bool:
+    """Whether the caller has a JWT that expires before its tokens do."""
+    token_ends = [policy.token.ends_at_ms for policy in principal.policies if policy.token is not None]
+    return principal.subject is not None and principal.expires_at_ms not in token_ends

@@ -113,6 +113,8 @@ class Deny(msgspec.Struct, frozen=True, tag=True):
     stream_id: int
     status: StatusName
     message: str
+    is_routine: bool = False
+    """The client only has to reconnect with its next JWT, so this is not reported as a problem."""
 
 
 class ListStreams(msgspec.Struct, frozen=True, tag=True):

@@ -108,7 +108,7 @@ class AggregatedDiscovery:
         if stream is None:
             return
         if isinstance(decision, Deny):
-            stream.fail(decision.status, decision.message)
+            stream.fail(decision.status, decision.message, is_routine=decision.is_routine)
         else:
             stream.actor = decision.actor
             stream.admit(decision.scope)
@@ -150,7 +150,8 @@ class AggregatedDiscovery:
         assert stream.error is not None
         status = stream.error.status
         self.report.refused[status] = self.report.refused.get(status, 0) + 1
-        if status != "UNAVAILABLE":  # that one follows from the node's own state, which has findings of its own
+        # UNAVAILABLE follows from the node's own state, which has findings of its own.
+        if status != "UNAVAILABLE" and not stream.error.is_routine:
             self._note_problem(status, stream, f"was refused with {status}: {stream.error.message}")
         context.set_code(grpc.StatusCode[status])
         context.set_details(stream.error.message)

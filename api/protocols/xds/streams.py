@@ -55,10 +55,11 @@ LABEL_CHARACTERS_MAX = 100
 class StreamError(Exception):
     """The reason for which a stream is closed."""
 
-    def __init__(self, status: StatusName, message: str) -> None:
+    def __init__(self, status: StatusName, message: str, *, is_routine: bool = False) -> None:
         super().__init__(message)
         self.status = status
         self.message = message
+        self.is_routine = is_routine
 
 
 def metadata_entry(request: DiscoveryRequest, key: str) -> str | None:
@@ -209,9 +210,9 @@ class Stream:
         self._changed: dict[str, set[str]] = {}
         """By type, if a response is owed: the names that it is for. Only endpoints are sent separately."""
 
-    def fail(self, status: StatusName, message: str) -> None:
+    def fail(self, status: StatusName, message: str, *, is_routine: bool = False) -> None:
         """Have the stream closed. The first reason counts."""
-        self.error = self.error or StreamError(status, message)
+        self.error = self.error or StreamError(status, message, is_routine=is_routine)
         self.wakeup.set()
 
     def admit(self, scope: ServiceScope | None) -> None:

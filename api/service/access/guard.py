@@ -18,7 +18,7 @@ from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX, Authorizer
 from artemis.api.service.access.principal import ClientCredentials, Principal
 from artemis.api.service.access.rate_limits import RateLimits
 from artemis.api.service.access.read_limits import has_narrowed, require_reads
-from artemis.api.service.errors import PermissionDenied, Unauthenticated
+from artemis.api.service.errors import PermissionDenied, RenewalDue, Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.auth.actor import Actor
@@ -72,6 +72,7 @@ class Grant:
         "on_scope_change",
         "operation",
         "read_scope",
+        "renewal_due_ms",
     )
 
     def __init__(
@@ -93,6 +94,8 @@ class Grant:
         """The services that the caller may read, as of the last ``verify``. None: all."""
         self.on_scope_change: ScopeHandler | None = None
         """For a call that outlasts a change of the read limit. ``verify`` calls it, until the grant is released."""
+        self.renewal_due_ms = inf
+        """From then on, ``verify`` raises ``RenewalDue``, which is neither logged nor counted as a refusal."""
         self._renew(principal)
 
     def _renew(self, principal: Principal | None) -> None:
@@ -114,6 +117,8 @@ class Grant:
         return self._principal
 
     def _decide_again(self) -> None:
+        if self._authorizer.now_ms() >= self.renewal_due_ms:
+            raise RenewalDue("the JWT has expired")
         principal = _authorize(self._authorizer, self.operation, self._credentials, self._resource)
         before = self.read_scope
         after = self._authorizer.read_scope(principal)
