@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.options import options
-from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, duration, hint, to_command_error
+from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, duration, hint, to_command_error, warn
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
@@ -101,6 +101,14 @@ def _new_client(urls: Sequence[str], policy: RetryPolicy) -> ArtemisClient:
         )
     access_token_of(client).is_kept_for_all_calls = True
     return client
+
+
+def warn_of_expiry(client: ArtemisClient, duration_s: float | None = None) -> None:
+    """Warn at the start of a command that lasts if it may outlast its JWT. ``duration_s``: its time limit, if any."""
+    from artemis.client.base import access_token_of
+
+    if warning := access_token_of(client).expiry_warning(duration_s):
+        warn(warning)
 
 
 def http() -> httpx.Client:

@@ -18,6 +18,7 @@ from artemis.api.kubernetes.sync import Sync
 from artemis.api.mirror.connections import artemis_client, listen_address
 from artemis.api.mirror.probes import serve_probes
 from artemis.api.server.logs import configure as configure_logging
+from artemis.client.base import access_token_of
 
 logger = logging.getLogger("artemis.kubernetes")
 
@@ -111,6 +112,8 @@ def command(**given: Any) -> None:
                 stack.enter_context(serve_probes(given["probe_listen"], status))
             except OSError as exc:
                 raise click.ClickException(f"--probe-listen: cannot listen: {exc}") from exc
+        if warning := access_token_of(artemis).expiry_warning():
+            logger.warning("%s", warning)
         logger.info("syncing cluster %s", settings.cluster)
         asyncio.run(sync.run_until_signal())
 

@@ -70,6 +70,17 @@ class AccessToken:
             # Symbolic links are not resolved, because Kubernetes replaces them when a Secret changes.
             self._path = path.absolute()
 
+    def expiry_warning(self, duration_s: float | None = None) -> str | None:
+        """The warning for a command that may outlast a JWT which it cannot renew. ``duration_s``: its time limit."""
+        expiry_s = jwt_expiry_s(self._token) if self._path is None else None
+        if expiry_s is None or (duration_s is not None and time.time() + duration_s < expiry_s):
+            return None
+        expiry = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(expiry_s))
+        return (
+            f"The JWT cannot be renewed, so this command has no access after {expiry}. "
+            "Put it into a regular file that you refresh, and pass that as --token-file or ARTEMIS_TOKEN_FILE."
+        )
+
     def headers(self, *, is_ongoing: bool = False) -> dict[str, str]:
         """Return the header for a call. ``is_ongoing``: the call continues earlier work, as a heartbeat does."""
         if (is_ongoing or self.is_kept_for_all_calls) and not _prefers_file.get():

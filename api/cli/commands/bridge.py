@@ -123,6 +123,7 @@ async def _run(given: dict[str, Any]) -> int:
     from artemis.api.bridge.connections import OldCredentials, old_registry, open_bridge, serve
     from artemis.api.bridge.settings import Status
     from artemis.api.mirror.connections import artemis_client, listen_address
+    from artemis.client.base import access_token_of
 
     settings, common = _settings(given), options()
     try:
@@ -148,6 +149,8 @@ async def _run(given: dict[str, Any]) -> int:
             show({"removed_in": count_in, "removed_out": count_out}, [text])
             return 0
         status.logger.info("bridging to %s as %r", ", ".join(http.urls), settings.name)
+        if warning := access_token_of(client).expiry_warning():
+            status.logger.warning("%s", warning)
         await serve(opened, status, probe_address)
     return 0
 

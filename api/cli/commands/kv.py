@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
+from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, warn_of_expiry, write
 from artemis.api.cli.commands.kv_import import parse_export
 from artemis.api.cli.commands.kv_versions import (
     KEY,
@@ -201,6 +201,7 @@ def watch(prefix: str, since: int | None) -> None:
 
     has_connected = is_interrupted = False
     with connect() as client:
+        warn_of_expiry(client)
         for event in client.keys.watch(prefix, since=since):
             match event:
                 case KeyState():

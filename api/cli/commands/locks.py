@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
+from artemis.api.cli.api_client import REQUEST_ID, connect, read, warn_of_expiry, write
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, table_with_actors
 from artemis.api.cli.extras import require_unix
@@ -85,6 +85,7 @@ def lock(
         if signal.SIGHUP not in signals.ignored:
             signal.signal(signal.SIGHUP, signal.getsignal(signal.SIGTERM))
         with connect() as client, ExitStack() as stack:
+            warn_of_expiry(client)
             programs.show_client_log()
             signals.ensure_witness()  # for Ctrl-C during the wait
             acquired = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)

@@ -12,7 +12,17 @@ import click
 from click.core import ParameterSource
 
 from artemis import formats
-from artemis.api.cli.api_client import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
+from artemis.api.cli.api_client import (
+    REQUEST_ID,
+    TIMEOUT_S,
+    connect,
+    need_leader,
+    read,
+    servers,
+    timeout_s,
+    warn_of_expiry,
+    write,
+)
 from artemis.api.cli.commands.checks import check_fields, check_options
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.services import fail_not_found
@@ -228,6 +238,7 @@ def wait(service: str, count: int) -> None:
     """
     deadline = time.monotonic() + (options().timeout or WAIT_S)
     with connect(budget_s=min(TIMEOUT_S, options().timeout or WAIT_S)) as client:
+        warn_of_expiry(client, options().timeout or WAIT_S)
         view = client.follow(service)
         cause = "see artemis status"
         if view.revision is None:  # a view retries after any error, so check once for a rejected token or a TLS error

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from artemis.api.cli.api_client import connect, servers
+from artemis.api.cli.api_client import connect, servers, warn_of_expiry
 from artemis.api.cli.commands.checks import check_fields, check_options
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.register import instance_fields, instance_options
@@ -105,6 +105,7 @@ def run(
     announce_replacement(permanent_instance(service, described.instance_id, described.region_id or ""))
     with SignalRelay(is_same_job=same_job) as signals:
         with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
+            warn_of_expiry(client)
             signals.start()
             programs.show_client_log()
             if primary:

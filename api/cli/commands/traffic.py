@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from artemis.api.cli.api_client import allow_long_requests, need_leader, read
+from artemis.api.cli.api_client import allow_long_requests, connect, need_leader, read, warn_of_expiry
 from artemis.api.cli.changes import change_options, change_traffic, submit
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import hint_other_spelling, subject_of, table_with_actors
@@ -70,6 +70,9 @@ def pull_out(for_s: float | None, min_available: int | None, wait_s: float | Non
     kind, target = _target(params)
     if wait_s is not None and min_available is None:
         raise click.UsageError("--wait requires --min-available")
+    if wait_s and options().token_file is None:  # each attempt reads a file or a pipe again
+        with connect() as client:
+            warn_of_expiry(client, wait_s)
     need_leader()
     what: dict[str, object] = {kind: _located(target, params, _registered(target, params))}
     if min_available is not None:

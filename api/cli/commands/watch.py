@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.api_client import connect
+from artemis.api.cli.api_client import connect, warn_of_expiry
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.services import address_of
 from artemis.api.cli.options import CliCommand, options, single_option
@@ -39,6 +39,7 @@ def watch(services: tuple[str, ...], since: int | None, command: str | None) -> 
 
     connected = False
     with connect() as client:
+        warn_of_expiry(client)
         for event in client.watch(services or None, since=since):
             match event:
                 case WatchState():
