@@ -2,7 +2,7 @@
 
 A restriction is dropped if a value has gone from one of the token's lists and the token now allows something that it
 did not, or if the token no longer expires. Adding a value drops nothing. Neither does changing one that the command
-names: the permission, the issuer, the date of expiry, or one claim with ``--set-claim``.
+names: the permission, the issuer, the date of expiry, or the value of a claim.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def token_restrictions(name: str, update: Row) -> Subject:
 def _loss(update: Row, old: Row, new: Row | None) -> Loss | None:
     warning = None
     if new is not None:
-        dropped = [f"--{option} {value}" for option, value in _dropped(old, new, "set_claims" in update)]
+        dropped = [f"--{option} {value}" for option, value in _dropped(old, new)]
         if old.get("ends_at") and not new.get("ends_at"):
             dropped.append("an expiry")
         if not dropped:
@@ -51,9 +51,9 @@ def _loss(update: Row, old: Row, new: Row | None) -> Loss | None:
     return Loss(f"options of the token {old['id']}", [command], notes=notes, warning=warning)
 
 
-def _dropped(old: Row, new: Row, sets_claims: bool) -> Iterator[Flag]:
+def _dropped(old: Row, new: Row) -> Iterator[Flag]:
     """Yield the values that ``new`` lacks, in the lists by which it allows more than ``old``."""
-    widened = {"claim"} if not sets_claims else set()
+    widened = set[str]()
     for (options, before), (_, after) in zip(_scopes(old), _scopes(new), strict=True):
         if not _includes(before, after):
             widened.update(options)

@@ -54,6 +54,7 @@ FIRING = {
     "ArtemisUnboundedLock": {"artemis_sessions_unbounded_holders": "0 1x200"},
     "ArtemisCertificateEnds": {"artemis_tls_not_after_seconds": f"{14 * 86_400 + 10}x30"},
     "ArtemisTokenExpiring": {"artemis_token_expiry_seconds": f"{7 * 86_400 + 10}x30"},
+    "ArtemisCredentialsOutdated": {'artemis_finding{code="jwt-expired",severity="warning",member="n1"}': "_ 1x30"},
     "ArtemisBackupOld": {"artemis_backup_age_seconds": "150+5x30", "artemis_backup_interval_seconds": "100x30"},
     "ArtemisChildProcessDown": {"artemis_child_process_up": "1 0x30"},
     "ArtemisTooFewProbers": {"artemis_check_probers": "3 1x30", "artemis_check_probers_required": "2x30"},

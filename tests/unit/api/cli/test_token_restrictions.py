@@ -3,6 +3,7 @@
 import random
 import shlex
 import time
+from collections import Counter
 
 import httpx
 import pytest
@@ -47,7 +48,7 @@ def test_a_dropped_claim_gets_a_warning_on_stderr(site):
     site.run(f"token create ci {CI}")
     printed = site.run("token update ci --claim ref=release --server 127.0.0.1:1").removeprefix(site.stdout)
     assert printed.splitlines() == [
-        f"warning: The token ci {WARNING} --claim repository=corp/shop, --claim ref=main. To restore it:",
+        f"warning: The token ci {WARNING} --claim repository=corp/shop. To restore it:",
         "    artemis token update ci --claim repository=corp/shop --claim ref=main --server 127.0.0.1:1",
     ]
     assert stored(site).claims == (("ref", "release"),)
@@ -68,6 +69,7 @@ def test_a_dropped_claim_gets_a_warning_on_stderr(site):
         ("--write-keys a/", "--write-keys '*'", "--write-keys a/"),
         (CI, "--claim ref=main --claim repository=corp/shop --claim event_name=push", None),
         (CI, "--set-claim ref=release", None),
+        (CI, "--claim ref=release --claim repository=corp/shop", None),
         (f"{CI} --claim groups=a --claim groups=b", "--set-claim groups=a", "--claim groups=b"),
     ],
 )
@@ -132,7 +134,8 @@ def test_the_warning_restores_a_generated_token(site, seed):
     after = allowed(stored(site))
     shortened = {name for name, values in update.items() if set(old[name]) - set(values)}
     is_dropped = any(after[name] - before[name] for name in shortened & set(LISTS))
-    is_dropped |= "claim" in shortened or ("days" in shortened and "days" in unset)
+    old_names, new_names = (Counter(each.partition("=")[0] for each in it["claim"]) for it in (old, old | update))
+    is_dropped |= bool(old_names - new_names) or ("days" in shortened and "days" in unset)
     assert (WARNING in printed) == is_dropped, printed
     if is_dropped:
         restore(site, printed)
