@@ -13,7 +13,7 @@ import click
 from artemis.api.cli.commands.checks import check_fields
 from artemis.api.cli.output import exact_duration
 from artemis.api.cli.removals.notice import Get, Loss, Row, Rows, Subject
-from artemis.api.cli.removals.quoting import MASK, Flag, command_line, masked_url, repeated
+from artemis.api.cli.removals.quoting import MASK, Flag, command_line, masked_metadata, masked_url, repeated
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import canonical
 
@@ -127,7 +127,7 @@ def _document(instance: Row) -> Row:
         address, mark, _ = masked_url(document["health_check_url"]).partition("?")
         document["health_check_url"] = f"{address}?{MASK}" if mark else address
     if "metadata" in document:
-        document["metadata"] = {name: masked_url(value) for name, value in document["metadata"].items()}
+        document["metadata"] = {name: masked_metadata(name, value) for name, value in document["metadata"].items()}
     return document
 
 
@@ -151,7 +151,9 @@ def _register_flags(instance: Row) -> list[Flag] | None:
         ("zone", zone),
         ("group", instance.get("group_id") or None),
         *repeated("tag", instance["tags"]),
-        *repeated("metadata", (f"{name}={masked_url(value)}" for name, value in instance["metadata"].items())),
+        *repeated(
+            "metadata", (f"{name}={masked_metadata(name, value)}" for name, value in instance["metadata"].items())
+        ),
         ("permanent", True),
         *checks,
     ]

@@ -17,8 +17,16 @@ MASK = "xxxxx"
 Flag = tuple[str, object]
 """The name of an option, and its value. True stands for a switch. None and False leave the option out."""
 
-_PASSWORD = re.compile(r"(://[^/?#:]*:)[^/?#]+(?=@)")
-_SECRET_PARAMETER = re.compile(r"(?i)([?&;][\w.-]*(?:pass|pwd|secret|token|key|sig|auth|credential)[\w.-]*=)[^&;#]+")
+_SECRET_WORDS = "pass|pwd|secret|token|jwt|credential|(?:api|access|private)[_.-]?key"
+_SECRET_NAME = re.compile(_SECRET_WORDS, re.IGNORECASE)
+_SECRETS = (
+    # A password in a URL may have an unescaped /, unless what precedes that is a port.
+    re.compile(r"(://[^/?#:\s]*:)(?!\d+[/?#])\S+(?=@)"),
+    re.compile(r"(?i)(https?://)[^/?#:\s]+(?=@)"),  # a token in place of the user
+    re.compile(r"^([\w.-]+:)(?!//)\S+(?=@\w+\()"),  # user:password@tcp(host), for Go's MySQL driver
+    re.compile(rf"(?i)((?:^|[?&;\s])[\w.-]*(?:{_SECRET_WORDS})[\w.-]*=)[^&;#\s]+"),
+    re.compile(r"(?i)([?&;](?:key|code|[\w.-]*(?:sig|auth)[\w.-]*)=)[^&;#]+"),
+)
 _CONNECTION_OPTIONS = ("server", "token_file", "cacert", "cert", "key")
 
 
@@ -52,10 +60,15 @@ def document_line(document: Mapping[str, object]) -> str:
 
 
 def masked_url(text: str) -> str:
-    """Mask the password in a URL, and the parameters that are named like secrets. Other text stays as it is."""
-    if "://" not in text:
-        return text
-    return _SECRET_PARAMETER.sub(rf"\g<1>{MASK}", _PASSWORD.sub(rf"\g<1>{MASK}", text))
+    """Mask the credentials in a URL or connection string, and the parameters that are named like secrets."""
+    for pattern in _SECRETS:
+        text = pattern.sub(rf"\g<1>{MASK}", text)
+    return text
+
+
+def masked_metadata(name: str, value: str) -> str:
+    """Mask a value whose name is that of a secret, or else the credentials in it."""
+    return MASK if value and _SECRET_NAME.search(name) else masked_url(value)
 
 
 def _quoted(word: str) -> str:

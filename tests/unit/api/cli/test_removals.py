@@ -191,6 +191,26 @@ def test_credentials_in_other_urls_are_masked(site, fields):
     assert "postgres://ann:xxxxx@127.0.0.1:1/?sslmode=require&password=xxxxx" in printed
 
 
+@pytest.mark.parametrize(
+    ("name", "template"),
+    [
+        *(("url", each) for each in ("https://{}@h/x", "postgres://u:{}@h/x", "http://h/?jwt={}&routing_key=a")),
+        *(("dsn", each) for each in ("host=x password={} port=1", "u:{}@tcp(h:1)/db", "Server=h;Pwd={};")),
+        *((each, "{}") for each in ("password", "db.apiKey", "AUTH_TOKEN")),
+    ],
+)
+def test_a_secret_in_metadata_is_masked_and_nothing_else(name, template):
+    secret = "s3cret" if template.startswith("https") else "s3/cr+et"
+    assert quoting.masked_metadata(name, template.format(secret)) == template.format(quoting.MASK)
+
+
+@pytest.mark.parametrize(
+    "text", ["http://h:8080/a@b", "postgres://ann@h/x", "ann@corp.example", "mailto:a@b", "a=b c=d"]
+)
+def test_other_metadata_is_not_masked(text):
+    assert quoting.masked_metadata("routing_key", text) == text
+
+
 def test_the_number_of_notices_is_limited(site, monkeypatch):
     monkeypatch.setattr(notice, "LOSSES_SHOWN_MAX", 2)
     for region in "abcde":
