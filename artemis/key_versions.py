@@ -336,7 +336,8 @@ class KeyVersions(Part):
         plan = self.undo_of(command, state)
         if plan is None:
             return Refused(state.revision, "conflict")
-        state.work += len(self.table.writes[command.revision].versions)
+        write = self.table.writes[command.revision]
+        state.work += len(write.versions)
         list(plan.prepare())
         skipped = len(plan.skipped) + plan.dropped
         if not plan.operation_count or (skipped and not command.partial):
@@ -344,6 +345,8 @@ class KeyVersions(Part):
         if plan.exceeds_quota(state):
             return Refused(state.revision, "key-quota")
         self._write(plan, state)
+        if state.log_format >= formats.VERSIONS_BY_CONTENT and plan.operation_count >= write.key_count:
+            state.work += self.table.drop_undone(write, self.settings.key_versions_bytes)
         return KeysReverted(state.revision, len(plan.puts), len(plan.deletions), skipped)
 
     def _restore_keys(self, command: RestoreKeys, state: State) -> KeysRestored | Refused:

@@ -19,6 +19,8 @@ from artemis.part import State
 # Part of the log format.
 RESTORE_VISITS_MAX = 80_000
 """Keys written since its target that one restore may compare. The default budget holds fewer versions."""
+SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
+"""Consul's clients mark with these the key that lists a semaphore's holders. Reverting it would evict them."""
 
 _BATCH_SIZE = 500
 _SCAN_BATCH_SIZE = 10_000
@@ -137,7 +139,7 @@ class Restore(Reversal):
         for batch in _batches(self._candidates, _BATCH_SIZE):
             for key in batch:
                 current = self._keys.by_name.get(key)
-                if current is not None and current.session_id is not None:
+                if _belongs_to_sessions(current):
                     self._add(key, "session")
                     continue
                 target, source = self._target.find(key)
@@ -190,8 +192,7 @@ class Restore(Reversal):
         session_gaps = list(table.session_gaps.overlapping(self._prefix))
         merged_session_gap = max([gap for _, is_key, gap in session_gaps if not is_key], default=BEGINNING)
         for key in self._candidates:
-            current = self._keys.by_name.get(key)
-            if current is not None and current.session_id is not None:
+            if _belongs_to_sessions(self._keys.by_name.get(key)):
                 continue
             moments = [table.gaps.of_name(key)]
             if self._may_have_had_value(key):
@@ -200,6 +201,10 @@ class Restore(Reversal):
                 if version.withheld in ("variable", "purged"):
                     moments.append(Moment(version.revision, table.writes[version.revision].at_ms))
             yield max(moments)
+
+
+def _belongs_to_sessions(entry: KeyEntry | None) -> bool:
+    return entry is not None and (entry.session_id is not None or entry.flags == SEMAPHORE_FLAGS)
 
 
 def _batches(names: Sequence[str], size: int) -> Iterator[Sequence[str]]:

@@ -22,6 +22,8 @@ RETENTION_DAYS = 7
 RETENTION_MS = RETENTION_DAYS * 86_400_000
 DROPS_MAX = 20_000
 """After this many versions, one log entry drops no further write. The next entry continues."""
+SERIES_MS = 3_600_000
+"""Writes of one account within this time may be parts of one import or script."""
 VERSION_BYTES = 400
 """The memory that a version takes in addition to its key and value."""
 
@@ -233,6 +235,18 @@ class VersionTable:
             if account.writes:
                 heappush(largest_first, (-account.size_bytes, name))
         return dropped
+
+    def drop_undone(self, write: Write, budget: int) -> int:
+        """Drop a write that was just undone, if ``shrink`` would otherwise drop one from shortly before it.
+
+        Both may belong to one large mistake, whose earlier writes are still to be undone. Returns the rows dropped.
+        """
+        if self.size_bytes <= budget or write.revision not in self.writes:
+            return 0
+        account = self._accounts[write.account]
+        is_largest = all(account.size_bytes >= other.size_bytes for other in self._accounts.values())
+        is_recent = write.clock_ms - next(iter(account.writes.values())).clock_ms < SERIES_MS
+        return self._drop_write(write) if is_largest and is_recent else 0
 
     def compact_gaps(self) -> None:
         for each in self.gaps, self.session_gaps, self.repeat_gaps:

@@ -231,7 +231,7 @@ BUGS = {
     "gaps are ignored": ("keys.gaps:GapIndex.covers", "position > 0", "False"),
     "merged gaps are ignored": ("keys.reversals:Restore._select", "self.gap = max(self.gap, gap)", "pass"),
     "deleted keys are missed": ("keys.reversals:Restore._select", "in _batches(list(by_key),", "in _batches([],"),
-    "sessions lose their keys": ("keys.reversals:Restore.prepare", "current.session_id is not None", "False"),
+    "sessions lose their keys": ("keys.reversals:Restore.prepare", "_belongs_to_sessions(current)", "False"),
     "a shared value is empty": (
         "keys.past:PastKeys.find",
         "not version.value_at",

@@ -265,6 +265,22 @@ def test_one_entry_retains_a_bounded_number_of_large_deletions_and_all_small_wri
     assert undone == [True, True, False, True]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "value_bytes"), [(20_000, 1_000), (2_000, 10_000), (50, 400_000)])
+def test_a_wrong_import_of_20_mb_is_undone_newest_first_within_the_default_budget(count, value_bytes):
+    replica, names = Replica(), [f"config/{number:05}" for number in range(count)]
+    step = min(128, 1_000_000 // value_bytes)
+
+    def import_all(value):
+        batches = [names[start : start + step] for start in range(0, count, step)]
+        return [replica.propose(write(*(PutKey(name, value) for name in batch))).revision for batch in batches]
+
+    import_all(b"g" * value_bytes)
+    for revision in reversed(import_all(b"w" * value_bytes)):
+        assert isinstance(replica.propose(UndoKeys(revision)), KeysReverted)
+    assert {entry.value[:1] for entry in replica.registry.keys.by_name.values()} == {b"g"}
+
+
 NAMES = st.sets(st.text("ab/", min_size=1, max_size=3))
 
 

@@ -112,6 +112,8 @@ def put(
             warn("The value is the character -. Unlike consul kv put, this does not read stdin; use --file - for that.")
         elif value.startswith("@") and value != "@":
             warn("The value is stored with its @. Unlike consul kv put, this reads no file; use --file PATH for that.")
+        elif value.endswith("\r") and "\n" not in value:
+            warn("The value ends with a carriage return, as from an env file with Windows line endings.")
         data = value.encode(errors="surrogateescape")  # the bytes of the argument, whatever their encoding
     else:
         earlier = _existing_entry(name, from_revision)
@@ -270,9 +272,10 @@ def import_keys(file: Path) -> None:
                 progress = f"{written} of {_count(len(steps))} were written before that; repeating the command is safe"
                 raise CommandError(f"{error.message}; {progress}", error.exit_code, error.code) from exc
             written += len(batch)
-    show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
+        show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
+        if len(revisions) > 1:
+            hint_restore(client, [step.key for step in steps], revisions[0] - 1)
     if len(revisions) > 1:
-        hint_restore([step.key for step in steps], revisions[0] - 1)
         hint(f"The import took several revisions, which kv undo reverts one by one: {' '.join(map(str, revisions))}")
 
 

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, write
 from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, end_time, hint_extent, table_with_actors
-from artemis.api.cli.options import CliCommand
+from artemis.api.cli.options import CliCommand, options
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
 from artemis.api.cli.removals.quoting import command_line
 from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
 from artemis.api.service.text import counted
-from artemis.errors import InvalidInput
+from artemis.errors import ArtemisError, InvalidInput
 from artemis.sorted_names import common_prefix
 
+if TYPE_CHECKING:
+    from artemis.client import ArtemisClient
+
 KEY = click.argument("name", metavar="KEY")  # the parameter "key" is the common option --key
+_YES_NO = {True: "yes", False: "no"}
 NOT_UNDOABLE = {
     "none": "keys of sessions, variables and the bridge have no versions",
     "too-large": "it has over 20,000 keys, or exceeds your share of key_versions_bytes",
@@ -43,11 +48,14 @@ def hint_undo(revision: int, undoable: str) -> None:
         warn(f"This deletion cannot be undone: {NOT_UNDOABLE[undoable]}. See artemis kv export --from-backup.")
 
 
-def hint_restore(keys: Sequence[str], revision: int) -> None:
-    """Say how to revert several writes of ``keys`` at once, if those share a folder."""
+def hint_restore(client: ArtemisClient, keys: Sequence[str], revision: int) -> None:
+    """Say how to revert several writes of ``keys`` at once, if those share a folder that can be restored."""
     shared = common_prefix(min(keys), max(keys))
     folder = shared[: shared.rfind("/") + 1]
-    if folder:
+    if not folder or options().quiet:
+        return
+    with suppress(ArtemisError):  # the cluster may be too old for a restore, or the import too large
+        client.keys.restore(folder, revision, dry_run=True)
         command = command_line("kv restore", [folder], [("to", revision)])
         hint(f"To return the whole folder to its earlier state, run {command}")
 
@@ -151,7 +159,9 @@ def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str |
         _show_reversal(result)
     else:
         show(result, [f"nothing to restore below {printable(prefix)}"])
-    if "at" in to:
+    if "at" in to and not result["to_revision"]:
+        warn(f"No key with this prefix had been written by {time_of(to['at'])}.")
+    elif "at" in to:
         hint(f"The state at {time_of(to['at'])} is that of revision {result['to_revision']}.")
     if result["skipped"] and not dry_run:
         unnamed = result["skipped"] - len(result["session_keys"])
@@ -200,13 +210,13 @@ def purge(name: str, prefix: bool, dry_run: bool, request_id: str | None) -> Non
     if dry_run:
         need_leader()
         result = read("keys/preview-purge", **selection)
-        rows = [(each["key"], each["revision"], each["size"]) for each in result["values"]]
+        rows = [(each["key"], each["revision"], each["size"], _YES_NO[each["readable"]]) for each in result["values"]]
         summary = f"would purge {counted(result['purged'], 'earlier value')} of {printable(name)}"
-        show(result, [*table(("KEY", "REVISION", "BYTES"), *rows), summary])
+        show(result, [*table(("KEY", "REVISION", "BYTES", "READABLE"), *rows), summary])
         if unlisted := result["purged"] - len(rows):
             hint(f"Not listed: {counted(unlisted, 'value')}.")
-        if rows:
-            hint("To keep one of them, first make it the current value: artemis kv put KEY --from-revision REVISION")
+        if any(each["readable"] for each in result["values"]):
+            hint("To keep a readable one, first make it current: artemis kv put KEY --from-revision REVISION")
     else:
         result = dict(write("keys/purge", selection, request_id).content)
         show(result, [f"purged {counted(result['purged'], 'earlier value')} of {printable(name)}"])

@@ -25,6 +25,7 @@ from artemis.api.service.writes.retries import idempotency_key
 from artemis.errors import InvalidInput, Unavailable
 from artemis.key_versions import PURGE_VERSIONS_MAX, UNDO_KEYS_MAX, KeyVersions, PurgeKey
 from artemis.keys.model import DeleteKey, DeletePrefix, KeyEntry
+from artemis.keys.past import PastKeys
 from artemis.keys.version_table import RETENTION_DAYS, VERSIONS_PER_KEY, Version
 from artemis.outcomes import KeyPurged, Refused
 
@@ -95,7 +96,8 @@ class KeyVersionService:
         """Which values a purge would erase. Raises the error with which it would be refused."""
         self._authorize_purge(principal, command)
         registry = self._node.registry
-        keys, by_key = registry.keys, registry.key_versions.table.by_key
+        keys, table = registry.keys, registry.key_versions.table
+        by_key = table.by_key
         found: dict[str, dict[int, KeyEntry]] = {}
         version_count, slicer = 0, Slicer()
         for key in list(by_key) if command.is_prefix else [command.key]:
@@ -115,7 +117,10 @@ class KeyVersionService:
         values: list[PurgedValue] = []
         for key in nsmallest(limits.PAGE_ROWS_MAX, found):
             entries = sorted(found[key].items())[: limits.PAGE_ROWS_MAX - len(values)]
-            values += [PurgedValue(key, revision, entry.size - len(key.encode())) for revision, entry in entries]
+            for revision, entry in entries:
+                past, _ = PastKeys(keys.by_name, table, revision).find(key)
+                values.append(PurgedValue(key, revision, entry.size - len(key.encode()), isinstance(past, KeyEntry)))
+                await slicer.spend(1 + (len(table.gaps.by_prefix) + len(table.session_gaps.by_prefix)) // 10)
         return PurgePreview(sum(map(len, found.values())), values, registry.key_versions.has_current_value(command))
 
     # Writes

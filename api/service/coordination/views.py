@@ -196,6 +196,7 @@ class PurgedValue(Struct, gc=False):
     key: str
     revision: Annotated[Revision, Meta(description="The revision that wrote the value.")]
     size: int
+    readable: Annotated[bool, Meta(description="Whether it is a version. If not, only a watch can replay it.")]
 
 
 Undoable = Annotated[

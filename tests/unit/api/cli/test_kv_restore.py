@@ -146,6 +146,35 @@ def test_a_large_import_names_the_restore_that_reverts_it(site):
     Path("keys.json").write_text(json.dumps([{"key": name, "value": ""} for name in NAMES]))
     site.run(advised(site.run("kv import keys.json"), "restore"))
     assert site.keys() == good
+    limit_versions(site, 0)
+    assert "kv restore" not in site.run("kv import keys.json")
+
+
+def test_undos_that_overflow_the_budget_do_not_evict_the_writes_that_are_still_to_be_undone(site):
+    batches = [NAMES[start : start + 10] for start in range(0, len(NAMES), 10)]
+    limit_versions(site, 150_000)
+    for batch in batches:
+        put(site, *batch, value=b"g" * 100)
+    good = site.keys()
+    for revision in reversed([put(site, *batch, value=b"w" * 100) for batch in batches]):
+        site.run(f"kv undo {revision}")
+    assert site.keys() == good
+
+
+def test_the_holders_of_a_consul_semaphore_are_not_evicted(site):
+    before = put(site, "k/config")
+    put(site, "k/semaphore/.lock", flags=16210313421097356768)
+    assert "k/semaphore/.lock" in site.run(f"kv restore k/ --to {before}")
+    assert len(site.keys()) == 2
+
+
+def test_the_dry_run_of_a_purge_says_which_values_can_still_be_kept(site):
+    for number in range(14):
+        put(site, "k", value=b"%d" % number)
+    rows = re.findall(r"k +(\d+) +\d+ +(yes|no)", site.run("kv purge k --dry-run"))
+    assert [readable for _, readable in rows] == ["no"] * 3 + ["yes"] * 10
+    for revision, readable in rows:
+        site.run(f"kv get k --revision {revision}", int(readable == "no"))
 
 
 @pytest.mark.parametrize("cause", ["the last 10 changes", "were purged", "from variables", "some versions are gone"])
@@ -218,7 +247,7 @@ def test_a_time_selects_the_last_write_up_to_the_end_of_its_second(site, monkeyp
         assert f"is that of revision {revisions[position]}." in printed
     site.run("kv restore k --to 2023-03-02T12:00")
     assert site.keys() == {"k": b"999"}
-    assert "would restore 0 keys and delete 1" in site.run("kv restore k --to 2023-03-02T11:00 --dry-run")
+    assert "delete 1\nwarning: No key with" in site.run("kv restore k --to 2023-03-02T11:00 --dry-run")
 
     put_at(noon_ms - 30_000, b"from a leader whose clock is behind")
     assert "is ambiguous" in site.run("kv restore k --to 2023-03-02T12:00", 2)

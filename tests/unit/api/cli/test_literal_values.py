@@ -50,6 +50,12 @@ def test_kv_put_warns_of_what_consul_would_read_from_elsewhere(site, value, is_w
     assert site.keys() == {"a": value.encode()}
 
 
+@pytest.mark.parametrize(("value", "is_warned"), [("s3cret\r", True), ("a\r\nb\r", False), ('"json"', False)])
+def test_kv_put_warns_of_a_final_carriage_return(site, value, is_warned):
+    assert ("carriage return" in site.run(f"kv put a '{value}'")) == is_warned
+    assert site.keys() == {"a": value.encode()}
+
+
 def test_apply_warns_once_for_each_variable(site, monkeypatch):
     monkeypatch.setenv("PASSWORD", "s3cret\r")
     for name in "ab":
