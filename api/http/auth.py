@@ -24,7 +24,7 @@ from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.authenticator import Authenticator
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.access.jwts import KeyPending
-from artemis.api.service.access.principal import ClientCredentials, Principal
+from artemis.api.service.access.principal import PYTHON_BEFORE_0_7, ClientCredentials, Principal
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -33,6 +33,8 @@ from artemis.errors import ArtemisError
 PRINCIPAL: Final = "artemis.principal"
 """ASGI scope key of the ``Principal``. It is absent while access control is off."""
 _TOKEN_PARAMETER = re.compile(rb"(?:^|&)token=([^&]+)")
+_NEXT_TOKEN: Final = b"x-artemis-next-token"
+_CREDENTIAL_HEADERS: Final = frozenset((*TOKEN_HEADERS, _NEXT_TOKEN, b"x-artemis-timeout-ms"))
 _CHALLENGE: Final = {"www-authenticate": 'Bearer realm="artemis"'}
 _UNKNOWN_OUTCOME: Final = {"x-artemis-outcome": "unknown"}
 
@@ -113,9 +115,12 @@ def denial_error(denial: ArtemisError, headers: Mapping[str, str] | None = None)
 
 def credentials_of(scope: Mapping[str, Any]) -> ClientCredentials:
     """The address, token and certificate of the client."""
-    secret = other = error = None
+    secret = other = error = next_token = None
     for name, value in scope["headers"]:
+        if name not in _CREDENTIAL_HEADERS:
+            continue
         if name not in TOKEN_HEADERS:
+            next_token = value if name == _NEXT_TOKEN else next_token or PYTHON_BEFORE_0_7
             continue
         try:
             found = _secret_in(value) if name == b"authorization" else value
@@ -130,7 +135,7 @@ def credentials_of(scope: Mapping[str, Any]) -> ClientCredentials:
         secret = unquote_to_bytes(match[1])
         other = None
     client = scope.get("client")
-    return ClientCredentials(client[0] if client else "", secret, scope.get(CERTIFICATE, ()), error, other)
+    return ClientCredentials(client[0] if client else "", secret, scope.get(CERTIFICATE, ()), error, other, next_token)
 
 
 def _secret_in(authorization: bytes) -> bytes:

@@ -301,6 +301,7 @@ class Call(Generic[T_co]):
             headers={
                 TIMEOUT_HEADER: str(self._node_budget_ms),
                 **self._operation.headers,
+                **({} if self._token is None else self._token.next_token_headers(self.token_headers)),
                 **self._nodes.credentials(self._node),
             },
             body=self._operation.body,

@@ -8,12 +8,13 @@ A JWT says when that will be, and whether the file has its successor, so it is r
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import time
 from base64 import urlsafe_b64decode
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
@@ -28,6 +29,8 @@ FILE_BYTES_MAX = 20 * 1024
 """The largest JWT that a node accepts, with room for white space."""
 JWT_MARGIN_S = 90.0
 """How long before its expiry a JWT gives way to its successor: a long poll, and some clock skew."""
+NEXT_TOKEN_HEADER = "x-artemis-next-token"
+PEEK_INTERVAL_S = 1.0
 REFUSAL_CODES = ("http-401", "http-403", "no-permission")
 
 _prefers_file = ContextVar("artemis_prefers_token_file", default=False)
@@ -55,6 +58,8 @@ class AccessToken:
         """The token of work that is under way."""
         self._predecessor: str | None = None
         """The JWT that the one in the file has renewed."""
+        self._peeked: tuple[float, str | None] = (-math.inf, None)
+        """When ``next_token_headers`` last read the file, and what it found."""
         self.is_kept_for_all_calls = False
         """Set by commands, because all their calls continue the work that they were started for."""
         if token_file is None:
@@ -115,6 +120,22 @@ class AccessToken:
         if _token_in(headers) == self._token and time.time() < (jwt_expiry_s(self._predecessor) or 0):
             return _headers_of(self._predecessor)
         return None
+
+    def next_token_headers(self, headers: Mapping[str, str]) -> dict[str, str]:
+        """Return the header that says whether a call has another token to change to, if that in ``headers`` is refused.
+
+        Without it, a node would report every client that keeps a rotated secret although its file has the new one.
+        """
+        if not headers:
+            return {}
+        if self._path is None:
+            return {NEXT_TOKEN_HEADER: "none"}
+        if time.monotonic() - self._peeked[0] >= PEEK_INTERVAL_S:
+            self._peeked = time.monotonic(), None
+            with suppress(InvalidInput):
+                self._peeked = time.monotonic(), read_token(self._path)
+        is_ready = self._peeked[1] not in (None, _token_in(headers))
+        return {NEXT_TOKEN_HEADER: "ready" if is_ready else "awaited"}
 
     def has_changed(self) -> bool:
         """Whether the file has another token than the kept one."""

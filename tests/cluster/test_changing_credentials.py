@@ -216,9 +216,11 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
 
 
 def test_status_names_outdated_credentials_whichever_process_gets_them(cluster, artemis):
-    with Provider() as provider:
+    with Provider() as provider, ExitStack() as stack:
         artemis(f"issuer add pods --url {provider.url} --audience artemis")
         former = artemis("token create batch --right read").out.strip()
+        updated = Application(stack, cluster, "cron", artemis(f"token create cron --service cron {GRANTS}").out)
+        updated.give(artemis("token rotate cron --overlap 8s").out)
         artemis("token rotate batch --overlap 4s")
         expired = provider.issue(-1, sub="stuck-pod")
 
@@ -229,3 +231,5 @@ def test_status_names_outdated_credentials_whichever_process_gets_them(cluster, 
             return "such as stuck-pod" in printed and "a former secret of token batch" in printed
 
         until(is_reported)
+        assert "token cron" not in artemis("status").out, "its file has had the new secret all along"
+        assert updated.lock.held

@@ -34,7 +34,14 @@ from artemis.api.service.access.jwts import (
     is_jwt,
 )
 from artemis.api.service.access.outdated_credentials import OutdatedCredentials
-from artemis.api.service.access.principal import NO_PERMISSION, RANKS, ClientCredentials, Policy, Principal
+from artemis.api.service.access.principal import (
+    NO_PERMISSION,
+    PYTHON_BEFORE_0_7,
+    RANKS,
+    ClientCredentials,
+    Policy,
+    Principal,
+)
 from artemis.api.service.access.unknown_keys import FETCHES_TO_CONFIRM, UnknownKeys
 from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
@@ -267,7 +274,7 @@ class Authenticator:
         # Only the bare secret is cached, so that its many spellings cannot fill the caches.
         secret = _bare(secret)
         if jwt is not None or is_jwt(secret):
-            return self._jwt_holder(credentials, self._verify_jwt(secret, credentials.address, now_ms), now_ms)
+            return self._jwt_holder(credentials, self._verify_jwt(secret, credentials, now_ms), now_ms)
         if (found := self._by_digest.get(digest_of(secret))) is None:
             self.require_ready()
             raise Unauthenticated(UNKNOWN_TOKEN)
@@ -282,7 +289,7 @@ class Authenticator:
         token = policies[0].token
         assert token is not None
         now_ms = self._now_ms()
-        if ends_at_ms != inf:
+        if ends_at_ms != inf and credentials.next_token != b"ready":
             self.outdated.note_former_secret(token.id, ends_at_ms, credentials.address, now_ms)
         if token.ends_at_ms is not None:
             if now_ms >= token.ends_at_ms:
@@ -294,14 +301,18 @@ class Authenticator:
             self._note_use(token)
         return Principal(credentials, policies, self._version, ends_at_ms)
 
-    def _verify_jwt(self, text: bytes, address: str, now_ms: int) -> VerifiedJwt:
+    def _verify_jwt(self, text: bytes, credentials: ClientCredentials, now_ms: int) -> VerifiedJwt:
         """Verify a JWT, and find its tokens."""
+        address = credentials.address
         try:
             jwt = self._jwts.verify(text, address, now_ms)
         except Unauthenticated as exc:
             self.require_ready()
             if isinstance(exc, UnknownSigner) and not self.unknown_keys.is_absent(exc):
-                raise KeyPending from None
+                # Only a 401 makes an older Python client return to its previous JWT, which may outlast the fetch.
+                is_old_client = credentials.next_token == PYTHON_BEFORE_0_7
+                if not (is_old_client and self._jwts.has_valid_predecessor(text, address, now_ms)):
+                    raise KeyPending from None
             if isinstance(exc, JwtExpired) and self._has_library:
                 verify = partial(self._jwts.subject_of_expired, text, address)
                 self.outdated.note_expired_jwt(digest_of(text), exc.expired_at_ms, address, now_ms, verify)

@@ -13,6 +13,8 @@ from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import Final
 
+from msgspec.structs import replace
+
 from artemis.api.load.queue import Client
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX, Authorizer
 from artemis.api.service.access.principal import ClientCredentials, Principal
@@ -86,7 +88,9 @@ class Grant:
         """``principal``: the result of authorizing ``credentials`` just now."""
         self._authorizer = authorizer
         self.operation = operation
-        self._credentials = credentials
+        # What the client has said about its token file does not stay true while the call lasts.
+        is_outdated_soon = credentials.next_token == b"awaited"
+        self._credentials = replace(credentials, next_token=b"ready") if is_outdated_soon else credentials
         self._resource = resource
         self._followed: Collection[str] | None = ()
         self._is_pinned = operation.read_limit == "applied" and not (operation.waits or operation.writes)

@@ -39,6 +39,7 @@ CLOCK_SKEW_MS: Final = 60_000
 """How far the clock of a provider may be ahead. There is no tolerance for ``exp``: clients renew before it."""
 VERIFIED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Room for 35,000 JWTs of 1 kB in each process."""
+LATEST_BYTES_MAX: Final = 16 * 1024 * 1024
 REJECTED_BYTES_MAX: Final = 1024 * 1024
 KEYS_TRIED_MAX: Final = 8
 """For a JWT without a key id."""
@@ -140,6 +141,8 @@ class JwtVerifier:
     def __init__(self) -> None:
         self.verified = BoundedCache[bytes, VerifiedJwt](VERIFIED_BYTES_MAX, _entry_bytes)
         """By JWT. Entries may have expired, or have lost their key."""
+        self._latest = BoundedCache[tuple[str, str, str], VerifiedJwt](LATEST_BYTES_MAX, _latest_bytes)
+        """By issuer URL, subject and address, the JWT that was verified last."""
         self.use({})
         self._failures = Counter[str]()
         """Failed signature checks in the current second, by address."""
@@ -190,7 +193,14 @@ class JwtVerifier:
         found = self._check_signature(text, claims, url, address)
         self._drop_expired(now_ms)
         self.verified.put(text, found)
+        self._latest.put((url, found.subject.id, address), found)
         return found
+
+    def has_valid_predecessor(self, text: bytes, address: str, now_ms: int) -> bool:
+        """Whether this address has sent a JWT that is still valid, for the subject that an unverified one names."""
+        claims = claims_of(text)
+        found = self._latest.get((str(claims["iss"]), str(claims.get("sub")), address))
+        return found is not None and now_ms < found.expires_at_ms and found.trust == self._trust(found.url, found.key)
 
     def subject_of_expired(self, text: bytes, address: str) -> Subject | None:
         """Whom a JWT identifies for which ``verify`` has raised ``JwtExpired``. None if it never was valid."""
@@ -275,6 +285,10 @@ class JwtVerifier:
 
 def _entry_bytes(text: bytes, _result: object) -> int:
     return len(text) + 2 * ENTRY_OVERHEAD_BYTES
+
+
+def _latest_bytes(key: tuple[str, str, str], _jwt: VerifiedJwt) -> int:
+    return len(key[1]) + 2 * ENTRY_OVERHEAD_BYTES
 
 
 def _decode_segment(text: bytes, position: int) -> Claims:

@@ -20,6 +20,7 @@ from artemis.auth.tokens import PERMISSIONS, PrefixPermission, Token
 RANKS: Final[Mapping[str, int]] = {permission: rank for rank, permission in enumerate(PERMISSIONS)}
 NO_PERMISSION: Final = -1
 ACTOR_TOKENS_MAX: Final = 8
+PYTHON_BEFORE_0_7: Final = b"unknown"
 
 
 class ClientCredentials(Struct, frozen=True, gc=False):
@@ -33,6 +34,9 @@ class ClientCredentials(Struct, frozen=True, gc=False):
     """Set if the caller sent a secret that could not be decoded. It is treated like an invalid token."""
     other_secret: bytes | None = None
     """From a second header. It counts if ``secret`` proves no token: that one may be the login at a proxy."""
+    next_token: bytes | None = None
+    """From the Python client: ``ready`` if its token file has another token, ``awaited`` if not, or ``none`` without a
+    file. ``PYTHON_BEFORE_0_7`` for a request that names a timeout, as that client does, but lacks this header."""
 
     def __repr__(self) -> str:
         return f"ClientCredentials({self.address!r})"  # no secret may reach a log
