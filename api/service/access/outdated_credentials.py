@@ -18,7 +18,7 @@ REFUSALS_MIN: Final = 3
 REFUSED_MS_MIN: Final = 15_000
 """At a routine renewal, all watches of a client are refused at once, but then no more."""
 SECRET_SILENCE_MS: Final = 300_000
-"""The same for a secret. Watches and repeated heartbeats are checked only once a minute."""
+"""A former secret is forgotten when it has not been sent for this long. Watches are checked only once a minute."""
 
 
 class OutdatedUse(Struct, frozen=True, gc=False):
