@@ -39,7 +39,8 @@ CLOCK_SKEW_MS: Final = 60_000
 """How far the clock of a provider may be ahead. There is no tolerance for ``exp``: clients renew before it."""
 VERIFIED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Room for 35,000 JWTs of 1 kB in each process."""
-LATEST_BYTES_MAX: Final = 16 * 1024 * 1024
+LATEST_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Room for 9,000 clients. The results themselves count towards ``VERIFIED_BYTES_MAX``."""
 REJECTED_BYTES_MAX: Final = 1024 * 1024
 KEYS_TRIED_MAX: Final = 8
 """For a JWT without a key id."""
@@ -288,7 +289,7 @@ def _entry_bytes(text: bytes, _result: object) -> int:
 
 
 def _latest_bytes(key: tuple[str, str, str], _jwt: VerifiedJwt) -> int:
-    return len(key[1]) + 2 * ENTRY_OVERHEAD_BYTES
+    return len(key[1]) + ENTRY_OVERHEAD_BYTES
 
 
 def _decode_segment(text: bytes, position: int) -> Claims:
