@@ -30,6 +30,7 @@ class Inbound:
         self._old = old
         self._status = status
         self._prepared: dict[Key, _Prepared] = {}
+        """The planned copies. A pass without a current listing leaves them as they are, and registers nothing."""
 
     async def reconcile(self) -> None:
         """Make one pass. Raises ``ArtemisError``."""
@@ -71,11 +72,14 @@ class Inbound:
         return _Prepared(entry, copy.key, copy)
 
     def _must_stay(self, copy_key: InstanceKey) -> bool:
-        """Whether a copy that is not desired stays, because the old registry cannot tell that its original is gone."""
+        """Whether a copy that this pass has not planned stays, because its original is not known to be gone."""
         key, old = _key(copy_key), self._old
         # In both cases the instance is listed under another region, and must not be listed twice.
-        if key in self._artemis.originals or (old.is_current and key in old.state.originals):
+        if key in self._artemis.originals or (old.is_current and key in self._prepared):
             return False
+        # A poll during the writes of this pass has found the original again. The next pass updates its copy.
+        if key in old.state.originals:
+            return True
         return not old.has_left(key)
 
     def _report(self, kept_count: int) -> None:

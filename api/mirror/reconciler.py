@@ -104,7 +104,8 @@ class Reconciler:
         """Register what is new or changed, and remove the rest. Return whether anything was removed.
 
         ``keep`` selects instances that stay although they are not desired. Use it for what the source cannot tell now:
-        such instances are renewed, but never registered again.
+        such instances are renewed, but never registered again. It is called after the registrations, so the source may
+        have changed since ``desired`` was computed.
         """
         self.rejected = {key: each for key, each in self.rejected.items() if desired.get(key) == each.instance}
         changed: list[Write] = []
