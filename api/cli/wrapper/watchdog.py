@@ -226,20 +226,38 @@ class Channel:
         return [json.loads(line) for line in lines]
 
 
+def _fork_idle(channel: Channel) -> int:
+    """Start a child that does nothing until it is killed or this process exits. Return its pid."""
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        os.close(channel.descriptor)
+        os.close(writer)
+        os.read(reader, 1)
+        os._exit(0)
+    os.close(reader)
+    return pid
+
+
+def _leave_process_group(channel: Channel) -> None:
+    """Move this process to a new process group in the same session."""
+    # A group's leader cannot call ``setsid`` later, so a temporary child leads the new group.
+    leader = _fork_idle(channel)
+    try:
+        os.setpgid(leader, leader)
+        os.setpgid(0, leader)
+    finally:
+        os.kill(leader, signal.SIGKILL)
+        os.waitpid(leader, 0)
+
+
 class Sentinel:
     """An idle child in the wrapper's job. When it is killed, stopped or continued, so is the program's group."""
 
     def __init__(self, group: int, channel: Channel) -> None:
         self._group = group
         self._is_alive = True
-        reader, writer = os.pipe()
-        self.pid = os.fork()
-        if self.pid == 0:
-            os.close(channel.descriptor)
-            os.close(writer)
-            os.read(reader, 1)  # returns when the watchdog exits
-            os._exit(0)
-        os.close(reader)
+        self.pid = _fork_idle(channel)
 
     def repeat(self, status: int) -> None:
         """Send the group the signal that has caused this ``waitpid`` status. All other signals are blocked."""
@@ -317,23 +335,29 @@ class Watchdog:
         return time.clock_gettime(self._launch["clock"])
 
     def _start(self) -> None:
-        if self._now() >= self._terminate_at:  # this process took too long to start
-            self._channel.send("terminating")
-            return
         group = self._launch.get("group")
         try:
             if group is not None:
                 self._sentinel = Sentinel(group, self._channel)
+                # A signal that kills or stops the job does not reach the program's group, so it must spare the
+                # watchdog from the program's first moment. ``setsid`` has to wait: the program needs this session.
+                _leave_process_group(self._channel)
             elif not self._is_subreaper and not (has_terminal() and any(_list_with_ps())):
                 group = 0  # only a new group lets us find the program's orphans
-            self._program = execute(
-                self._launch["command"], self._prepare, env=self._launch["environment"], process_group=group
-            )
+            if self._now() >= self._terminate_at:  # this process took too long to start, or was paused with the job
+                self._channel.send("terminating")
+            else:
+                self._program = execute(
+                    self._launch["command"], self._prepare, env=self._launch["environment"], process_group=group
+                )
         except OSError as exc:
             self._channel.send("failed", exc.errno)
+        # Signals for the job or its session must spare the watchdog. This also has to precede the sentinel's exit:
+        # the kernel could take that for the orphaning of the job, and send it SIGHUP.
+        os.setsid()
+        if self._program is None:
             self._close_sentinel()
             return
-        os.setsid()  # a signal that kills or stops the whole job must spare the watchdog
         if self._launch["marker"] is not None:
             os.close(self._launch["marker"])
         if not self._is_subreaper:

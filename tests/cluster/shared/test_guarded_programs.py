@@ -28,6 +28,18 @@ CLEANS_UP = "trap 'sleep 0.5; echo clean > result; exit' TERM; echo $$ > pid; sl
 SHORT_LEFTOVER_TIME = "from artemis.api.cli.wrapper import leftovers; leftovers.IDLE_S_MAX = 3"
 SHORT_HANDOVER = "from artemis.api.cli.wrapper import leftovers as l; l.HANDOVER_TERMINATE_S = 2; l.HANDOVER_KILL_S = 3"
 DAEMON = "setsid sh -c 'echo $$ > pid; exec sleep 300' & until test -s pid; do sleep 0.02; done"
+# Delays a call of the watchdog until the file ``resume`` exists, as a busy machine might.
+DELAYED_CALL = """
+def delayed(*arguments, call=os.{name}):
+    with open("delayed", "w") as file:
+        print(os.getpid(), file=file)
+    for _ in range(3000):
+        if os.path.exists("resume"):
+            break
+        time.sleep(0.02)
+    return call(*arguments)
+os.{name} = delayed
+"""
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
@@ -109,6 +121,41 @@ def test_no_descendant_outlives_the_lock(start, cluster, client, service, tmp_pa
         with suppress(ProcessLookupError):
             os.killpg(wrapper.pid, signal.SIGCONT)
         assert wrapper.wait(60) == (-signal.SIGKILL if fault in ("kill", "kill the job") else 75), errors(tmp_path)
+
+
+@slow
+@pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGKILL], ids=["pause", "kill"])
+def test_a_signal_for_the_job_spares_a_watchdog_that_has_just_started_the_program(
+    start, client, service, tmp_path, number
+):
+    setup = patched_watchdog(DELAYED_CALL.format(name="setsid"))
+    wrapper = start("lock", service, "--ttl", "6s", "--", "sh", "-c", 'sh -c "$0"; true', STUBBORN, setup=setup)
+    worker = pid_in(tmp_path / "pid")
+    pid_in(tmp_path / "delayed")
+    os.killpg(wrapper.pid, number)
+    (tmp_path / "resume").touch()
+    try:
+        with client.lock(service, timeout_s=60):
+            assert not is_running(worker)
+    finally:
+        os.killpg(wrapper.pid, signal.SIGCONT)
+    assert wrapper.wait(60) == (75 if number == signal.SIGSTOP else -number), errors(tmp_path)
+
+
+@slow
+def test_a_job_that_is_paused_until_its_lock_expires_does_not_start_the_program(start, client, service, tmp_path):
+    # The file shows the attempt itself: a program that is killed at once might leave no trace.
+    setup = patched_watchdog(DELAYED_CALL.format(name="fork") + "Watchdog._prepare = lambda _: open('started', 'w')")
+    wrapper = start("lock", service, "--ttl", "6s", "--", "true", setup=setup)
+    pid_in(tmp_path / "delayed")
+    os.killpg(wrapper.pid, signal.SIGSTOP)
+    (tmp_path / "resume").touch()
+    with client.lock(service, timeout_s=60):
+        os.kill(watchdog_of(wrapper), signal.SIGCONT)  # first, because the wrapper would kill it
+        until(lambda: not is_running(pid_in(tmp_path / "delayed")), "the watchdog exits")
+        os.killpg(wrapper.pid, signal.SIGCONT)
+        assert wrapper.wait(60) == 75, errors(tmp_path)
+    assert not (tmp_path / "started").exists()
 
 
 @slow
