@@ -86,6 +86,24 @@ def judge(
 ) -> tuple[dict[str, Any], int]:
     """Return the result of the command and its exit code, which is the gate of rolling restarts."""
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
+    findings, unreachable = _collect_findings(members, reports, errors, foreign)
+    problems = [each.text for each in findings if each.severity == "critical"]
+    health, exit_code = _health_and_exit_code(leader_id, len(problems), _count_unknown(members, reports, errors))
+    found = {
+        "health": health,
+        "leader_id": leader_id,
+        "problems": problems,
+        "warnings": [each.text for each in findings if each.severity != "critical"],
+        "findings": [each._asdict() for each in findings],
+        "members": [{**member, **_member_fields(member, reports, unreachable)} for member in members],
+    }
+    return found, exit_code
+
+
+def _collect_findings(
+    members: list[Report], reports: Mapping[str, Report], errors: Mapping[str, ArtemisError], foreign: set[str]
+) -> tuple[list[Finding], set[str]]:
+    """Return all findings, and the ids of the members that sent no report but are healthy according to a peer."""
     findings = [
         Finding("foreign-node", "critical", f"the node that responds as {name} belongs to another cluster", name)
         for name in sorted(foreign)
@@ -105,23 +123,23 @@ def judge(
     findings += [Finding("not-asked", "warning", text) for text in dict.fromkeys(unreachable.values())]
     if len(members) > 1 and sum(member.get("votes", True) for member in members) < 3:
         findings.append(Finding("few-voters", "warning", "with fewer than 3 voters, writes fail while one is stopped"))
-    problems = [each.text for each in findings if each.severity == "critical"]
-    # The health of a member that rejects the token is unknown only if no other member reports on its peers.
-    refusing = [each for each in members if each["node_id"] not in reports and _is_forbidden(errors.get(each["url"]))]
-    if any("healthy_peers" in report for report in reports.values()):
-        refusing = []
-    health = "degraded" if len(problems) > len(refusing) else "unknown" if refusing else "healthy"
-    found = {
-        "health": "down" if leader_id is None else health,
-        "leader_id": leader_id,
-        "problems": problems,
-        "warnings": [each.text for each in findings if each.severity != "critical"],
-        "findings": [each._asdict() for each in findings],
-        "members": [{**member, **_member_fields(member, reports, unreachable)} for member in members],
-    }
-    if leader_id is None or health == "degraded":
-        return found, EXIT_NO
-    return found, EXIT_FORBIDDEN if refusing else 0
+    return findings, set(unreachable)
+
+
+def _count_unknown(members: list[Report], reports: Mapping[str, Report], errors: Mapping[str, ArtemisError]) -> int:
+    """Count the members whose health is unknown: they reject the token, and no other member reports on its peers."""
+    rejecting = sum(each["node_id"] not in reports and _is_forbidden(errors.get(each["url"])) for each in members)
+    return 0 if any("healthy_peers" in report for report in reports.values()) else rejecting
+
+
+def _health_and_exit_code(leader_id: str | None, problem_count: int, unknown_count: int) -> tuple[str, int]:
+    if leader_id is None:
+        return "down", EXIT_NO
+    if problem_count > unknown_count:  # each member of unknown health accounts for one problem, "denies access"
+        return "degraded", EXIT_NO
+    if unknown_count:
+        return "unknown", EXIT_FORBIDDEN
+    return "healthy", 0
 
 
 def no_report_error(errors: Mapping[str, ArtemisError]) -> CommandError:
