@@ -36,8 +36,10 @@ def has_unverified_email(claims: Claims) -> bool:
 def claim_texts(claims: Claims, name: str) -> set[str]:
     """The values that a token may require of a claim: the claim itself, or each item of a list."""
     value = claim_value(claims, name)
+    if not isinstance(value, list):
+        value = [value]
     texts = set()
-    for item in value if isinstance(value, list) else [value]:
+    for item in value:
         if isinstance(item, bool):
             texts.add("true" if item else "false")
         elif isinstance(item, str | int):

@@ -131,8 +131,10 @@ class AgentService:
         """The check of the host's node with this id, or of the node that ``ID@HOST`` names."""
         bare, _, owner = check_id.rpartition("@")
         for address, wanted in ((host.address, check_id), (owner, bare)):
+            if not wanted:
+                continue
             # The node has the name of its address while no member runs there.
-            for name in dict.fromkeys((self.node_of(Host(address)).name, address)) if wanted else ():
+            for name in dict.fromkeys((self.node_of(Host(address)).name, address)):
                 found = draft.node_checks(name, [wanted]) if draft.node(name).agent is not None else []
                 writable = [each for each in found if is_unowned(each) or each.is_writable(draft.scope)]
                 if writable:

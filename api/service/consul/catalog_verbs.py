@@ -54,7 +54,11 @@ class CatalogVerb(Struct, frozen=True):
 
     @property
     def kind(self) -> Literal["node", "service", "check"]:
-        return "node" if isinstance(self.subject, Node) else "service" if isinstance(self.subject, Service) else "check"
+        if isinstance(self.subject, Node):
+            return "node"
+        if isinstance(self.subject, Service):
+            return "service"
+        return "check"
 
 
 class CatalogResult(NamedTuple):

@@ -216,7 +216,9 @@ class Draft(Reading):
             named = replace(request.definition, name=(former or request.definition).name)
             planned = [_plan_check(entry, named, request.status, same_target=True)]
             new = planned[0].definition
-            edited = [*definitions, new] if former is None else [new if each is former else each for each in stored]
+            edited = [*definitions, new]
+            if former is not None:
+                edited = [new if each is former else each for each in stored]
             definitions = self._services.validator.checks.validated(edited, record.instance, clamp_ttl=True)
         native = registration.encode()
         if request is not None and definitions == stored and record.failing:

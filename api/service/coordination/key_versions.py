@@ -100,7 +100,10 @@ class KeyVersionService:
         by_key = table.by_key
         found: dict[str, dict[int, KeyEntry]] = {}
         version_count, slicer = 0, Slicer()
-        for key in list(by_key) if command.is_prefix else [command.key]:
+        candidates = [command.key]
+        if command.is_prefix:
+            candidates = list(by_key)
+        for key in candidates:
             versions = by_key.get(key, ()) if command.covers(key) else ()
             version_count += len(versions)
             if version_count > PURGE_VERSIONS_MAX:

@@ -163,12 +163,7 @@ class DefinitionReads:
         self, registry: Registry, kind: Kind, prefix: str, scope: ServiceScope | None, after: ObjectRef
     ) -> AsyncGenerator[Row, None]:
         routing = registry.management.routing
-        if kind == "instance":
-            service_ids: Sequence[str] = registry.service_ids()
-        elif kind == "rule":
-            service_ids = list(routing.rules.services)
-        else:
-            service_ids = list(registry.primaries.elections if kind == "primary" else registry.failover.policies)
+        service_ids = _service_ids(registry, kind)
         slicer = Slicer()
         for service_id in sorted(filter(after.service_id.__le__, service_ids)):
             await slicer.spend()
@@ -180,17 +175,10 @@ class DefinitionReads:
                     if (found := self._instance(registry, each)) is not None:
                         yield each, found
             elif kind == "rule":
-                rules = {
-                    ObjectRef(kind, service_id, canonical(it.name)): it for it in routing.rules.of_service(service_id)
-                }
-                for each in sorted(rules):
-                    if each > after and not rules[each].deleted:
-                        yield each, _rule(rules[each], routing)
-            elif ref > after and kind == "primary":
-                if (election := registry.primaries.elections.get(service_id)) and election.kind == "cluster":
-                    yield ref, Primary(service_id=service_id)
-            elif ref > after and (policy := registry.failover.policies.get(service_id)):
-                yield ref, describe_policy(policy)
+                for row in _rule_rows(routing, service_id, after):
+                    yield row
+            elif ref > after and (definition := _primary_or_policy(registry, ref)) is not None:
+                yield ref, definition
 
     async def _permanent_instances(
         self, registry: Registry, service_id: str, after: ObjectRef, slicer: Slicer
@@ -210,6 +198,34 @@ class DefinitionReads:
             return f"it was registered through the API of {protocol}"
         instance, checks = registry.primaries.as_registered(record), registry.health.definitions_of(record)
         return without_secrets(describe_instance(instance, checks, self._home_region), stored_secrets(ref, registry))
+
+
+def _service_ids(registry: Registry, kind: Kind) -> Sequence[str]:
+    """The ids of the services that may have objects of this kind."""
+    if kind == "instance":
+        return registry.service_ids()
+    if kind == "rule":
+        return list(registry.management.routing.rules.services)
+    if kind == "primary":
+        return list(registry.primaries.elections)
+    return list(registry.failover.policies)
+
+
+def _primary_or_policy(registry: Registry, ref: ObjectRef) -> Definition | None:
+    """The definition of a service's primary election or failover policy, depending on ``ref.kind``."""
+    if ref.kind == "primary":
+        election = registry.primaries.elections.get(ref.service_id)
+        return Primary(service_id=ref.service_id) if election and election.kind == "cluster" else None
+    policy = registry.failover.policies.get(ref.service_id)
+    return describe_policy(policy) if policy else None
+
+
+def _rule_rows(routing: Routing, service_id: str, after: ObjectRef) -> Iterator[Row]:
+    """The route rules of a service that sort after ``after``, in order."""
+    rules = {ObjectRef("rule", service_id, canonical(rule.name)): rule for rule in routing.rules.of_service(service_id)}
+    for ref in sorted(rules):
+        if ref > after and not rules[ref].deleted:
+            yield ref, _rule(rules[ref], routing)
 
 
 def _rule(rule: RouteRule, routing: Routing) -> Definition | str:

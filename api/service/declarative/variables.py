@@ -145,27 +145,40 @@ class FilledChecks:
                 self.credentials[f"{path}.{_AUTHORIZATION}"] = _FROM_URL
             return check
         if position not in self._matches:
-            field, variable = next(iter(unset.items()))
-            if not self._unmatched_stored():
-                raise missing_secret(f"{path}.{field}", Secret(env=variable))
-            text = f"the variable {variable} is not set, and the cluster cannot tell which of its checks this is"
-            raise InvalidInput(f"{path}.{field}", f"{text}; set the variable")
+            raise self._unmatched_error(path, unset)
 
         match = self._stored[self._matches[position]]
-        former = match.definition
-        kept = {name.lower(): value for name, value in former.headers}
-        headers = dict(check.headers)
         if isinstance(check.url, Secret):
-            if former.url is None:
-                raise missing_secret(f"{path}.url", check.url)
-            self.warnings.append(kept_secret(check.url))
-            check = replace(check, url=former.url)
-            if _url_had_password(match) and "authorization" not in map(str.lower, headers):
-                if _destination_of(former) != _destination_of(_as_stored(check)):
-                    raise missing_secret(f"{path}.url", Secret(env=unset["url"]))
-                headers["Authorization"] = kept["authorization"]
-                self.credentials[f"{path}.{_AUTHORIZATION}"] = _FROM_URL
+            check = self._with_stored_url(path, check, check.url, match)
+        return self._with_stored_headers(path, check, match.definition)
 
+    def _unmatched_error(self, path: str, unset: Variables) -> InvalidInput:
+        """The error for a check that has unset variables and matches no stored check."""
+        field, variable = next(iter(unset.items()))
+        if not self._unmatched_stored():
+            return missing_secret(f"{path}.{field}", Secret(env=variable))
+        text = f"the variable {variable} is not set, and the cluster cannot tell which of its checks this is"
+        return InvalidInput(f"{path}.{field}", f"{text}; set the variable")
+
+    def _with_stored_url(self, path: str, check: Check, secret: Secret, match: _StoredCheck) -> Check:
+        """Fill in the stored URL, and the ``Authorization`` header that was derived from the URL's password."""
+        former = match.definition
+        if former.url is None:
+            raise missing_secret(f"{path}.url", secret)
+        self.warnings.append(kept_secret(secret))
+        check = replace(check, url=former.url)
+        if not _url_had_password(match) or "authorization" in map(str.lower, check.headers):
+            return check
+        if _destination_of(former) != _destination_of(_as_stored(check)):
+            raise missing_secret(f"{path}.url", secret)
+        headers = {**check.headers, "Authorization": _lowercase_headers(former)["authorization"]}
+        self.credentials[f"{path}.{_AUTHORIZATION}"] = _FROM_URL
+        return replace(check, headers=headers)
+
+    def _with_stored_headers(self, path: str, check: Check, former: CheckDefinition) -> Check:
+        """Fill in the stored value of each header whose variable is unset."""
+        kept = _lowercase_headers(former)
+        headers = dict(check.headers)
         # A secret stays only with the destination that it was given for. Otherwise an apply could send it anywhere.
         if _destination_of(former) != _destination_of(_as_stored(check)):
             kept = {}
@@ -240,6 +253,10 @@ def _below(prefix: str, variables: Variables) -> Variables:
 
 def _as_stored(check: Check) -> CheckDefinition:
     return without_credentials(check.to_spec().to_definition())
+
+
+def _lowercase_headers(check: CheckDefinition) -> dict[str, str]:
+    return {name.lower(): value for name, value in check.headers}
 
 
 def _destination_of(check: CheckDefinition) -> tuple[object, ...]:

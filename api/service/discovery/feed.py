@@ -265,14 +265,20 @@ class ChangeFeed:
 
     def _add_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Let ``subscription``, which has seen everything, wait for changes of ``services``."""
-        for topic in subscription.source_topics if services is None else services:
+        topics: Iterable[Topic] | None = services
+        if topics is None:
+            topics = subscription.source_topics
+        for topic in topics:
             self._waiters.add(topic, subscription)
             if subscription.hidden:
                 self._waiters.add(("hidden", topic), subscription)
 
     def _remove_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """End the wait of ``subscription`` for changes of ``services``."""
-        for topic in subscription.source_topics if services is None else services:
+        topics: Iterable[Topic] | None = services
+        if topics is None:
+            topics = subscription.source_topics
+        for topic in topics:
             self._waiters.remove(topic, subscription)
             if subscription.hidden:
                 self._waiters.remove(("hidden", topic), subscription)

@@ -97,9 +97,10 @@ class CheckService:
     def _unchanged_for_ms(self, record: Record, result: TtlResult) -> int:
         """How long the checks would keep the reported verdict without this report; 0 if it changes one."""
         registry = self._node.registry
+        assert record.health is not None  # the caller has found a TTL check
         due_ms = [
             registry.health.timers.due_ms.get(status.id, 0) if status.verdict == result.verdict else 0
-            for status in (record.health.checks if record.health else ())
+            for status in record.health.checks
             if status.type == "ttl" and result.name in (None, status.name)
         ]
         return max(0, min(due_ms) - registry.clock_ms)
