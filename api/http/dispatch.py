@@ -34,6 +34,7 @@ from artemis.api.server.extensions import CONNECTION
 from artemis.api.server.statuses import serves_consul_locks, status_at
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.access.guard import NARROWED, Grant, Guard
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.work import RequestWork, WorkStopped
@@ -111,9 +112,7 @@ class Dispatcher:
             if grant is not None:
                 verify(grant)
             elif not operation.writes and principal is not None and not self._guard.authorizer.is_current(principal):
-                current = authorize(self._guard, scope, operation)
-                if self._guard.has_narrowed(operation, principal, current):
-                    raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NARROWED)
+                self._reauthorize(scope, operation, principal)
 
             if response.renewed is not None and route.fast and self._repeater is not None:
                 self._repeater.remember(route, request, response, response.renewed)
@@ -122,15 +121,12 @@ class Dispatcher:
                 work.close()  # the server counts a complete response for as long as it is unread
                 await response(scope, empty_receive, send)
             else:
-                grant = grant or grant_of(self._guard, scope, operation)
-                await response(scope, empty_receive, _verifying(grant, send))
+                await response(scope, empty_receive, self._verifying_send(scope, operation, grant, send))
             outcome = response.outcome  # a stream may have been broken off
         except (HTTPException, LimitReached, WorkStopped) as exc:
             # No variable may outlive this block with the exception: its traceback refers to this frame and the request
             # body, a reference cycle of megabytes until the next full garbage collection.
-            if isinstance(exc, ValidationError):
-                exc.status_code = route.validation_status
-            failure = self._error_response(scope, exc, NOT_APPLIED if operation.writes else [])
+            failure = self._rejection_response(route, scope, exc)
             outcome = f"http-{failure.status_code}"
             headers = NOT_APPLIED + failure.raw_headers
             await failure(scope, empty_receive, send)
@@ -138,14 +134,43 @@ class Dispatcher:
             outcome = "client-gone"
         except (Exception, CancelledError) as exc:
             if outcome == INTERNAL_ERROR:  # the handler has returned no response
-                failure = self._error_response(scope, _aborted(exc), UNKNOWN if operation.writes else [])
-                await failure(scope, empty_receive, send)
+                await self._send_aborted(scope, operation, exc, send)
             raise
         finally:
             work.close()
             self._observe(operation.name, outcome, perf_counter() - started)
             if request.is_audited:
                 _audit(self._guard, operation, request, outcome, revision, headers)
+
+    def _reauthorize(self, scope: Scope, operation: Operation, principal: Principal) -> None:
+        """Authorize a read again because ``principal`` is out of date. Raises ``HTTPException`` if it lost access."""
+        current = authorize(self._guard, scope, operation)
+        if self._guard.has_narrowed(operation, principal, current):
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NARROWED)
+
+    def _verifying_send(self, scope: Scope, operation: Operation, grant: Grant | None, send: Send) -> Send:
+        """Wrap ``send`` for a streamed response, which ``ApiResponse`` aborts when the client loses its permission."""
+        stream_grant = grant or grant_of(self._guard, scope, operation)
+
+        async def send_if_granted(message: Message) -> None:
+            if message.get("more_body"):
+                verify(stream_grant)
+            await send(message)
+
+        return send_if_granted
+
+    def _rejection_response(
+        self, route: ApiRoute, scope: Scope, error: HTTPException | LimitReached | WorkStopped
+    ) -> Response:
+        """The HTTP error response for an expected failure. It tells a writer that nothing was applied."""
+        if isinstance(error, ValidationError):
+            error.status_code = route.validation_status
+        return self._error_response(scope, error, NOT_APPLIED if route.operation.writes else [])
+
+    async def _send_aborted(self, scope: Scope, operation: Operation, cause: BaseException, send: Send) -> None:
+        """Respond to a request whose handler raised or was cancelled. The outcome of a write is reported as unknown."""
+        failure = self._error_response(scope, _aborted(cause), UNKNOWN if operation.writes else [])
+        await failure(scope, empty_receive, send)
 
     def _refusal_response(
         self, route: ApiRoute, request: ApiRequest, error: ArtemisError | Refusal, *, is_admitted: bool
@@ -193,17 +218,6 @@ def _aborted(cause: BaseException) -> HTTPException:
     if isinstance(cause, CancelledError):
         return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "this node is stopping")
     return HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the log of the node")
-
-
-def _verifying(grant: Grant, send: Send) -> Send:
-    """Wrap ``send`` for a streamed response, which ``ApiResponse`` breaks off when the client loses ``grant``."""
-
-    async def send_if_granted(message: Message) -> None:
-        if message.get("more_body"):
-            verify(grant)
-        await send(message)
-
-    return send_if_granted
 
 
 def _audit(
