@@ -103,13 +103,16 @@ def error_response(
     if isinstance(exc, ArtemisError):
         plane: Plane = "registry" if is_write else "discovery"
         exc = refusal_for(deps, exc, plane if isinstance(dialect, Java) else None)
+    response_headers = exc.headers
+    if is_write:
+        response_headers = exc.headers + (NOT_APPLIED if exc.definite else UNKNOWN)
     return ApiResponse(
         dialect.encode_error(kind, exc.code, exc.message),
         exc.code,
         deps.node.status(),
         deps.layer.catalog.revision,
         exc.consistency,
-        exc.headers + (NOT_APPLIED if exc.definite else UNKNOWN) if is_write else exc.headers,
+        response_headers,
         dialect.http_statuses.get(exc.code, HTTPStatus.OK),
     )
 

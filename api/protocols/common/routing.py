@@ -96,7 +96,10 @@ def foreign_routes(deps: Dependencies, specs: Iterable[RouteSpec]) -> Iterator[A
     """Routes at the paths of another program. Its clients may add a slash, need not accept JSON, and expect errors as
     HTTP status codes."""
     for spec in specs:
-        for suffix in ("",) if spec.path.endswith(":path}") else ("", "/"):
+        suffixes = [""]
+        if not spec.path.endswith(":path}"):
+            suffixes.append("/")
+        for suffix in suffixes:
             route = _route(spec, suffix, on_refusal=partial(status_response, deps), json_only=False)
             route.include_in_schema = not suffix
             yield route

@@ -165,8 +165,9 @@ class Encoder:
         """The members, and then the nodes that have a registration of their own. A member may appear twice."""
         for member, is_alive in self.members.items():
             yield self.node(member_node(member), is_alive=is_alive)
-        for entry in () if self._nodes is None else self._nodes.all():
-            yield self.node(entry.listed)
+        if self._nodes is not None:
+            for entry in self._nodes.all():
+                yield self.node(entry.listed)
 
     def registered_node(self, name: str) -> tuple[Json, list[Json]] | None:
         """The element of ``registered_nodes`` with this canonical name."""

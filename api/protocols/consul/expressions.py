@@ -195,7 +195,9 @@ def _comparison(kind: object, operator: str, value: str) -> Callable[[Any], bool
 
 def _integer(text: str) -> int | None:
     found = _INTEGER.fullmatch(text)
-    return None if found is None else int(text, 8 if found[1] else 0)
+    if found is None:
+        return None
+    return int(text, 8 if found[1] else 0)
 
 
 def _pattern(text: str) -> Any:

@@ -313,7 +313,12 @@ class Queries:
         """The index of a service, or of all local or imported ones."""
         catalog = self._catalog
         found = None if service is None else catalog.whole_service(service)
-        revision = catalog.newest_revision(LOCAL if region is None else IMPORTED) if found is None else found.revision
+        if found is not None:
+            revision = found.revision
+        elif region is None:
+            revision = catalog.newest_revision(LOCAL)
+        else:
+            revision = catalog.newest_revision(IMPORTED)
         topic = _node_topic(service, region)
         return self._index_of(max(revision, 0 if topic is None else self._deps.layer.consul.nodes.revision(topic)))
 

@@ -319,13 +319,20 @@ async def joined(batches: AsyncIterator[Lines], before: bytes = b"[", after: byt
     yield before
     separator = b""
     async for lines in batches:
-        whole = [line for line in lines if isinstance(line, bytes)]
-        for line in [b",\n".join(whole)] if whole and len(whole) == len(lines) else lines:
+        for line in _coalesced(lines):
             yield separator
             async for piece in pieces_of(line):
                 yield piece
             separator = b",\n"
     yield after
+
+
+def _coalesced(lines: Lines) -> Lines:
+    """Join ``lines`` into a single line if all of them are plain bytes. Otherwise return them unchanged."""
+    whole = [line for line in lines if isinstance(line, bytes)]
+    if whole and len(whole) == len(lines):
+        return [b",\n".join(whole)]
+    return lines
 
 
 async def pieces_of(line: Line) -> AsyncIterator[Piece]:

@@ -14,7 +14,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context, option_named
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Refusal
+from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Headers, Refusal
 from artemis.api.http.streaming import Piece, collect
 from artemis.api.protocols.common.bodies import decode_body
 from artemis.api.protocols.common.long_poll import client_gone
@@ -121,7 +121,9 @@ class Codec:
         refusal, code = refusal_for(self._deps, exc), getattr(exc, "code", None)
         now_ms = self._deps.layer.clock.now_ms()
         fault = CoordinationFault(now_ms, int(status), status.phrase, refusal.message, request.scope["path"], code)
-        headers = (NOT_APPLIED if exc.definite else UNKNOWN) if operation.writes else []
+        headers: Headers = []
+        if operation.writes:
+            headers = NOT_APPLIED if exc.definite else UNKNOWN
         node_status = self._deps.node.serving_status()
         return ApiResponse(
             _encoder.encode(fault), code or refusal.code, node_status, self.revision, None, headers, status

@@ -207,9 +207,10 @@ def _checks(instance: JsonObject) -> list[CheckSpec] | None:
 def _check(value: object, where: str) -> CheckSpec:
     """Parse a check. An unknown field is an error, or a misspelled one would change what is probed."""
     fields = JsonDocument(_recognise_check_field).fields(value, where)
-    for sent in value if isinstance(value, dict) else ():
-        if _recognise_check_field(sent) is None:
-            raise ValidationError(f"{where}: has no field {shown(sent)}")
+    if isinstance(value, dict):
+        for sent in value:
+            if _recognise_check_field(sent) is None:
+                raise ValidationError(f"{where}: has no field {shown(sent)}")
     headers = fields.texts("headers")
     values: dict[str, Any] = {
         **{name: fields.text(name) for name in _CHECK_TEXTS},

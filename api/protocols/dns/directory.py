@@ -135,9 +135,10 @@ class NameDirectory:
             for removed in self._dotted_tags.keys() - {None, *self._catalog.regions}:
                 del self._dotted_tags[removed]
             tags = self._dotted_tags[name.region] = DottedTags(self._catalog, self._router, name.region)
-        for labels, service_id in _splits(name.stem) if name.under_service else ():
-            if await tags.any_ends_with(labels, name.service_id(service_id)):
-                return True
+        if name.under_service:
+            for labels, service_id in _splits(name.stem):
+                if await tags.any_ends_with(labels, name.service_id(service_id)):
+                    return True
         return await tags.any_ends_with(name.stem)
 
     def _split(self, name: str) -> _ServiceName:

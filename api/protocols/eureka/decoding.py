@@ -9,6 +9,7 @@ can read: Java clients reject the whole registry because of one instance that th
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -157,7 +158,7 @@ def decode_instance(
     port, secure_port = _ports(sent)
     fields = EurekaFields(
         complete=True,
-        sent_id="given" if sent_id else "absent" if sent_id is None else "empty",
+        sent_id=_id_presence(sent_id),
         vip_address=sent.text("vipAddress"),
         secure_vip_address=sent.text("secureVipAddress"),
         home_page_url=sent.text("homePageUrl"),
@@ -185,6 +186,12 @@ def decode_instance(
         service_id=canonical(name), instance_id=instance_id, machine_name=host_name, ip=ip, metadata=metadata
     )
     return instance, fields
+
+
+def _id_presence(sent_id: str | None) -> Literal["given", "empty", "absent"]:
+    if sent_id is None:
+        return "absent"
+    return "given" if sent_id else "empty"
 
 
 def _addresses(host_name: str, ip: str, home_page_url: str | None, warnings: WarningList) -> tuple[str, str]:

@@ -25,9 +25,10 @@ class RenewalTimes:
     def __init__(self, catalog: CatalogReads, items: Sequence[WriteItem]) -> None:
         self._catalog = catalog
         self._before = []
-        for item in items if len(items) <= INSTANCES_MAX else ():
-            key = identity(item.region_id, item.service_id, item.instance_id)
-            self._before.append((item, key, catalog.lease_of(key)))
+        if len(items) <= INSTANCES_MAX:
+            for item in items:
+                key = identity(item.region_id, item.service_id, item.instance_id)
+                self._before.append((item, key, catalog.lease_of(key)))
 
     def headers(self, failures: Sequence[ItemFailure]) -> Headers:
         failed = {id(failure.item) for failure in failures} if failures else ()
