@@ -138,22 +138,37 @@ class MessageDispatcher:
                 self.response_times.on_ping(peer, message)
             case Pong():
                 self.response_times.on_pong(peer, message)
+            case SnapshotChunk():
+                self._snapshot_chunk(peer, message)
+            case _:
+                # The cases above are frequent, and are matched inline to save a call. Each of the remaining message
+                # types is handled by one of these methods and ignored by the other two.
+                self._dispatch_election(peer, message)
+                self._dispatch_membership(peer, message)
+                self._dispatch_report_or_query(peer, message)
+
+    def _dispatch_election(self, peer: str, message: Message) -> None:
+        """Handle pre-votes, votes, term hints and leadership transfers."""
+        elections = self.core.elections
+        match message:
             case PreVoteRequest():
-                core.elections.on_prevote_request(peer, message)
+                elections.on_prevote_request(peer, message)
             case PreVoteGranted():
-                core.elections.on_prevote_granted(peer, message)
+                elections.on_prevote_granted(peer, message)
             case VoteRequest():
-                core.elections.on_vote_request(peer, message)
+                elections.on_vote_request(peer, message)
             case VoteGranted():
-                core.elections.on_vote_granted(peer, message)
+                elections.on_vote_granted(peer, message)
             case TimeoutNow():
-                core.elections.on_timeout_now(peer, message.term)
+                elections.on_timeout_now(peer, message.term)
             case Chosen():
                 self.leadership.succession.chosen_term = message.term
             case TermHint():
-                core.elections.on_term_hint(message.term)
-            case SnapshotChunk():
-                self._snapshot_chunk(peer, message)
+                elections.on_term_hint(message.term)
+
+    def _dispatch_membership(self, peer: str, message: Message) -> None:
+        """Handle the messages of bootstrap, joins and membership changes."""
+        match message:
             case Introduction():
                 # Only a node that is not admitted introduces itself, so the peer has left its former cluster.
                 self.bootstrap.foreign.discard(peer)
@@ -168,16 +183,20 @@ class MessageDispatcher:
                 self.outbox.send(peer, self.changes.handle_request(message.number, message.change))
             case MembersReply():
                 self.changes.on_reply(message)
-            case Overloaded() if core.role == "leader":
-                self.proposals.report_overload(peer, Evidence("unknown", everything=True))
-            case Missed() if core.role == "leader":
-                self.proposals.report_overload(peer, message.evidence)
             case Contact():
                 self.membership.on_contact(peer, message)
             case RejoinIndex():
                 self.bootstrap.on_rejoin_index(peer, message)
+
+    def _dispatch_report_or_query(self, peer: str, message: Message) -> None:
+        """Handle state digests, overload reports, and queries between the API layers of members."""
+        match message:
             case StateDigest():
                 self._report(peer, message)
+            case Overloaded() if self.core.role == "leader":
+                self.proposals.report_overload(peer, Evidence("unknown", everything=True))
+            case Missed() if self.core.role == "leader":
+                self.proposals.report_overload(peer, message.evidence)
             case Query() | QueryReply() if self.on_query is not None:
                 self.on_query(peer, message)
 

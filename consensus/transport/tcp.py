@@ -104,8 +104,9 @@ class TcpTransport:
         self._identity.set_secrets(secrets)
         for dialer in self._dialers.values():
             dialer.disconnect("the transport settings have changed")
-        for connection in () if self._inbound is None else tuple(self._inbound.by_peer.values()):
-            connection.close()
+        if self._inbound is not None:
+            for connection in tuple(self._inbound.by_peer.values()):
+                connection.close()
 
     def rotate_secrets(self, secrets: Sequence[bytes]) -> None:
         """Switch to ``secrets``, and keep using the previous ones until all members have switched too."""
@@ -130,9 +131,10 @@ class TcpTransport:
 
     def _end_rotation(self) -> None:
         self._identity.end_rotation()
-        for connection in () if self._inbound is None else tuple(self._inbound.by_peer.values()):
-            if connection.secret not in self._identity.accepted:  # a peer that this node does not dial
-                connection.close()
+        if self._inbound is not None:
+            for connection in tuple(self._inbound.by_peer.values()):
+                if connection.secret not in self._identity.accepted:  # a peer that this node does not dial
+                    connection.close()
         _log.info("all members use the new secret; the previous one is no longer accepted")
 
     async def refuse_second_process(self) -> None:
