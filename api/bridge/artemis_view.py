@@ -183,7 +183,7 @@ class ArtemisView:
         duplicates = {key: why for key, why in self.duplicates.items() if is_outside(key)}
         hidden, pulled_out = set(filter(is_outside, self._hidden)), set(filter(is_outside, self.pulled_out_copies))
         copies: list[Owned] = []
-        for query in [{}] if services is None else [{"service": each} for each in services]:
+        for query in _queries_for(services):
             async for row in self._registry.rows("mirror/instances", **query):
                 instance = instance_of(row)
                 key = Key.of(instance.service_id, instance.instance_id)
@@ -216,9 +216,19 @@ class ArtemisView:
         self._status.originals.labels("artemis").set(len(originals))
 
 
+def _queries_for(services: Collection[str] | None) -> list[dict[str, str]]:
+    if services is None:
+        return [{}]  # one query without a filter
+    return [{"service": each} for each in services]
+
+
 def _entry(instance: Instance, row: Row) -> Entry:
-    is_starting = row["state"] == "starting" or canonical(instance.status) == "starting"
-    status = "up" if row["gets_traffic"] else "starting" if is_starting else "down"
+    if row["gets_traffic"]:
+        status = "up"
+    elif row["state"] == "starting" or canonical(instance.status) == "starting":
+        status = "starting"
+    else:
+        status = "down"
     native = row.get("native")
     return Entry(
         instance.replace(status=status),

@@ -208,7 +208,9 @@ class EurekaAdapter(Adapter):
         applications = response.decode(_Registry).applications.application
         count = 0
         # Older servers write a list of one element as that element.
-        for application in applications if isinstance(applications, list) else [applications]:
+        if not isinstance(applications, list):
+            applications = [applications]
+        for application in applications:
             is_list = memoryview(application.instance)[0] == ord("[")
             instances = msgspec.json.decode(application.instance, type=list[Raw]) if is_list else [application.instance]
             for raw in instances:

@@ -230,11 +230,14 @@ class JavaAdapter(Adapter):
             # This puts the lease into the server's second table. It is longer there, and neither a heartbeat nor a
             # removal reaches from one table into the other.
             metadata.setdefault(JAVA_REGISTRY_METADATA, MARKER)
+        port = instance.port
+        if not 0 < port <= 0xFFFF:
+            port = endpoint[2] if endpoint else 0
         return instance.replace(
             region_id=server.region_id if server.is_java else instance.region_id or server.region_id,
             zone_id=instance.zone_id or server.zone_id,
             ip=instance.ip or (endpoint[0] if endpoint else ""),
-            port=instance.port if 0 < instance.port <= 0xFFFF else endpoint[2] if endpoint else 0,
+            port=port,
             url=url,
             health_check_url=(instance.health_check_url or url).partition("#")[0] + FRAGMENT + self._name,
             metadata=metadata,

@@ -99,9 +99,12 @@ class Copies:
         else:
             service = _describe(instance)
             address, warns = service.address, False
-        status = (
-            "critical" if instance.status != "up" or own_weight(instance) == 0 else "warning" if warns else "passing"
-        )
+        if instance.status != "up" or own_weight(instance) == 0:
+            status = "critical"
+        elif warns:
+            status = "warning"
+        else:
+            status = "passing"
         name = self.node_name(key)
         # The first two tell consul-esm that there is no agent, and not to ping the address.
         meta = {"external-node": "true", "external-probe": "false", MARKER: self._name, DIGEST: digest}

@@ -185,7 +185,9 @@ class Deletions:
 
     async def _is_further_down(self, path: str, index: int) -> bool:
         """Whether the tombstone with this index, which is below ``path``, belongs to a longer name."""
-        for continuation in _CONTINUATIONS if path.endswith("/") else ["/", *_CONTINUATIONS]:
+        if not path.endswith("/") and await self._index_below(path, "/") == index:
+            return True
+        for continuation in _CONTINUATIONS:
             if await self._index_below(path, continuation) == index:
                 return True
         return False

@@ -87,7 +87,9 @@ class _Change(NamedTuple):
 
     @property
     def verb(self) -> str:
-        return "delete" if self.original is None else "update" if self.revision else "create"
+        if self.original is None:
+            return "delete"
+        return "update" if self.revision else "create"
 
     @property
     def value(self) -> bytes:

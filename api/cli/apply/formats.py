@@ -157,7 +157,7 @@ class _YamlTree:
             if not isinstance(key, yaml.ScalarNode):
                 self.flaws.append(Flaw(line, path, "a name must be text; put a value that begins with { in quotes"))
             elif key.value == "<<" and key.tag == _UNTAGGED:
-                for source in value.value if isinstance(value, yaml.SequenceNode) else [value]:
+                for source in _as_list(value):
                     if isinstance(source, yaml.MappingNode):
                         merged = self._entries(source, path, depth + 1) | merged
                     else:
@@ -188,6 +188,12 @@ def _parse_yaml(text: str) -> Parsed:
         return [], [Flaw(text.count("\n", 0, exc.position) + 1, (), "has a control character, which YAML forbids")]
 
 
+def _as_list(node: yaml.Node) -> list[yaml.Node]:
+    if isinstance(node, yaml.SequenceNode):
+        return list(node.value)
+    return [node]
+
+
 def _lowered(message: str) -> str:
     return message[:1].lower() + message[1:]
 
@@ -195,7 +201,11 @@ def _lowered(message: str) -> str:
 class _Dumper(yaml.SafeDumper):
     def represent_str(self, data: str) -> yaml.ScalarNode:
         """Write several lines as a block, for readable commits. Escape what YAML would take for a line end."""
-        style = '"' if not data.replace("\n", "").isprintable() else "|" if "\n" in data else None
+        style: str | None = None
+        if not data.replace("\n", "").isprintable():
+            style = '"'
+        elif "\n" in data:
+            style = "|"
         return self.represent_scalar(f"{_TAG}str", data, style)
 
 

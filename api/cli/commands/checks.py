@@ -150,11 +150,12 @@ def run_checks(service: str, instance: str) -> int:
     if not any(isinstance(outcome, list) for outcome in outcomes.values()):
         errors = (each for each in outcomes.values() if isinstance(each, ArtemisError))
         raise next(errors, CommandError("no member has announced its address yet"))
-    results = [
-        {"node_id": node_id, **row}
-        for node_id, outcome in outcomes.items()
-        for row in (outcome if isinstance(outcome, list) else [{"result": "unknown", "summary": outcome.message}])
-    ]
+    results: list[Row] = []
+    for node_id, outcome in outcomes.items():
+        if isinstance(outcome, list):
+            results += [{"node_id": node_id, **row} for row in outcome]
+        else:
+            results.append({"node_id": node_id, "result": "unknown", "summary": outcome.message})
     rows = [(row["node_id"], _label(row) if "type" in row else None, row["result"], row["summary"]) for row in results]
     show({"results": results}, table(("MEMBER", "CHECK", "RESULT", "REASON"), *rows))
     return 0 if all(row["result"] in ("pass", "warn") for row in results) else EXIT_NO

@@ -99,7 +99,9 @@ def history(
 
     Example: artemis history orders --since 2h
     """
-    collapsed = "true" if (not options().json if collapse is None else collapse) else None
+    collapsed: str | None = None
+    if collapse or (collapse is None and not options().json):
+        collapsed = "true"
     query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit, **filters}
     try:
         found = read("history", **query, collapse=collapsed)

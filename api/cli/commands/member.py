@@ -49,7 +49,9 @@ def list_members() -> None:
 
 
 def _role(each: Mapping[str, Any]) -> str:
-    return "leader" if each["leads"] else "member" if each["votes"] else "no-vote"
+    if each["leads"]:
+        return "leader"
+    return "member" if each["votes"] else "no-vote"
 
 
 @member.command()

@@ -117,7 +117,9 @@ def _widening(export: Mapping[str, Any], widened: Mapping[str, Any]) -> str:
     count, names = widened["added_service_count"], list(map(printable, widened["added_services"][:ADDED_NAMES_SHOWN]))
     if count > len(names):
         names.append(f"and {count - len(names)} more")
-    added = f"{count} service{'' if count == 1 else 's'}: {', '.join(names)}" if count else "no service that exists now"
+    added = "no service that exists now"
+    if count:
+        added = f"{count} service{'' if count == 1 else 's'}: {', '.join(names)}"
     return f"The export to {export['name']} was widened from {former} to {current}. That adds {added}."
 
 

@@ -209,7 +209,10 @@ def _located(target: Row, params: Row, rows: list[Row]) -> Row:
     if params["region"] is not None:
         located["region_id"] = params["region"]
         rows = [row for row in rows if canonical(row.get("region_id")) == canonical(params["region"])]
-    for place in ("region", "zone") if "group_id" in target else ("region",):
+    places = ["region"]
+    if "group_id" in target:
+        places.append("zone")
+    for place in places:
         field = f"{place}_id"
         found = [] if field in located else _values(rows, field)
         if len(found) > 1:
@@ -276,8 +279,9 @@ def traffic(service: str) -> None:
             *table(("SERVICE", "RULE", "GROUP", "SHARE", "WEIGHT", "NEW", "ZONE", "UP"), *rules),
         ]
     show(found, lines)
-    for rule in () if options().json else found["rules"]:
-        _hint_shares_across_zones(rule)
+    if not options().json:
+        for rule in found["rules"]:
+            _hint_shares_across_zones(rule)
     if service and not rules and not any("service_id" in each for each in found["out"]):
         hint_other_spelling(service)
     for name, what in (("out", "targets out of traffic, the newest"), ("rules", "rules")):

@@ -95,5 +95,7 @@ def _emit(objects: list[JsonObject], lines: list[str], command: str | None) -> N
         if result.returncode:
             hint(f"{command}: exited with code {result.returncode}")
     elif not options().quiet:
-        for line in encoded if options().json else lines:
+        if options().json:
+            lines = encoded
+        for line in lines:
             click.echo(line)

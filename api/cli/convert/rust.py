@@ -36,11 +36,13 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
         raise ConvertError(f"{draft.source}: is not TOML: {quote(str(exc))}") from exc
     if not SECTIONS & document.keys():
         raise ConvertError(f"{draft.source}: is not a file of the Rust server: it has none of its sections")
-    keys = {
-        f"{section}.{name}": value
-        for section, content in document.items()
-        for name, value in (content.items() if isinstance(content, dict) else [("", content)])
-    }
+    keys = {}
+    for section, content in document.items():
+        if isinstance(content, dict):
+            for name, value in content.items():
+                keys[f"{section}.{name}"] = value
+        else:
+            keys[f"{section}."] = content
     draft.inputs.update(keys)
     for key, setting in (("server.region", "region"), ("server.zone", "zone")):
         if key in keys:

@@ -109,7 +109,9 @@ class Readiness:
     def announce_drain(self) -> None:
         """Tell a successor that the port is about to close, if the program has opened it, and not a proxy."""
         opened = set(listening_sockets(self.port)) - self._foreign
-        for process in ProcessTree(os.getpid(), is_subreaper=False).scan() if opened else ():
+        if not opened:
+            return
+        for process in ProcessTree(os.getpid(), is_subreaper=False).scan():
             with suppress(OSError):
                 if opened.intersection(sockets_of(process.pid).values()):
                     self._draining.hold()

@@ -96,6 +96,16 @@ def _explain_credentials(
 ) -> None:
     """Warn about credentials that are missing or exposed. ``used`` has the setting of each member's port."""
     has_tls = caller.language != "node" and any(members[url]["tls_cert_file"] for url in used)
+    _explain_client_authentication(members, used, caller)
+    _explain_token(caller, has_tls=has_tls)
+    if address is not None and (other_ports := set(used.values()) - {"xds_listen"}):
+        hint(f"--address must lead to the port of {min(other_ports)}, or to a proxy that adds the credentials.")
+    if has_tls:
+        _explain_server_verification(caller, address)
+
+
+def _explain_client_authentication(members: dict[Url, Settings], used: dict[Url, str], caller: Caller) -> None:
+    """Warn if the caller lacks a credential that the members require, or has a certificate that they ignore."""
     checks_certificates = any(
         setting == "xds_listen" and members[url]["tls_client_certificates"] != "ignored"
         for url, setting in used.items()
@@ -106,16 +116,19 @@ def _explain_credentials(
         warn('the members ignore client certificates; set tls_client_certificates = "accepted" on them')
     elif caller.cert_file is None and not caller.has_token and any(members[url]["access"] == "enforce" for url in used):
         hint("The caller needs --caller-token-file, unless its address is in anonymous_read.")
+
+
+def _explain_token(caller: Caller, *, has_tls: bool) -> None:
     if caller.jwt_file is not None:
         hint("Set GRPC_EXPERIMENTAL_XDS_BOOTSTRAP_CALL_CREDS=true for the caller, or it sends no JWT.")
     elif caller.has_token:
         hint("The file contains the token, so keep it secret.")
         if not has_tls:
             warn("the caller sends its token without TLS")
-    if address is not None and (other_ports := set(used.values()) - {"xds_listen"}):
-        hint(f"--address must lead to the port of {min(other_ports)}, or to a proxy that adds the credentials.")
-    if not has_tls:
-        return
+
+
+def _explain_server_verification(caller: Caller, address: str | None) -> None:
+    """Say what the caller needs in order to verify the members' TLS certificates."""
     if address is not None:
         hint("The certificate of each member must name the host of --address; see artemis tls issue.")
     if caller.language == "java":
