@@ -104,7 +104,11 @@ async def _regional_fields(api: ApiClient, service_id: str) -> Row:
     imported = next((link for link in imports if canonical(service_id).endswith(f"@{link['name']}")), None)
     policies = (await api.read("failover", service=service_id))["services"] if imports and not imported else []
     failover = next(iter(policies), None)
-    needed = [imported["name"]] if imported else failover["regions"] if failover else []
+    needed: list[str] = []
+    if imported:
+        needed = [imported["name"]]
+    elif failover:
+        needed = failover["regions"]
     stale = [link for link in imports if link["state"] == "stale" and link["name"] in needed]
     return {"imported": imported, "failover": failover, "stale": stale, "poll": bool(stale)}
 

@@ -50,6 +50,12 @@ class _FastPattern(NamedTuple):
     route: ApiRoute
 
 
+def _methods(route: ApiRoute | SocketRoute) -> Iterable[str]:
+    if isinstance(route, ApiRoute):
+        return route.methods
+    return ("GET",)  # the WebSocket handshake
+
+
 def _fast_patterns(declared: Sequence[tuple[str, DeclaredRoute]]) -> dict[tuple[str, str], list[_FastPattern]]:
     """The fast routes with path parameters, by method and by the start of their path."""
     prefixes = {path.partition("{")[0] for path, _ in declared}
@@ -117,7 +123,7 @@ class Application(Starlette):
         for path, route in declared:
             if isinstance(route, ProtectedRoute):
                 continue
-            for method in route.methods if isinstance(route, ApiRoute) else ("GET",):
+            for method in _methods(route):
                 if "{" not in path:
                     self._kinds[method, path] = route.operation.kind
                 elif route.operation.kind != "request":

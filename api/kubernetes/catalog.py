@@ -145,7 +145,9 @@ class Catalog:
     async def _refresh(self) -> None:
         if time.monotonic() >= self._reload_hidden_at:
             texts = [rule.service_id.removesuffix("*") for rule in self._settings.exports]
-            for text in texts if len(texts) <= FILTERED_READS_MAX else [""]:
+            if len(texts) > FILTERED_READS_MAX:
+                texts = [""]  # one unfiltered read
+            for text in texts:
                 self._check_hidden.update(await self._services_with_hidden(text))
             self._check_hidden.update(self._hidden)
             self._reload_hidden_at = time.monotonic() + HIDDEN_RELOAD_S

@@ -16,6 +16,15 @@ from artemis.api.kubernetes import kubeconfig
 from artemis.api.kubernetes.api_server import ApiServer
 
 
+def _source_name(path: Path | None, listed: str, *, in_cluster: bool) -> str:
+    """The flag or environment variable that selects the API server, for error messages."""
+    if in_cluster:
+        return "--in-cluster"
+    if path:
+        return f"--kubeconfig {path}"
+    return f"KUBECONFIG={listed}"
+
+
 def api_server(path: Path | None, context: str | None, *, in_cluster: bool) -> ApiServer:
     """Use the service account of this pod, or the kubeconfig at ``path``, or else those that ``KUBECONFIG`` lists."""
     listed = os.environ.get("KUBECONFIG", "")
@@ -23,7 +32,7 @@ def api_server(path: Path | None, context: str | None, *, in_cluster: bool) -> A
         raise click.UsageError("--in-cluster cannot be combined with --kubeconfig or --context")
     if not (in_cluster or path or listed):
         raise click.UsageError("give --kubeconfig, or --in-cluster in a pod")
-    source = "--in-cluster" if in_cluster else f"--kubeconfig {path}" if path else f"KUBECONFIG={listed}"
+    source = _source_name(path, listed, in_cluster=in_cluster)
     logging.getLogger("httpx2").setLevel(logging.WARNING)
     try:
         if in_cluster:

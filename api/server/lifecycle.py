@@ -188,7 +188,9 @@ class _Stop:
 
     @property
     def exit_code(self) -> int:
-        return EXIT_CLEAN if self.fatal is None else EXIT_REMOVED if self.fatal == REMOVED else EXIT_FATAL
+        if self.fatal is None:
+            return EXIT_CLEAN
+        return EXIT_REMOVED if self.fatal == REMOVED else EXIT_FATAL
 
     def on_signal(self, number: signal.Signals) -> None:
         if self.asked.is_set():

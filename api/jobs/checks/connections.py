@@ -103,4 +103,6 @@ class Connector:
 def _precedence(error: OSError) -> int:
     """Rank overload first, because the address that was not tried may work; then a response, then silence."""
     reason = failure_reason(error)
-    return 0 if reason is None else 2 if reason in SILENCE_REASONS else 1
+    if reason is None:
+        return 0
+    return 2 if reason in SILENCE_REASONS else 1

@@ -7,7 +7,7 @@ frames.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 
 from h2 import events
@@ -78,36 +78,53 @@ async def _call(target: CheckTarget, connect: Callable[[], AbstractAsyncContextM
 
 
 async def _read_response(connection: H2Connection, stream: Stream) -> _Response | None:
+    """Read until the HTTP/2 stream ends. Returns None if the server has not processed the call."""
     headers: dict[bytes, bytes] = {}
     body = unparsed = b""
     is_http2 = False
     while True:
         stream.send(connection.data_to_send())
         frames, unparsed = _split_frames(unparsed + await stream.read())
-        if not is_http2 and len(first := frames[0] if frames else unparsed) >= _FRAME_HEADER_BYTES:
-            is_http2 = first[3] in (_SETTINGS, _GOAWAY)
-            if not is_http2:
-                raise ProbeFailed("protocol")
-        for frame in frames:
-            if frame[3] == _GOAWAY:
-                # h2 would refuse all later frames, but the server still completes the streams up to the one that it
-                # names (RFC 9113, 6.8). Proxies do this on every reload, and when a connection has had its requests.
-                last_stream_id = int.from_bytes(frame[_FRAME_HEADER_BYTES:][:4], "big") & 0x7FFF_FFFF
-                if last_stream_id < _STREAM_ID:
+        if not is_http2:
+            is_http2 = _confirm_http2(frames[0] if frames else unparsed)
+        for event in _events(connection, frames):
+            match event:
+                case events.ResponseReceived() | events.TrailersReceived():
+                    headers.update(event.headers)
+                case events.DataReceived():
+                    body += event.data
+                case events.StreamEnded():
+                    return headers, body
+                case events.ConnectionTerminated() | events.StreamReset(error_code=ErrorCodes.REFUSED_STREAM):
                     return None
-                continue
-            for event in connection.receive_data(frame):
-                match event:
-                    case events.ResponseReceived() | events.TrailersReceived():
-                        headers.update(event.headers)
-                    case events.DataReceived():
-                        body += event.data
-                    case events.StreamEnded():
-                        return headers, body
-                    case events.StreamReset(error_code=ErrorCodes.REFUSED_STREAM):
-                        return None
-                    case events.StreamReset():
-                        raise ProbeFailed("reset")
+                case events.StreamReset():
+                    raise ProbeFailed("reset")
+
+
+def _confirm_http2(first_frame: bytes) -> bool:
+    """Check the server's first frame. False while its header is incomplete; raises ``ProbeFailed`` if not HTTP/2."""
+    if len(first_frame) < _FRAME_HEADER_BYTES:
+        return False
+    if first_frame[3] not in (_SETTINGS, _GOAWAY):
+        raise ProbeFailed("protocol")
+    return True
+
+
+def _events(connection: H2Connection, frames: list[bytes]) -> Iterator[events.Event]:
+    """Yield the events of ``frames``. A GOAWAY yields ``ConnectionTerminated`` only if it excludes the probe's call.
+
+    h2 never sees a GOAWAY: it would refuse all later frames, although the server still completes the streams up to the
+    frame's last stream id (RFC 9113, 6.8). Proxies send GOAWAY on every reload, and at a connection's request limit.
+    """
+    for frame in frames:
+        if frame[3] != _GOAWAY:
+            yield from connection.receive_data(frame)
+        elif _last_stream_id(frame) < _STREAM_ID:
+            yield events.ConnectionTerminated()
+
+
+def _last_stream_id(goaway: bytes) -> int:
+    return int.from_bytes(goaway[_FRAME_HEADER_BYTES:][:4], "big") & 0x7FFF_FFFF
 
 
 def _split_frames(data: bytes) -> tuple[list[bytes], bytes]:

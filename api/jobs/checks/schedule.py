@@ -90,11 +90,13 @@ class ProbeSchedule:
 
     def _earliest(self, *, only_healthy: bool) -> _Entry | None:
         tops = []
-        for is_healthy in (True,) if only_healthy else (True, False):
+        for is_healthy in (True, False):
             queue = self._queues[is_healthy]
             while queue and not self._is_waiting(queue[0], is_healthy):
                 heapq.heappop(queue)
             tops += queue[:1]
+            if only_healthy:
+                break
         return self._entries[min(tops)[1]] if tops else None
 
     def _is_waiting(self, item: tuple[int, int], is_healthy: bool) -> bool:

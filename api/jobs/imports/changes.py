@@ -62,7 +62,9 @@ class ReceivedExport:
     def add(self, chunk: Chunk) -> None:
         """Raises ``LinkError`` as soon as a bound is exceeded."""
         self._converter.skipped += chunk.skipped
-        for received in chunk.instances if isinstance(chunk.instances, list) else ():
+        if not isinstance(chunk.instances, list):
+            return
+        for received in chunk.instances:
             put = self._converter.put(received)
             if put is None:
                 continue
@@ -116,7 +118,9 @@ class ReceivedExport:
     def _deletes(self, node: ReplicatedRegistry, region: str, service_id: str) -> Iterator[_Step]:
         listed = self._services.get(service_id, {})
         copy = node.registry.frozen_service(f"{service_id}@{region}")
-        for record in () if copy is None else copy.all_records:
+        if copy is None:
+            return
+        for record in copy.all_records:
             key = exported_key(record.key)
             yield (None, 0) if key in listed else (RemoteDelete(key), len(record.encoded))
 
