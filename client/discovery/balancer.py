@@ -123,7 +123,10 @@ class Balancer:
             return all_eligible or (not _was_tried(instance, tried) and not failures.avoids(instance, now))
 
         zone = canonical(zone_id)
-        for scope in (zone, "") if zone and zone in self._zones else ("",):
+        scopes: tuple[str, ...] = ("",)  # "" stands for all zones
+        if zone and zone in self._zones:
+            scopes = (zone, "")
+        for scope in scopes:
             rotation = self._rotation(any_status, scope)
             if strategy != "least-recently-failed":
                 draw = rotation.random_item if strategy == "random" else rotation.next_item

@@ -188,8 +188,10 @@ def _backoff_limit(leases: Sequence[Lease]) -> Callable[[float], float]:
 
 def describe(leases: Sequence[Lease]) -> str:
     """Name leases in a message: ``'orders/orders-1' and 2 others``. Quoted, because IDs may contain anything."""
-    others = len(leases) - 1
-    return repr(leases[0].name) + (f" and {others} other{'s' if others > 1 else ''}" if others else "")
+    first, others = repr(leases[0].name), len(leases) - 1
+    if not others:
+        return first
+    return f"{first} and {others} other{'s' if others > 1 else ''}"
 
 
 _parse_batch = make_parser(

@@ -110,7 +110,9 @@ class FailoverRoutes:
         request.audit_fields = lambda: msgspec.to_builtins(body)
         if body.always and body.min_up is not UNSET:
             raise bad_request("min_up: cannot be combined with always")
-        min_up = None if body.always else 1 if body.min_up is UNSET else body.min_up
+        min_up: int | None = None
+        if not body.always:
+            min_up = 1 if body.min_up is UNSET else body.min_up
         layer, call = self._deps.layer, call_context(request, self._deps.options.write(request))
         by = layer.traffic.author(call, body.by, body.reason or None, "failover")
         effect = await layer.failover.set_policy(call, body.service_id, body.regions, min_up, by, dry_run=body.dry_run)

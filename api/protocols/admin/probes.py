@@ -53,11 +53,10 @@ def operation_routes(
             ready = serves_stale_reads(status, deployment.children)
         else:
             ready = is_ready(status, request_timeout_ms, deployment.children)
-        text = (
-            "".join(_report(status, ready, deps, deployment))
-            if _flag(request, "verbose")
-            else ("ok" if ready else "not ready")
-        )
+        if _flag(request, "verbose"):
+            text = "".join(_report(status, ready, deps, deployment))
+        else:
+            text = "ok" if ready else "not ready"
         has_xds = any(child.name == "xds" for child in deployment.children)
         return PlainTextResponse(text, 200 if ready else 503, {XDS_HEADER: "on" if has_xds else "off"})
 

@@ -213,40 +213,38 @@ class Diagnosis:
         """The findings for one registered instance. ``moves`` comes from ``_latest_moves``."""
         instance, key = record.instance, record.key
         found = [*self._elsewhere(instance), *self._pull_outs(instance, key), *self._checks(record)]
-        if record.drained:
-            found.append(("pulled-out", "Its status is overridden until the override is removed or it unregisters."))
-        if not is_available(instance):
-            text = f"Its status is {instance.status!r}, and most clients take only instances that are up."
-            found.append(("not-up", text))
-        if table.excludes(record):
-            text = f"The rule {CANARY} gives it a share of 0, so callers do not choose it. See `artemis traffic`."
-            if not own_weight(instance):
-                text = "Its metadata has a weight of 0, so it gets no part of its group's share."
-            found.append(("no-share", text))
+        found += _traffic_obstacles(record, table)
         if table.state(record, instance) is State.WARNING and not any(code == "check-warning" for code, _ in found):
             where = "in Consul's catalog" if record.imported_from is None else f"in its region {record.imported_from}"
             found.append(("check-warning", f"A check {where} warns about it. That does not hide it."))
-        listed = "It is listed, " if not found else "It is registered, "
+        found += self._registration_state(record, moves, has_problems=bool(found))
+        found += [("registration-warning", each.text) for each in warnings_of(record)]
+        yield from (Finding(code, text, key) for code, text in found)
+
+    def _registration_state(
+        self, record: Record, moves: Mapping[InstanceKey, str], *, has_problems: bool
+    ) -> Iterator[tuple[FindingCode, str]]:
+        """At most one finding: the instance is held, has replaced another process, or is listed without problems."""
+        instance = record.instance
+        listed = "It is registered, " if has_problems else "It is listed, "
         term = self._registry.lease(record.lease_id)
         renewed = "" if term is None else self._time(term.renewed_ms)
         if (region := record.imported_from) is not None:
             if self._registry.imports.by_name[region].stale:
-                found.append(("held", f"{listed}but the link to its region {region} is stale: it may be gone."))
+                yield "held", f"{listed}but the link to its region {region} is stale: it may be gone."
             elif mark_of(record) == "held":
-                found.append(("held", f"{listed}but only because protection holds it in its region {region}."))
-            elif not found:
-                found.append(("listed", f"It is listed at {_address(instance)}, and is imported from {region}."))
+                yield "held", f"{listed}but only because protection holds it in its region {region}."
+            elif not has_problems:
+                yield "listed", f"It is listed at {_address(instance)}, and is imported from {region}."
         elif self._registry.is_held(record.lease_id):
             text = f"{listed}but silent since {renewed}. Protection against mass eviction or overload keeps it for now."
-            found.append(("held", text))
-        elif key in moves:
-            found.append(("replaced", f"{listed}but not by the process at {moves[key]}"))
-        elif not found and record.permanent:
-            found.append(("listed", f"It is listed at {_address(instance)}, and is permanent."))
-        elif not found:
-            found.append(("listed", f"It is listed at {_address(instance)}, and last renewed its lease at {renewed}."))
-        found += [("registration-warning", each.text) for each in warnings_of(record)]
-        yield from (Finding(code, text, key) for code, text in found)
+            yield "held", text
+        elif record.key in moves:
+            yield "replaced", f"{listed}but not by the process at {moves[record.key]}"
+        elif not has_problems and record.permanent:
+            yield "listed", f"It is listed at {_address(instance)}, and is permanent."
+        elif not has_problems:
+            yield "listed", f"It is listed at {_address(instance)}, and last renewed its lease at {renewed}."
 
     def _checks(self, record: Record) -> Iterator[tuple[FindingCode, str]]:
         """A finding for each check that is not passing."""
@@ -398,6 +396,20 @@ class Diagnosis:
 
     def _time(self, clock_ms: int) -> str:
         return _format_time(clock_ms + self._offset_ms)
+
+
+def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[FindingCode, str]]:
+    """The findings for an instance that gets no traffic because of a status override, its status or its weight."""
+    instance = record.instance
+    if record.drained:
+        yield "pulled-out", "Its status is overridden until the override is removed or it unregisters."
+    if not is_available(instance):
+        yield "not-up", f"Its status is {instance.status!r}, and most clients take only instances that are up."
+    if table.excludes(record):
+        text = f"The rule {CANARY} gives it a share of 0, so callers do not choose it. See `artemis traffic`."
+        if not own_weight(instance):
+            text = "Its metadata has a weight of 0, so it gets no part of its group's share."
+        yield "no-share", text
 
 
 def _omission(record: Record, table: RoutingTable) -> Iterator[Finding]:

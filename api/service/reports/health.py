@@ -58,33 +58,46 @@ def member_findings(status: NodeStatus, members: MemberList) -> Iterator[HealthF
     yield from clock_findings(status)
 
     voters = {member.node_id for member in members.members if member.votes}
+    yield from _latency_findings(status, voters)
+    yield from _peer_findings(status, voters)
 
-    def severity(*involved: str) -> Severity:
-        return "critical" if voters.issuperset(involved) else "error"
 
-    syncs_ms = {own: status.sync_ms} | {peer.node_id: peer.sync_ms or 0 for peer in status.peers}
+def _severity(voters: set[str], *involved: str) -> Severity:
+    """A problem is critical only if all members involved are voters, because the quorum does not depend on learners."""
+    return "critical" if voters.issuperset(involved) else "error"
+
+
+def _latency_findings(status: NodeStatus, voters: set[str]) -> Iterator[HealthFinding]:
+    """Yield a finding for each disk, and each connection between members, that is too slow for a quorum."""
+    syncs_ms = {status.node_id: status.sync_ms} | {peer.node_id: peer.sync_ms or 0 for peer in status.peers}
     for name, sync_ms in syncs_ms.items():
         if sync_ms > SYNC_MS_MAX:
-            yield HealthFinding("disk-stalled", severity(name), f"a write to its disk took {sync_ms:,} ms", name)
+            yield HealthFinding(
+                "disk-stalled", _severity(voters, name), f"a write to its disk took {sync_ms:,} ms", name
+            )
     for member, other, round_trip_ms in slow_links(status):
         if round_trip_ms > ROUND_TRIP_MS_MAX:
             text = f"its link to {other} is too slow for a quorum: a round trip takes {round_trip_ms:,} ms"
-            yield HealthFinding("link-stalled", severity(member, other), text, member)
+            yield HealthFinding("link-stalled", _severity(voters, member, other), text, member)
 
+
+def _peer_findings(status: NodeStatus, voters: set[str]) -> Iterator[HealthFinding]:
+    """Yield a finding for each peer that is unreachable, silent, behind, not ready or cut off from another member."""
+    own = status.node_id
     heard = {own, *(peer.node_id for peer in status.peers if peer.connected and peer.serves)}
     for peer in status.peers:
         name = peer.node_id
         if not peer.connected:
             text = f"{own} cannot connect to it: it is down, or the link is broken"
-            yield HealthFinding("member-unreachable", severity(own, name), text, name)
+            yield HealthFinding("member-unreachable", _severity(voters, own, name), text, name)
         elif not status.known_leader:
             continue  # members report only while they have a leader
         elif peer.serves is None:
             text = f"{own} hears nothing from it: it is frozen, its disk hangs or has failed, or a link is broken"
-            yield HealthFinding("member-silent", severity(own, name), text, name)
+            yield HealthFinding("member-silent", _severity(voters, own, name), text, name)
         elif not peer.serves:
             text = f"its state is far behind that of {own}, or differs from it"
-            yield HealthFinding("member-behind", severity(own, name), text, name)
+            yield HealthFinding("member-behind", _severity(voters, own, name), text, name)
         else:
             if peer.refuses_clients:
                 text = "it reports that it cannot serve clients: it is not ready, or its certificate has expired"
@@ -92,7 +105,7 @@ def member_findings(status: NodeStatus, members: MemberList) -> Iterator[HealthF
             # Followers need their link only for the next election, so nothing else shows that it is broken.
             for other in sorted(heard.intersection(peer.unheard)):
                 text = f"it hears nothing from {other}, which is running: their link is broken"
-                yield HealthFinding("link-broken", severity(name, other), text, name)
+                yield HealthFinding("link-broken", _severity(voters, name, other), text, name)
 
 
 def upgrade_findings(status: NodeStatus) -> Iterator[HealthFinding]:

@@ -231,9 +231,11 @@ class InventoryService:
             ids = key.service_id, key.region_id, key.instance_id
             return ids if query.sort is None else (query.sort.key(self._value(record, query.sort.column)), *ids)
 
-        registry = self._node.registry
-        named = registry.whole_service(query.service_id) if query.service_id else None
-        views = await self._all_services(query) if not query.service_id else [] if named is None else [named]
+        if query.service_id:
+            named = self._node.registry.whole_service(query.service_id)
+            views = [] if named is None else [named]
+        else:
+            views = await self._all_services(query)
         if query.sort is None:
             ordered = await _sorted_by_id(views, "".join(query.after[:1]))
             return await _page((view.all_records for view in ordered), cursor_of, query)

@@ -12,6 +12,7 @@ from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted
 from artemis.api.service.reports.sorting import Cursor, health_rank
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
+from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.machines import machine_of
 from artemis.management.model import Target
@@ -47,29 +48,6 @@ async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list
     A machine without instances is listed while it is pulled out, except for a caller with a read limit.
     The caller has waited for its consistency.
     """
-    machines: dict[Cursor, MachineCounts] = {}
-    management = registry.management
-
-    def machine(ip: str, region_id: str) -> MachineCounts:
-        if not region_id and len(management.home_regions) == 1:
-            region_id = management.home_regions[0]
-        if (ip, region_id) not in machines:
-            is_out = bool(management.operations_on(Target("server", region_id, name=ip)))
-            machines[ip, region_id] = MachineCounts(ip, region_id, [], [], [], 0, 0, 0, is_out)
-        return machines[ip, region_id]
-
-    async for targets in slices(list(management.operations)):
-        for target in targets:
-            if target.kind == "server" and query.scope is None:
-                machine(target.name, target.region_id)
-    slicer = Slicer(MEDIUM_BATCH_SIZE)
-    for frozen in filter(has_instances, await readable(query.scope, registry.frozen_services())):
-        view = (registry.whole_service(frozen.service_id) or frozen).frozen()  # with its held leases
-        for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
-            for record in chunk:
-                if record.source == "own" and (ip := machine_of(record.instance)):
-                    _add(machine(ip, record.place.region_id), view, record)
-            await slicer.spend(total_weight(chunk))
 
     def cursor_of(row: MachineCounts) -> Cursor | None:
         if not _matches(row, query):
@@ -77,7 +55,36 @@ async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list
         ids = row.ip, row.region_id
         return ids if query.sort is None else (query.sort.key(_value(row, query.sort.column)), *ids)
 
-    return await paginate_sorted([list(machines.values())], cursor_of, query)
+    return await paginate_sorted([await _count_machines(registry, query.scope)], cursor_of, query)
+
+
+async def _count_machines(registry: Registry, scope: ServiceScope | None) -> list[MachineCounts]:
+    """Count the local instances in ``scope`` by machine. Without a scope, include empty pulled-out machines."""
+    machines: dict[Cursor, MachineCounts] = {}
+    async for targets in slices(list(registry.management.operations)):
+        for target in targets:
+            if target.kind == "server" and scope is None:
+                _row_of(machines, registry, target.name, target.region_id)
+    slicer = Slicer(MEDIUM_BATCH_SIZE)
+    for frozen in filter(has_instances, await readable(scope, registry.frozen_services())):
+        view = (registry.whole_service(frozen.service_id) or frozen).frozen()  # with its held leases
+        for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
+            for record in chunk:
+                if record.source == "own" and (ip := machine_of(record.instance)):
+                    _add(_row_of(machines, registry, ip, record.place.region_id), view, record)
+            await slicer.spend(total_weight(chunk))
+    return list(machines.values())
+
+
+def _row_of(machines: dict[Cursor, MachineCounts], registry: Registry, ip: str, region_id: str) -> MachineCounts:
+    """Return the row of a machine, after adding an empty row to ``machines`` if it has none."""
+    management = registry.management
+    if not region_id and len(management.home_regions) == 1:
+        region_id = management.home_regions[0]
+    if (ip, region_id) not in machines:
+        is_out = bool(management.operations_on(Target("server", region_id, name=ip)))
+        machines[ip, region_id] = MachineCounts(ip, region_id, [], [], [], 0, 0, 0, is_out)
+    return machines[ip, region_id]
 
 
 def _value(machine: MachineCounts, column: str) -> str | int:

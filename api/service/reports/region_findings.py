@@ -19,8 +19,11 @@ def region_findings(node: ReplicatedRegistry, service: str, now_ms: int) -> Iter
     registry, service_id = node.registry, canonical(service)
     imports, policy = registry.imports.by_name, registry.failover.policy_of(service_id)
     named = registry.reserved.region_of(service_id)
-    for region in (named,) if named else () if policy is None else policy.regions:
-        yield from _link(node, region, now_ms)
+    if named:
+        yield from _link(node, named, now_ms)
+    elif policy is not None:
+        for region in policy.regions:
+            yield from _link(node, region, now_ms)
     if policy is not None:
         yield from _failover(node, service_id, policy)
     if imports and not named and registry.service(service_id) is None:

@@ -58,9 +58,10 @@ class Availability(Struct, frozen=True, gc=False):
             yield "its own registration takes it out of traffic (a status override or maintenance mode)"
         if self.record is not None and self.record.node_verdict == "failing":
             yield "its Consul node has a critical check or is in maintenance mode"
-        for check in self.record.health.checks if self.record is not None and self.record.health else ():
-            if check.verdict in HIDING_VERDICTS:
-                yield f"its check is {check.verdict}: {verdict_text(check)}"
+        if self.record is not None and self.record.health:
+            for check in self.record.health.checks:
+                if check.verdict in HIDING_VERDICTS:
+                    yield f"its check is {check.verdict}: {verdict_text(check)}"
         if not is_available(self.instance):
             yield f"its status is {shown(self.instance.status)}"
         if self.held:

@@ -280,7 +280,9 @@ class RuleService:
 
     async def _planner(self, call: CallContext, service_id: str, name: str, rule: RouteRule | None) -> Planner:
         """Plan as if no group had been rolled back: a new weight ends that pull-out."""
-        ended = self._end_rollbacks(link.group for link in (() if rule is None else rule.links))
+        ended: Iterable[Edit] = ()
+        if rule is not None:
+            ended = self._end_rollbacks(link.group for link in rule.links)
         planner = Planner(service_id, self._region_id, name, rule)
         instances = await self._instances(service_id, self._simulate(ended, Routing(OperationLog(), {})))
         await planner.count(instances)
@@ -343,8 +345,10 @@ def _copy_of(routing: Routing, key: ScopedName) -> Routing:
 
 def _by_name(rule: RuleShares | None, field: str) -> dict[str, float]:
     """The sum of a field over the zones of each group."""
+    if rule is None:
+        return {}
     sums: dict[str, float] = {}
-    for group in () if rule is None else rule.groups:
+    for group in rule.groups:
         name = canonical(group.group_id)
         sums[name] = sums.get(name, 0) + getattr(group, field)
     return sums

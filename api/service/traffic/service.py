@@ -308,7 +308,9 @@ class TrafficService:
         """Targets out of traffic, oldest first. A canonical ``service_id`` selects those that can affect it."""
         registry = self._node.registry
         policy = registry.failover.policy_of(service_id)
-        wanted = {"", service_id, *(f"{service_id}@{region}" for region in (policy.regions if policy else ()))}
+        wanted = {"", service_id}
+        if policy:
+            wanted.update(f"{service_id}@{region}" for region in policy.regions)
         found = registry.management.out_of_traffic()
         selected = [each for each in found if not service_id or canonical(each.target.service_id) in wanted]
         if scope is None or not selected:
@@ -353,9 +355,10 @@ class TrafficService:
         if call.principal is not None and call.principal.has_write_limit:
             self._authorize_edits(call, command.edits)
         node, key = self._node, idempotency_key(call.request_id, request)
-        for edit in command.edits if node.registry.imports.by_name else ():
-            if isinstance(edit, Begin):
-                self._reject_failover_target(edit.target.canonical)
+        if node.registry.imports.by_name:
+            for edit in command.edits:
+                if isinstance(edit, Begin):
+                    self._reject_failover_target(edit.target.canonical)
         if expected is None:
             await commit(node, call, command, Managed, key)
         elif earlier_result(node, key) is None:
