@@ -17,7 +17,7 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http import response_cache, streaming
-from artemis.api.protocols.consul import filtering
+from artemis.api.protocols.consul import evaluation, filtering
 from artemis.api.service import work
 from jepsen_lite.waiting import until_async
 from tests.support.http import Api, snake_instance
@@ -79,13 +79,13 @@ async def get(port, path, **headers):
 @pytest.fixture
 def searches(monkeypatch):
     """The lengths of the texts that regular expressions have searched."""
-    lengths, search = [], filtering._timed_search
+    lengths, search = [], evaluation._timed_search
 
     def counted(pattern, data):
         lengths.append(len(data))
         return search(pattern, data)
 
-    monkeypatch.setattr(filtering, "_timed_search", counted)
+    monkeypatch.setattr(evaluation, "_timed_search", counted)
     return lengths
 
 

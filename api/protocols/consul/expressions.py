@@ -1,6 +1,6 @@
 """Compiles Consul's filter expressions, such as ``"blue" in Service.Tags and Service.Port != 80``, to predicates.
 
-Importing this module builds a parser, so ``filtering`` imports it and compiles in a thread. The predicates are
+The first compilation builds the parser, which is slow, so callers compile in a thread. The predicates are
 coroutines: one row may have thousands of checks, and a regular expression may take long.
 """
 
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
 import re2
 from lark import Lark, Token, Tree, UnexpectedInput
 
+from artemis.api.protocols.consul.evaluation import PATTERN_BYTES_MAX, Evaluation, Expression
 from artemis.api.protocols.consul.fields import BOOLEANS
-from artemis.api.protocols.consul.filtering import PATTERN_BYTES_MAX, Evaluation, Expression
 from artemis.api.protocols.consul.selectors import ListOf, MapOf, Schema
 from artemis.api.service.slicing import INSTANCE_BYTES
 from artemis.api.service.text import shown
@@ -25,8 +26,7 @@ COMPARISONS_MAX = 64
 
 _STRING = r'"[^"]*"|`[^`]*`'
 _NAME = r"[a-zA-Z][a-zA-Z0-9_]*"
-_PARSER = Lark(
-    rf"""
+_GRAMMAR = rf"""
     ?any: all ("or" all)*
     ?all: term ("and" term)*
     ?term: "not" term -> negation
@@ -47,10 +47,7 @@ _PARSER = Lark(
     NUMBER: /-?(0|[1-9][0-9]*)(\.[0-9]+)?(?![^\s)])/
     STRING: /{_STRING}/
     %ignore /[ \t\r\n]+/
-    """,
-    start="any",
-    parser="lalr",
-)
+    """
 _SEGMENT = re.compile(f"{_NAME}|{_STRING}")
 _ESCAPE = re.compile(r"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[0-3][0-7]{2}|[abfnrtv\\]|)")
 _INTEGER = re.compile(r"[-+]?(?:0[xX][0-9a-fA-F]{1,16}|(0[0-7]{0,21})|[1-9][0-9]{0,18})")
@@ -60,12 +57,18 @@ class InvalidExpression(ValueError):
     """The message says what is wrong with the expression."""
 
 
+@cache
+def _parser() -> Lark:
+    """Build the parser on first use, so that only nodes that receive a filter spend time and memory on it."""
+    return Lark(_GRAMMAR, start="any", parser="lalr")
+
+
 def compile_expression(text: str, schema: Schema) -> Expression:
     """Return the test that ``text`` describes for results with ``schema``. Raises ``InvalidExpression``."""
     if len(text) > CHARACTERS_MAX:
         raise InvalidExpression(f"must have at most {CHARACTERS_MAX} characters")
     try:
-        tree = _PARSER.parse(text)
+        tree = _parser().parse(text)
     except UnexpectedInput as exc:
         at_end = isinstance(token := getattr(exc, "token", None), Token) and token.type == "$END"
         place = "the end" if at_end else shown(text[exc.pos_in_stream :])
