@@ -12,7 +12,7 @@ the reader's wall clock. A wrong clock can hide it, but not delete it.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import Literal
 from zlib import crc32
@@ -123,9 +123,8 @@ class Losses(Part):
 
     def current(self, now_ms: int, state: State) -> list[ServiceLoss]:
         """The losses to report, the oldest first. ``now_ms``: the wall clock."""
-        is_stored = state.log_format >= self.since_format
         found = []
-        for loss in self._by_service.values() if is_stored else self._derived(state):
+        for loss in self._stored_or_derived(state):
             if loss.dismissed or not self._is_recent(self._lost_ms(loss), loss.at_ms, now_ms, state):
                 continue
             # The instances of another region may stand in.
@@ -168,6 +167,11 @@ class Losses(Part):
     def _has_only_expired(self, service_id: str) -> bool:
         expired = self._health.census.expired.get(service_id, 0)
         return len(self._catalog.index.service(service_id) or ()) == expired
+
+    def _stored_or_derived(self, state: State) -> Iterable[ServiceLoss]:
+        if state.log_format >= self.since_format:
+            return self._by_service.values()
+        return self._derived(state)
 
     def _derived(self, state: State) -> list[ServiceLoss]:
         """The losses that follow from tombstones and checks, for the formats that do not store them."""

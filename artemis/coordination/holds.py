@@ -82,8 +82,9 @@ def passed_tests(key: InstanceKey, state: State) -> frozenset[LivenessTest]:
 
 def _checks(record: Record, state: State) -> list[tuple[LivenessTest, CheckStatus]]:
     found: list[tuple[LivenessTest, CheckStatus]] = []
-    for status in () if record.health is None else record.health.checks:
-        found.append(("ttl" if status.type == "ttl" else "probe", status))
+    if record.health is not None:
+        for status in record.health.checks:
+            found.append(("ttl" if status.type == "ttl" else "probe", status))
     for status in _node_statuses(record, state):
         found.append(("node-ttl" if status.type == "ttl" else "node-probe", status))
     return found

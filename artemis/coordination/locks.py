@@ -233,7 +233,9 @@ class Locks(Part):
 
     def _revoke_holders(self, command: Revoke, state: State) -> tuple[int, ...]:
         lock = self.by_name.get(command.lock)
-        holders = [claim for claim in (lock.holders.values() if lock else ()) if command.token in (0, claim.token)]
+        if not lock:
+            return ()
+        holders = [claim for claim in lock.holders.values() if command.token in (0, claim.token)]
         for claim in holders:
             if command.force:
                 self._end(claim, "forced", state)

@@ -118,7 +118,9 @@ class Sessions(Part):
         """End the sessions whose checks or nodes have failed."""
         self._ties.note_instances(state)
         to_review, work_max = self._ties.to_review, state.work + EXPIRY_WORK_MAX
-        for session_id in list(islice(to_review, EXPIRY_WORK_MAX)) if to_review else ():
+        if not to_review:
+            return
+        for session_id in list(islice(to_review, EXPIRY_WORK_MAX)):
             session = self.by_id[session_id]
             state.work += 1 + REVIEW_WORK * len(session.terms.ties if session.terms else ())
             # A restored session runs out instead: its client may have been healthy at the former cluster.

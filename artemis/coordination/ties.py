@@ -30,9 +30,10 @@ def status_of(tie: CheckTie, state: State) -> str | None:
     registration = None if record is None else decode(record.native)
     if record is None or registration is None:
         return None
-    for status in () if record.health is None else record.health.checks:
-        if canonical(status.name) == check_id:
-            return _status_for_session(status, state)
+    if record.health is not None:
+        for status in record.health.checks:
+            if canonical(status.name) == check_id:
+                return _status_for_session(status, state)
     return next((each.status for each in registration.checks if canonical(each.id) == check_id), None)
 
 

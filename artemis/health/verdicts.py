@@ -238,8 +238,9 @@ class Verdicts:
         if settings == self.protection.settings:
             return
         self.protection.configure(settings)
-        for service_id in () if settings.enabled else self.census.held.services:
-            self.census.held.release(service_id, state.clock_ms)
+        if not settings.enabled:
+            for service_id in self.census.held.services:
+                self.census.held.release(service_id, state.clock_ms)
 
     # Records
 

@@ -285,7 +285,9 @@ class Keys(Part):
             self.of_session[session_id].remove(entry.key)
             if not self.of_session[session_id]:
                 del self.of_session[session_id]
-        for entry in entries if self._receipts else ():
+        if not self._receipts:
+            return
+        for entry in entries:
             if entry.key.startswith(RECEIPTS):
                 self._receipts[entry.revision].remove(entry.key)
                 if not self._receipts[entry.revision]:

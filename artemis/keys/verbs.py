@@ -79,25 +79,17 @@ class Evaluation:
     def _failure(self, verb: KeyVerb, entry: KeyEntry | None) -> Failure | None:
         if not verb.key and verb.verb != "delete-tree":
             return "no-key"
-        is_current = verb.index == (0 if entry is None else entry.revision) and verb.index != PENDING
-        is_holder = entry is not None and (entry.session_id or "") == verb.session_id
         match verb.verb:
             case "set" | "delete" | "delete-tree" | "get-tree" | "get-or-empty":
                 return None
             case "cas":
-                return None if is_current else "stale"
+                return _index_failure(verb, entry)
             case "delete-cas":
-                return None if is_current or entry is None else "stale"
-            case "lock" if self._is_delayed(verb.key):
-                return "lock-delay"
-            case "lock" if not self._has_session(verb.session_id):
-                return "no-session"
+                return None if entry is None else _index_failure(verb, entry)
             case "lock":
-                return None if is_holder or entry is None or entry.session_id is None else "held"
-            case "unlock" if not verb.session_id:
-                return "no-session"
+                return self._lock_failure(verb, entry)
             case "unlock":
-                return None if is_holder else "not-held"
+                return _holder_failure(verb, entry) if verb.session_id else "no-session"
             case "check-not-exists":
                 return None if entry is None else "exists"
             case "get" | "check-index" | "check-session" if entry is None:
@@ -105,10 +97,19 @@ class Evaluation:
             case "get":
                 return None
             case "check-index":
-                return None if is_current else "stale"
+                return _index_failure(verb, entry)
             case "check-session":
-                return None if is_holder else "not-held"
+                return _holder_failure(verb, entry)
         return "unknown"
+
+    def _lock_failure(self, verb: KeyVerb, entry: KeyEntry | None) -> Failure | None:
+        if self._is_delayed(verb.key):
+            return "lock-delay"
+        if not self._has_session(verb.session_id):
+            return "no-session"
+        if entry is not None and entry.session_id not in (None, verb.session_id):
+            return "held"
+        return None
 
     def _put(
         self, verb: KeyVerb, former: KeyEntry | None, holder: str | None, lock_index: int, *, locked: bool
@@ -124,3 +125,15 @@ class Evaluation:
             verb.key, verb.value, verb.flags, holder, created, PENDING, put.size, 0, lock_index, locked
         )
         self.operations.append(put)
+
+
+def _index_failure(verb: KeyVerb, entry: KeyEntry | None) -> Failure | None:
+    """Fail unless the verb's index is the revision of the key. An absent key has revision 0."""
+    revision = 0 if entry is None else entry.revision
+    return None if verb.index == revision and verb.index != PENDING else "stale"
+
+
+def _holder_failure(verb: KeyVerb, entry: KeyEntry | None) -> Failure | None:
+    """Fail unless the verb's session holds the key. An empty session id matches a key without a holder."""
+    is_holder = entry is not None and (entry.session_id or "") == verb.session_id
+    return None if is_holder else "not-held"

@@ -94,11 +94,12 @@ class Leases(Part, Generic[L]):
         protection = self.protection
         counts = Counter([lease.service_id for lease in due])
         protection.protect_if_needed(counts, clock_ms)
-        for lease in due if protection.active else ():
-            if protection.protects(lease.service_id):
-                self.table.hold(lease, protection.settings.hold_ms)
-                self.stats.held += 1
-                counts.pop(lease.service_id, None)
+        if protection.active:
+            for lease in due:
+                if protection.protects(lease.service_id):
+                    self.table.hold(lease, protection.settings.hold_ms)
+                    self.stats.held += 1
+                    counts.pop(lease.service_id, None)
         protection.on_expired(counts, clock_ms)
 
     def digest(self, state: State) -> Mapping[str, object]:

@@ -83,17 +83,11 @@ class MinimumCheck:
         view = self._catalog.copies.service(service_id)
         if view is None:
             return
-        members: list[Record] | list[Instance] = [record for record in view if record.source != "failover"]
-        if not members:
-            # Most clients ignore logical instances, so those count only in a service without others.
-            logical = self._pull_outs.routing.logical.of_service(service_id)
-            members = [row.instance.replace(status="up") for row in logical]
-
         election = self._catalog.roles.elections.get(service_id)
         is_between_primaries = election is not None and election.kind == "lock" and election.primary is None
         loses_one = False
         kept = 0
-        for member in members:
+        for member in self._counted_members(service_id, view):
             if isinstance(member, Record):
                 record, instance = member, member.instance
             else:
@@ -114,6 +108,13 @@ class MinimumCheck:
             self._short_services += 1
             if len(self._remaining) < SERVICES_NAMED_MAX:
                 self._remaining[view.service_id] = kept
+
+    def _counted_members(self, service_id: str, view: ServiceView) -> list[Record] | list[Instance]:
+        if records := [record for record in view if record.source != "failover"]:
+            return records
+        # Most clients ignore logical (operator-defined) instances, so they count only if the service has no others.
+        logical = self._pull_outs.routing.logical.of_service(service_id)
+        return [row.instance.replace(status="up") for row in logical]
 
     def _covers(self, member: Record | Instance, instance: Instance) -> bool:
         target = self._target

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
+from collections.abc import Iterable
 
 from msgspec.structs import astuple
 
@@ -54,10 +55,15 @@ class OperationTable(Table[Target, Operations]):
         """The operations that have expired at lease time ``clock_ms``, of the first ``most`` targets or of all."""
         return [
             (row.target, operation)
-            for row in (self.values() if most is None else [self[key] for _, _, key in self._ends[:most]])
+            for row in self._rows_to_check(most)
             for operation in row.operations
             if operation.until_ms is not None and operation.until_ms <= clock_ms
         ]
+
+    def _rows_to_check(self, most: int | None) -> Iterable[Operations]:
+        if most is None:
+            return self.values()
+        return [self[key] for _, _, key in self._ends[:most]]
 
     def _count(self, key: Target, row: Operations | None, sign: int) -> None:
         super()._count(key, row, sign)

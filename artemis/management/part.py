@@ -162,7 +162,9 @@ class Management(Part):
         """The operations that pull out an instance with this key."""
         for region_id in self.regions_like(key.region_id, key.service_id):
             # This runs for every registration, and most clusters have their pull-outs in one region.
-            for target in self._targets_in(region_id, instance, key) if region_id in self.operations.regions else ():
+            if region_id not in self.operations.regions:
+                continue
+            for target in self._targets_in(region_id, instance, key):
                 row = self.operations.get(target)
                 if row is not None and self._in_effect(row.target) and self.applies_to(target, key):
                     yield row
@@ -327,8 +329,11 @@ class Management(Part):
         subject = self._subject(target)
         if subject is not None:
             row = self.operations.get(target.canonical)
-            for each in [name] if name is not None else [] if row is None else [one.name for one in row.operations]:
-                self.log.write(subject, each, by, complete=True)
+            if name is not None:
+                self.log.write(subject, name, by, complete=True)
+            elif row is not None:
+                for operation in row.operations:
+                    self.log.write(subject, operation.name, by, complete=True)
             self.operations.end(target, name)
             self._touch(target.canonical, effects)
 

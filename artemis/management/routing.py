@@ -92,9 +92,11 @@ class Routing:
 
     def services_at(self, ips: Set[str]) -> list[str]:
         """The service of each logical instance at one of these addresses. All in canonical form."""
+        if not ips:
+            return []
         return [
             key.service_id
-            for key, row in (self.logical.items() if ips else ())
+            for key, row in self.logical.items()
             if (ip := canonical(row.instance.ip)) in ips or (":" in ip and machine_of(row.instance) in ips)
         ]
 

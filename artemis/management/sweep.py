@@ -161,9 +161,10 @@ def _fits(targets: Iterable[Target], catalog: Catalog, state: State) -> bool:
     searched = {each.service_id if each.kind in ("zone", "group") else each: each for each in targets}
     derived = state.log_format >= formats.WIDE_TARGETS
     workers = state.log_format >= formats.TARGET_ALIASES
-    for target in searched.values() if workers else ():
-        if target.kind == "instance":
-            state.work += len(catalog.copies.service(target.service_id) or ()) // IDS_PER_WEIGHT
+    if workers:
+        for target in searched.values():
+            if target.kind == "instance":
+                state.work += len(catalog.copies.service(target.service_id) or ()) // IDS_PER_WEIGHT
     records = (
         record for each in searched.values() for record in candidates(each, catalog, derived=derived, workers=workers)
     )
@@ -191,7 +192,9 @@ def _matching(targets: Iterable[Target], catalog: Catalog, *, workers: bool) -> 
                 yield record, record.instance
     for service_id, zone_ids in zones.items():
         service = catalog.copies.service(service_id)
-        for record in () if service is None else service.all_records:
+        if service is None:
+            continue
+        for record in service.all_records:
             instance = record.instance
             if canonical(instance.zone_id) in zone_ids and record.lease_id not in seen:
                 yield record, instance

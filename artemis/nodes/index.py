@@ -108,7 +108,9 @@ class NameIndex:
         """Remember that the hosts among the ``names`` of a service no longer have its ids, except the ``kept`` ones."""
         # The instance's own address counts too: it could reach the service, so its calls may also be late.
         hosts = dict.fromkeys(value for kind, value in names if kind in ("agent", "address"))
-        for name in names if hosts else ():
+        if not hosts:
+            return
+        for name in names:
             if name[0] in ("service", "check") and name not in kept:
                 for host in hosts:
                     self.add_departure((host, name))

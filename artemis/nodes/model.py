@@ -278,6 +278,9 @@ def reference_to(node: Node) -> Node:
 
 def url_of(instance: Instance, url_host: str | None) -> str | None:
     """The URL that other protocols show for the instance of a Consul service."""
+    if not url_host or not instance.port:
+        return None
     metadata = instance.metadata or {}
     is_secure = canonical(metadata.get("secure")) == "true" or metadata.get("scheme") == "https"
-    return f"{'https' if is_secure else 'http'}://{url_host}:{instance.port}/" if url_host and instance.port else None
+    scheme = "https" if is_secure else "http"
+    return f"{scheme}://{url_host}:{instance.port}/"

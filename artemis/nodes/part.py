@@ -291,9 +291,10 @@ class Nodes(Part):
     def _publish(self, entry: NodeEntry, state: State) -> None:
         """Store a changed node at a new revision, drop the checks that it has lost, and queue its instances."""
         kept = {each.status.id for each in entry.checks if each.status is not None}
-        for each in self._entries[entry.name].checks if entry.name in self._entries else ():
-            if each.status is not None and each.status.id not in kept:
-                self._health.node_checks.drop(each.status.id)
+        if entry.name in self._entries:
+            for each in self._entries[entry.name].checks:
+                if each.status is not None and each.status.id not in kept:
+                    self._health.node_checks.drop(each.status.id)
         self._store(entry)
         self.revision = state.next_revision()
         self.sweep.add(entry.name, state)
