@@ -8,4 +8,6 @@ It is an ordinary client of both sides. The modules are internal.
 - ``adapter`` is the interface of an old registry. ``eureka``, ``consul`` and ``java`` implement it over ``http``.
 
 The rule of both directions: an instance gets a copy on the other side unless that side has an original with its key.
+
+An *original* is an application's own registration. A *copy* is a registration that a bridge has written.
 """

@@ -3,6 +3,9 @@
 An adapter translates and transports. The bridge decides what to copy, and when a missing instance counts as gone.
 
 At the old registry, an *original* is an application's own registration, and a *copy* is what a bridge has written.
+
+A registry is *settling* for a while after it may have lost data. During that time, a missing original keeps its copy
+unless it is known to have been unregistered, so that its application has time to register again.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from artemis.model import Instance, NativeRegistration, canonical
 MARKER = "artemis_bridge"
 """Metadata key of a copy, on either side. Its value is the name of the bridge."""
 DIGEST = "artemis_bridge_digest"
-"""Metadata key of a copy: the digest of its original, by which a restarted bridge knows that it is current."""
+"""Metadata key of a copy, with the digest of its original. It tells a restarted bridge if the copy is current."""
 
 
 class SourceError(Exception):
@@ -70,7 +73,7 @@ class Copy(NamedTuple):
     """A copy at the old registry."""
 
     digest: str
-    """As it was given to ``Adapter.put``. Empty if the registry has lost it."""
+    """The digest that was passed to ``Adapter.put``. Empty if the registry has dropped it."""
     handle: object = None
     """Whatever the adapter needs to renew or remove the copy. The bridge only passes it back."""
 
@@ -91,11 +94,14 @@ class Listing:
     is_complete: bool = True
     """False if instances may be missing, as after a restart. The registry is then settling for ``settle_s``."""
     is_authoritative: bool = False
-    """Whatever is missing has left, even if that is everything. The bridge then does not wait for ``settle_s``."""
+    """If true, every missing instance has really left, even if all are missing, so ``settle_s`` does not apply."""
     hidden: list[str] = field(default_factory=list)
     """Why the registry does not show everything. The bridge is then unready, and ``--check`` fails."""
     absent: set[Key] | None = None
-    """If the registry can hide instances: the missing originals that it would have listed. Only their copies can go."""
+    """The missing originals that are confirmed not to be hidden by an ACL. Only their copies may be removed.
+
+    None if the registry cannot hide instances.
+    """
 
 
 class Adapter(ABC):
@@ -104,17 +110,17 @@ class Adapter(ABC):
     cache_s: float = 0.0
     """How long ``fetch`` may miss a write. 0 if it shows every write that completed before the call."""
     refresh_s: float = 0.0
-    """How long ``fetch`` usually misses a write. A command that ends waits this long before it says "nothing left"."""
+    """How long ``fetch`` usually misses a write. ``--check``, ``--clean`` and ``--dry-run`` wait out this time."""
     settle_s: float = 60.0
     """How long applications need to register again after the registry has lost its data."""
     renew_s: float | None = None
     """Interval between the renewals of a copy. None if copies have no lease."""
     honors_status: bool = True
-    """False if its clients call instances whatever their status. An instance that is not up then gets no copy."""
+    """False if the registry's clients ignore the status of instances. An instance that is not up then gets no copy."""
     batch_size: int = 1
     """The most keys in one call of ``read``, ``put``, ``renew`` or ``remove``."""
     concurrency: int = 8
-    """The most calls of those methods at a time."""
+    """The maximum number of concurrent calls of ``read``, ``put``, ``renew`` and ``remove``."""
 
     find_in_artemis: Callable[[Key], Instance | None] = staticmethod(lambda _: None)
     """Looks up an original or a copy in Artemis. The bridge sets it, and reads Artemis before the first ``fetch``."""
@@ -130,7 +136,7 @@ class Adapter(ABC):
         await self.fetch()
 
     async def watch(self) -> None:  # noqa: B027
-        """Observe what polls would miss, until cancelled. The leader runs it."""
+        """Watch for events that polling would miss, such as a restore, until cancelled. Only the leader runs this."""
 
     async def read(self, keys: Sequence[Key]) -> Listing:
         """List these keys, bypassing caches. Only called if ``cache_s`` is not 0."""

@@ -1,7 +1,7 @@
-"""What Artemis has: its originals, and the copies of this bridge.
+"""The bridge's view of Artemis: the *originals* that applications registered, and the *copies* that it wrote itself.
 
-A watch only says which services to read again, because its events have neither native registrations nor the state of
-hidden instances.
+A watch only says which services to read again. Its events lack the protocol-specific (native) registration, and the
+state of *hidden* instances, which lookups omit because they are pulled out, failing or starting.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ def digest_in(instance: Instance) -> str | None:
 
 
 class ArtemisView:
-    """``refresh`` passes the copies to ``reconciler``, so it must not run at the same time as that one's writes."""
+    """A cache of the instances in Artemis, updated by ``refresh``.
+
+    ``refresh`` replaces the copies that ``reconciler`` owns, so it must not run while the reconciler writes.
+    """
 
     def __init__(self, settings: Settings, registry: Registry, status: Status, on_event: Callable[[], None]) -> None:
         self._settings = settings
@@ -50,7 +53,7 @@ class ArtemisView:
         self.duplicates: dict[Key, str] = {}
         self.pulled_out_copies: set[Key] = set()
         self.departed: set[Key] = set()
-        """Originals that were seen to leave while Artemis is settling."""
+        """Originals whose deletion was observed during the grace period that ``settle`` starts."""
         self._settled_at = float("-inf")
         self._revision: int | None = None
         self._is_read = False
@@ -74,7 +77,7 @@ class ArtemisView:
         return min(self._reload_at, self._hidden_at) if self._hidden else self._reload_at
 
     def settle(self) -> None:
-        """Stop taking a missing original for one that has left, for a while."""
+        """Start a grace period after a possible data loss, in which a missing original does not count as removed."""
         self.departed.clear()
         self._settled_at = time.monotonic() + (SETTLE_S if self._settings.settle_s is None else self._settings.settle_s)
 
@@ -143,10 +146,12 @@ class ArtemisView:
                 self._revision = reply.revision
             services, started = self._changed_services(), time.monotonic()
             if self.reconciler.is_outdated or started >= self._reload_at or len(services) > SERVICE_READS_MAX:
-                self._reload_at = started + RELOAD_S  # first, because the watch may move it during the read
+                # Set before the read, because the watch may request another reload during the read.
+                self._reload_at = started + RELOAD_S
                 await self._read(None)
             elif self._hidden and started >= self._hidden_at:
-                # A hidden instance ends without an event. Its application may then be waiting for a copy.
+                # The watch reports no event when a hidden instance is removed, so poll. Its application may have moved
+                # to the old registry, and then needs a copy here.
                 services |= {key.service_id for key in self._hidden}
                 await self._read(services if len(services) <= SERVICE_READS_MAX else None)
                 pause_s = HIDDEN_PAUSE_FACTOR * (time.monotonic() - started)
@@ -189,7 +194,8 @@ class ArtemisView:
                 key = Key.of(instance.service_id, instance.instance_id)
                 if not self._settings.selects(key.service_id):
                     continue
-                # Our copies have a lease. A failover adds those of another region's bridge, which may have our name.
+                # Our copies have a lease. A failover policy can also list, without a lease, the copies of another
+                # region's bridge, which may have the same name as this one.
                 if self._is_copy(instance) and row["lease_ttl_ms"]:
                     known = self.reconciler.owned.get(instance.key)
                     is_known = known is not None and known.epoch == row["lease_epoch"]

@@ -1,4 +1,8 @@
-"""Runs both directions under the lock, or makes one pass for ``--dry-run``, ``--check`` and ``--clean``."""
+"""Runs both directions under the lock, or makes one pass for ``--dry-run``, ``--check`` and ``--clean``.
+
+The direction ``in`` copies instances from the old registry to Artemis, and ``out`` the other way. Of the replicas of a
+bridge, the one that holds its lock in Artemis is the leader, and the rest are standbys.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from artemis.client import ArtemisError, AsyncArtemisClient, LockTimeout
 
 TICK_S = 1.0
 CLEAN_WAIT_S = TTL_S_MAX + 2
-"""The lock of a replica that was killed needs its TTL to expire."""
+"""How long ``--clean`` waits for the lock: a killed replica holds it until its TTL has passed."""
 STEP_DOWN_S = 15.0
 """A leader that cannot read the old registry for this long gives the lock to a standby, if there is one."""
 INCOMPLETE = "not all nodes of the old registry responded, or it has just started"
@@ -37,7 +41,7 @@ class Job(Protocol):
     """Copies something other than instances."""
 
     async def run(self) -> None:
-        """Work until cancelled. Only the leader calls it, anew for each tenure. It reports its own failures."""
+        """Work until cancelled, and report failures. Called each time that this replica becomes the leader."""
 
     async def run_once(self, show: Callable[[str], None]) -> None:
         """Describe the writes of one pass instead of making them."""
@@ -56,7 +60,7 @@ class Report(NamedTuple):
     """Other reasons to keep the old registry."""
     notes: list[str]
     other_services: list[str]
-    """The services that still register there too, but that ``--service`` does not select."""
+    """The services that still register at the old registry, but that ``--service`` does not select."""
 
     @property
     def has_moved(self) -> bool:
@@ -69,7 +73,7 @@ class Report(NamedTuple):
 
 
 def lock_name(settings: Settings) -> str:
-    """The lock of the replicas of one bridge. Bridges that copy other services or directions must not wait for it."""
+    """The name of the lock that the replicas share. Bridges for other services or directions get other names."""
     name = settings.lock_name
     if len(settings.directions) == 1:
         name += f"/{settings.directions[0]}"
@@ -92,7 +96,7 @@ def _overlaps(settings: Settings, name: str) -> bool:
 
 
 class _Tenure:
-    """The state of both sides. Each time that a replica starts to work, it begins with a new one."""
+    """The state of both registries during one term as leader. Each term starts with a new object."""
 
     def __init__(
         self, settings: Settings, registry: Registry, adapter: Adapter, status: Status, may_write: Callable[[], bool]
@@ -193,7 +197,7 @@ class Bridge:
         self.registry = Registry(client, self.leadership)
         self.jobs: list[Job] = []
         self.on_wait: Callable[[float], None] = lambda _: None
-        """Is told for how many seconds a command is about to wait for the cache of the old registry."""
+        """Called with the number of seconds before a command waits for the cache of the old registry."""
         self.tenure: _Tenure | None = None
         self._has_worked = self._has_read = False
 
@@ -230,7 +234,10 @@ class Bridge:
                         return
 
     async def _probe_as_standby(self) -> None:
-        """Stay unready until the old registry has responded once, so that a misconfigured update stops no leader."""
+        """Keep a standby unready until the old registry has responded once.
+
+        A rolling update therefore does not stop the working leader in favor of a misconfigured replica.
+        """
         status, direction, backoff = self._status, self._settings.directions[0], Backoff()
         unknown = Problem("source", "the old registry has not been read yet")
         while not self._has_read:
@@ -295,7 +302,7 @@ class Bridge:
                 return True
         return False
 
-    # These raise ``ArtemisError`` or ``SourceError``.
+    # The one-shot commands below raise ``ArtemisError`` or ``SourceError``.
 
     async def dry_run(self, show: Callable[[str], None]) -> None:
         """Make one pass, and ``show`` each write instead of making it."""
@@ -365,7 +372,7 @@ class Bridge:
         if "out" in self._settings.directions:
             blind_spots = _blind_spots(tenure.old.state)
             count_out = await self._remove_listed_copies(tenure.old)
-            if await self.wait_for_cache():  # it may have lacked the latest copies
+            if await self.wait_for_cache():  # the cached listing may have lacked the latest copies
                 await tenure.old.poll()
                 blind_spots += _blind_spots(tenure.old.state)
                 count_out += await self._remove_listed_copies(tenure.old)
@@ -387,7 +394,7 @@ class Bridge:
     async def _require_stopped(self) -> None:
         """Raise ``LockTimeout`` if a replica is working, because it would write the copies again."""
         names = {lock_name(self._settings)}
-        with suppress(ArtemisError):  # it may have been started with another --direction or --service
+        with suppress(ArtemisError):  # a running bridge may have another --direction or --service
             reply = await self._client.request("/api/locks", {"prefix": self._settings.lock_name})
             names |= {each["name"] for each in reply.content["locks"] if _overlaps(self._settings, each["name"])}
         for name in sorted(names):
@@ -397,7 +404,7 @@ class Bridge:
             except ArtemisError as exc:
                 if not is_lock_unsupported(exc):
                     raise
-                continue  # such a bridge works without the lock too
+                continue  # if locks are unsupported, a running bridge holds none either
             await lock.release()
             if not is_free:
                 raise LockTimeout(f"the bridge {self._settings.name!r} is running; stop it first")

@@ -62,7 +62,7 @@ def _url(text: str) -> httpx.URL:
     except (httpx.InvalidURL, UnicodeError):
         url = httpx.URL()
     if url.scheme not in ("http", "https") or not url.host or url.query or url.fragment or (url.port or 0) > 0xFFFF:
-        # Not quoted, because it may contain a password.
+        # The message omits the URL, because it may contain a password.
         raise click.UsageError("each URL must be http://HOST:PORT/PATH or https://HOST:PORT/PATH, without a query")
     return url
 

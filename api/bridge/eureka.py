@@ -1,11 +1,12 @@
-"""The adapter for Eureka.
+"""The bridge's adapter for Eureka.
 
-Eureka has no conditional writes, but it keeps the registration with the later ``lastDirtyTimestamp``. Copies are dated
-in 1970, on both sides. So a copy never replaces an application's registration, that always replaces the copy, and a
-client whose heartbeat reaches a copy is told to register. The date also identifies a copy that has lost its metadata.
+Eureka has no conditional writes, but it keeps the registration with the later ``lastDirtyTimestamp``, called its *date*
+here. The *copies* that the bridge writes are dated in 1970, on both sides. So a copy never replaces an *original* (an
+application's own registration), an original always replaces a copy, and a client whose heartbeat reaches a copy is told
+to register. The date also identifies a copy that has lost its metadata.
 
-Peers reconcile by the same date, so each version of a copy is one second later than the one before. The milliseconds
-name the bridge.
+Eureka's peers resolve conflicts by the same date, so each version of a copy is one second later than the one before.
+The milliseconds are a hash of the bridge's name.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class _Parsed(NamedTuple):
 
     @property
     def rank(self) -> tuple[bool, int, bool]:
-        """Decides between the versions of the nodes: an original wins, then the latest, then one that is down."""
+        """Sort key for when nodes disagree on an instance: prefer an original, then the latest, then status down."""
         is_down = isinstance(self.value, Entry) and self.value.instance.status != "up"
         return isinstance(self.value, Entry | str), self.dirty_ms, is_down
 
@@ -111,7 +112,8 @@ class _Node:
 class EurekaAdapter(Adapter):
     """Lists the union of all nodes, because each may lack instances.
 
-    Registrations and removals go to all nodes, because replication may be cut, and is not repeated. Renewals go to one.
+    Registrations and removals go to all nodes, because Eureka does not repeat a replication that was lost.
+    Renewals go to one node.
     """
 
     cache_s = 90.0
@@ -245,7 +247,8 @@ class EurekaAdapter(Adapter):
         elif MARKER in metadata:
             value = None
         else:
-            # OUT_OF_SERVICE and overrides would outlive the copy, and apply to the application when it arrives.
+            # Do not copy OUT_OF_SERVICE or an override. They would outlive the copy, and apply to the application once
+            # it registers in Artemis itself.
             status = fields.reported_status if fields.reported_status in ("UP", "STARTING") else "DOWN"
             stored = replace(
                 fields, reported_status=status, override=None, last_dirty_timestamp=0, dated_by_server=False
@@ -303,10 +306,11 @@ class EurekaAdapter(Adapter):
         described = _describe_copy(entry)
         if isinstance(described, str):
             return described
-        # The listing may lack the last version, which a predecessor wrote a moment ago.
+        # The cached listing may lack the latest version of the copy, if the previous leader has just written it.
         with suppress(SourceError):  # one failing node must not keep the change from the others
             stored = (await self.read([key])).copies.get(key)
-            # An edit of the copy at Eureka may have moved its date, and an earlier one would then be ignored.
+            # An edit of the copy at Eureka may have given it a current date. Eureka would then ignore our write, which
+            # is dated 1970, so remove the copy first.
             if stored is not None and _handle(stored).dirty_ms >= COPY_DATES_END_MS:
                 await self.remove({key: stored})
         last_ms = self._last_date_ms(key)
@@ -347,7 +351,7 @@ class EurekaAdapter(Adapter):
     async def renew(self, copies: Mapping[Key, Copy]) -> Collection[Key]:
         lost = []
         for key, copy in copies.items():
-            # As clients do. Eureka replies 404 if its own version is older.
+            # Send the date, as Eureka's clients do. Eureka replies 404 if its own version is older.
             handle = _handle(copy)
             params = {"lastDirtyTimestamp": str(handle.dirty_ms)}
             if (await self._http.request("PUT", handle.path, params=params, accept=(404,))).status == 404:

@@ -88,13 +88,16 @@ class Http:
         self._tls = verify
         self._transport = transport
         self._idle: list[httpx.AsyncBaseTransport] = []
-        """Each serves one request at a time. A shared pool examines all its connections for each request, and
-        ``httpx.AsyncClient`` stores cookies without a limit."""
+        """Idle transports, each used for one request at a time.
+
+        A shared pool would examine all its connections for each request, and ``httpx.AsyncClient`` stores cookies
+        without a limit.
+        """
 
     def reload_token(self) -> bool:
         """Read the token file again, because its token was refused or cannot see everything. Return whether it changed.
 
-        All requests change together: a probe of permissions must speak for the token that has made the listing.
+        All requests switch to the new token together, so that a listing and its permission checks use the same token.
         """
         if not isinstance(self._auth, TokenFile) or not self._auth.token.has_changed():
             return False
@@ -133,7 +136,7 @@ class Http:
                     if response.status in (401, 403) and response.status not in accept and self.reload_token():
                         response = await self._send(url, request, bytes_max)
                     elif response.status == 403:
-                        self.reload_token()  # the caller expects refusals, and has to see this one
+                        self.reload_token()  # no retry: the caller may accept a 403, and then has to see it
             except TimeoutError:
                 errors.append(SourceError(f"{url}: no complete response within {timeout_s:g} s"))
             except (httpx.HTTPError, httpx.InvalidURL, zlib.error, OSError) as exc:
@@ -173,8 +176,8 @@ class Http:
                 raise SourceError(f"{url}: unexpected content encoding {encoding[:40]!r}")
             # Not httpx's decoder, which inflates each chunk without a limit.
             inflater = zlib.decompressobj(zlib.MAX_WBITS | 16) if encoding == "gzip" else None
-            # A mapping takes memory only as it fills, and returns it. Growing a large buffer on the heap for each
-            # poll would leave the process with twice its size.
+            # An anonymous mmap takes memory only as it fills, and returns it to the OS when freed. Growing a large
+            # buffer on the heap for each poll would leave the process with twice its size.
             body = mmap.mmap(-1, bytes_max, access=mmap.ACCESS_COPY)
             received = values = 0
             assert isinstance(response.stream, httpx.AsyncByteStream)

@@ -1,4 +1,4 @@
-"""Copies the originals of the old registry into Artemis."""
+"""Copies the *originals* of the old registry, which applications have registered themselves, into Artemis."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Inbound:
         self._report(sum(key not in desired for key in reconciler.owned))
 
     def differences(self) -> dict[Key, str]:
-        """What a pass would write, if nothing were held back."""
+        """Describe each difference between the registries, including stale copies that ``_must_stay`` would keep."""
         desired, owned = self._desired()[0], self._artemis.reconciler.owned
         found = {_key(key): "its copy in Artemis has no original" for key in owned if key not in desired}
         for key, instance in desired.items():
@@ -74,7 +74,8 @@ class Inbound:
     def _must_stay(self, copy_key: InstanceKey) -> bool:
         """Whether a copy that this pass has not planned stays, because its original is not known to be gone."""
         key, old = _key(copy_key), self._old
-        # In both cases the instance is listed under another region, and must not be listed twice.
+        # Artemis has an original, or this pass plans a copy, with the same ids under another region. The instance must
+        # not be listed twice.
         if key in self._artemis.originals or (old.is_current and key in self._prepared):
             return False
         # A poll during the writes of this pass has found the original again. The next pass updates its copy.

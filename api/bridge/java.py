@@ -26,7 +26,7 @@ from artemis.api.service.validation import JAVA_REGISTRY_METADATA, TTL_METADATA
 from artemis.model import Instance, NativeRegistration, canonical, is_available
 
 PREFIXES = ("/artemis/api", "/api")
-"""The Java server 2.x has the first. The URL of 1.x includes its context path."""
+"""The Java server 2.x serves ``/artemis/api``. For 1.x, the configured URL includes the context path."""
 LISTING = "/replication/registry/services.json"
 """Unlike ``discovery/services.json``, it is not cached, and includes instances that are pulled out."""
 FRAGMENT = f"#{MARKER}="
@@ -51,7 +51,7 @@ class _Service(Struct):
 
 
 class _Body(Struct):
-    """Any response, in either spelling."""
+    """Any response, with field names in camelCase or snake_case."""
 
     status: _Status | None = field(name="responseStatus", default=None)
     response_status: _Status | None = None
@@ -180,7 +180,7 @@ class JavaAdapter(Adapter):
         return _Parsed(key, None if has_fragment or MARKER in metadata else Entry(instance, _LISTED))
 
     async def _mark_pulled_out(self, server: _Server, listing: Listing) -> None:
-        """Only a lookup tells that an operator has pulled an instance out: it leaves the instance out."""
+        """Mark the originals that an operator has pulled out. The only sign is that a lookup omits them."""
         names = sorted({entry.instance.service_id for entry in listing.originals.values()})
         shown: set[Key] = set()
         for first in range(0, len(names), LOOKUP_SERVICES_MAX):
@@ -227,8 +227,8 @@ class JavaAdapter(Adapter):
         metadata = metadata_of(instance) | {MARKER: self._name, DIGEST: digest}
         metadata.pop(TTL_METADATA, None)
         if server.is_java:
-            # This puts the lease into the server's second table. It is longer there, and neither a heartbeat nor a
-            # removal reaches from one table into the other.
+            # This key selects the Java server's separate table of legacy leases, which have a longer TTL. A heartbeat
+            # or a removal for one table does not affect the other.
             metadata.setdefault(JAVA_REGISTRY_METADATA, MARKER)
         port = instance.port
         if not 0 < port <= 0xFFFF:
@@ -317,7 +317,8 @@ def _add(listing: Listing, key: Key, value: Entry | Copy | str | None) -> None:
         candidates = [value, *filter(None, [listing.originals.get(key)])]
         listing.originals[key] = value if len(candidates) == 1 else max(candidates, key=_preference)
     elif isinstance(value, Copy):
-        other = listing.copies.get(key)  # left by a write that was interrupted; the next one removes it
+        # An interrupted ``put`` can leave two copies with one key. The next ``put`` removes the outdated one.
+        other = listing.copies.get(key)
         listing.copies[key] = value if other is None else Copy("duplicate", _references(other) + _references(value))
     elif value is None:
         listing.foreign.add(key)

@@ -2,6 +2,10 @@
 
 Its listing may lag by a minute, and may be incomplete. So the results of the bridge's own writes and direct reads
 override the listing until it agrees with them, and a listing that looks like a loss of data is not believed at once.
+
+An *original* is an application's own registration, and a *copy* is one that a bridge has written. A *direct read*
+fetches single instances, bypassing the registry's cache. An instance is *moving* while its application switches from
+one registry to the other.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ class _Slot(NamedTuple):
 
 
 class OldView:
-    """``state`` is the result. It has only the selected services."""
+    """Maintains ``state``: the last listing with the overrides applied, limited to the selected services."""
 
     def __init__(self, settings: Settings, adapter: Adapter, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
@@ -57,9 +61,9 @@ class OldView:
         self._was_settling = False
         self._listing = Listing()
         self._overrides: dict[Key, tuple[_Slot, float]] = {}
-        """What is known better than from the listing, and since when."""
+        """Results of own writes and direct reads, each with its time. They take precedence over the listing."""
         self._moving: dict[Key, float] = {}
-        """Keys to read directly, each until a time, in the order of their turns."""
+        """Keys to read directly, in round-robin order, each with the time at which to stop."""
 
     @property
     def is_settling(self) -> bool:
@@ -107,7 +111,7 @@ class OldView:
         for key, (slot, _) in self._overrides.items():
             self._store(key, slot)
         was_current, self.is_current = self.is_current, True
-        # Whatever happened while the bridge was blind may have been a restart.
+        # The registry may have restarted and lost data while the bridge could not read it.
         is_doubtful = not listing.is_authoritative and (not was_current or _looks_like_loss(before, self.state))
         if is_doubtful or not listing.is_complete:
             self._settled_at = time.monotonic() + self._settle_s
@@ -135,7 +139,7 @@ class OldView:
                         await self.read(batch)
                 except SourceError:
                     has_failed = True
-                    for key in batch:  # the listing is the best that is left
+                    for key in batch:  # fall back to the listing
                         self._overrides.pop(key, None)
                         self._moving.pop(key, None)
 
@@ -148,7 +152,8 @@ class OldView:
         started = time.monotonic()
         found = await self._adapter.read(keys)
         for key in keys:
-            if key not in self._overrides or self._overrides[key][1] < started:  # otherwise a write has overtaken it
+            # Ignore the result if a write has set a newer override during the read.
+            if key not in self._overrides or self._overrides[key][1] < started:
                 before = _Slot.of(self.state, key)
                 self._override(key, self._with_digest(key, _Slot.of(found, key)))
                 if _Slot.of(self.state, key) != before:
@@ -182,13 +187,14 @@ class OldView:
             if not cache_s or slot.agrees_with(listed):
                 del self._overrides[key]
             elif fetched_at - since > cache_s or listed != _Slot.of(self._listing, key):
-                self._overrides[key] = slot, _OVERDUE  # only a direct read can tell which of the two is newer
+                # Only a direct read can tell whether the override or the listing is newer.
+                self._overrides[key] = slot, _OVERDUE
 
     def _with_digest(self, key: Key, slot: _Slot) -> _Slot:
         return slot if slot.copy is None else slot._replace(copy=self._remembered(key, slot.copy))
 
     def _remembered(self, key: Key, copy: Copy) -> Copy:
-        """The copy with the digest that we wrote, if the registry has dropped it. It would be rewritten for ever."""
+        """Fill in the digest that we wrote if the registry has dropped it, or each pass would rewrite the copy."""
         known = None if copy.digest else self.state.copies.get(key)
         return copy if known is None else copy._replace(digest=known.digest)
 

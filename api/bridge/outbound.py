@@ -2,6 +2,8 @@
 
 Workers take keys from a queue, and decide what a key needs only then. So a slow or failing write delays no other key,
 and no write is based on an outdated plan.
+
+An *original* is an application's own registration. A *copy* is a registration that the bridge has written.
 """
 
 from __future__ import annotations
@@ -83,13 +85,15 @@ class Outbound:
             return {}
         originals, copies = self._artemis.originals, self._old.state.copies
         if self._is_first_plan and 2 * sum(key not in originals for key in copies) > len(copies):
-            self._artemis.settle()  # it may have been rebuilt while no bridge was watching
+            # Most copies have no original, so Artemis may have lost its data while no bridge was watching. Start the
+            # grace period in which such copies stay.
+            self._artemis.settle()
         self._is_first_plan = False
         self._digests = {key: each for key, each in self._digests.items() if key in originals}
         return {key: action for key in dict.fromkeys((*copies, *originals)) if (action := self._action(key))}
 
     def differences(self) -> dict[Key, str]:
-        """What the old registry lacks or has in excess, if nothing were held back."""
+        """Describe what the old registry lacks or has in excess, including copies that a grace period keeps."""
         found = dict(self._artemis.duplicates)
         for key in dict.fromkeys((*self._old.state.copies, *self._artemis.originals)):
             wanted, copy = self._wanted(key), self._old.state.copies.get(key)
@@ -148,7 +152,10 @@ class Outbound:
         self._report()
 
     def _watch_moves(self) -> None:
-        """An instance with an original on both sides is moving, and needs a copy as soon as it leaves the old one."""
+        """Have instances with an original on both sides read without the old registry's cache.
+
+        Their applications are migrating, and need a copy as soon as they leave the old registry.
+        """
         contested = self._artemis.originals.keys() & self._old.state.originals.keys()
         for key in contested - self._contested:
             self._old.expect_move(key)
@@ -225,7 +232,7 @@ class Outbound:
         self._failures[key] = _Failure(digest, why, backoff, time.monotonic() + backoff.delay_s())
 
     async def _renew(self, renew_s: float) -> None:
-        """Renew each copy every ``renew_s``, and an adopted one at once. That goes on while either side is blind."""
+        """Renew each copy every ``renew_s``, and an adopted copy at once, even while a registry cannot be read."""
         backoff = Backoff(renew_s / 10, renew_s / 2)
         while True:
             await self._wait_for_permission()

@@ -31,7 +31,7 @@ class Settings:
     interval_s: float = 1.0
     ttl_s: int = 120
     settle_s: float | None = None
-    """None leaves it to each side."""
+    """How long copies of missing instances stay after a registry may have lost data. None: that registry's default."""
 
     @property
     def lock_name(self) -> str:
@@ -50,7 +50,7 @@ class Status(BaseStatus):
         self.originals = self.gauge("originals", "Instances that register by themselves, on each side.", "side")
 
     def report_instances(self, direction: Direction, source: str, reason: Reason, why: Mapping[Key, str]) -> None:
-        """Report a problem for each of the first instances, and one for all others."""
+        """Report a problem for each of the first ``NAMED_MAX`` instances, and one summary for the rest."""
         keys = sorted(why)
         # With repr, because ids and reasons come from other systems and may contain line breaks.
         problems = [Problem(reason, f"{str(key)[:300]!r}: {why[key][:300]!r}", 1) for key in keys[:NAMED_MAX]]

@@ -77,7 +77,7 @@ def connect_to(url: str, wait_s: float) -> ArtemisClient:
 
 
 def connect_briefly(budget_s: float) -> ArtemisClient:
-    """Return a client for optional information. It skips unreachable members, but gives the others one attempt."""
+    """Return a client for optional information, which tries each member at most once within ``budget_s``."""
     from artemis.client import RetryPolicy
 
     urls = servers()
@@ -104,7 +104,7 @@ def _new_client(urls: Sequence[str], policy: RetryPolicy) -> ArtemisClient:
 
 
 def warn_of_expiry(client: ArtemisClient, duration_s: float | None = None) -> None:
-    """Warn at the start of a command that lasts if it may outlast its JWT. ``duration_s``: its time limit, if any."""
+    """Warn if a long-running command may outlast its JWT. ``duration_s`` is the command's time limit, if any."""
     from artemis.client.base import access_token_of
 
     if warning := access_token_of(client).expiry_warning(duration_s):

@@ -21,7 +21,7 @@ from artemis.text_files import bom_encoding
 VERSION = 1
 FILE_BYTES_MAX = 1024 * 1024
 OBJECTS_MAX = 100
-"""Places in a file at which the reader tries to decode a JSON object."""
+"""The maximum number of positions in a file at which the reader tries to decode a JSON object."""
 
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
 _OBJECT_START = re.compile(r'\{\s*"')

@@ -1,4 +1,4 @@
-"""What programs share that mirror another system into Artemis: the bridge and the Kubernetes sync.
+"""Shared code of the programs that mirror another system into Artemis: the bridge and the Kubernetes sync.
 
 - ``reconciler`` adopts, renews, writes and removes the instances that the program owns, through ``registry``.
 - ``leadership`` lets one of several replicas work, and gives ``registry`` the token that fences its writes.

@@ -18,7 +18,7 @@ def retry_after_s(header: str) -> float:
 
 
 class Backoff(ExponentialBackoff):
-    """The backoff of an asyncio loop. It has jitter, so that replicas do not return together."""
+    """The backoff of an asyncio loop. It has jitter, so that replicas do not retry at the same time."""
 
     def __init__(self, first_s: float = 0.5, max_s: float = 10.0) -> None:
         super().__init__(first_s, max_s, jitter=0.5, random=random.random)

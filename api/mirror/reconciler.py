@@ -2,7 +2,7 @@
 
 Every write is conditional on the lease epoch, so an instance that somebody else has registered is never replaced,
 renewed or removed. Nothing is unregistered at exit: the next process adopts equal instances by renewing them, and
-without one they expire.
+if no process follows, they expire.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ class Rejection(NamedTuple):
 
 
 class Reconciler:
-    """The caller reads Artemis and passes on what is its own (``adopt``), then calls ``renew`` and ``write`` in a loop.
+    """Writes the difference between the desired instances and those that the program owns.
 
-    The methods that write raise ``ArtemisError``.
+    The caller reads Artemis, passes the instances that it owns to ``adopt``, and then calls ``renew`` and ``write`` in
+    a loop. The methods that write raise ``ArtemisError``.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Reconciler:
             self.is_outdated = False
 
     async def renew(self) -> None:
-        """Renew all leases if that is due. A lost instance is only forgotten: ``write`` decides whether it returns."""
+        """Renew all leases if due. A lost instance is dropped from ``owned``; ``write`` may register it again."""
         started = time.monotonic()
         if started < self.renew_at:
             return
@@ -103,7 +104,7 @@ class Reconciler:
     ) -> bool:
         """Register what is new or changed, and remove the rest. Return whether anything was removed.
 
-        ``keep`` selects instances that stay although they are not desired. Use it for what the source cannot tell now:
+        ``keep`` selects instances that stay although they are not desired. Use it if their source state is unknown:
         such instances are renewed, but never registered again. It is called after the registrations, so the source may
         have changed since ``desired`` was computed.
         """

@@ -22,7 +22,7 @@ from artemis.model import InstanceKey, NativeRegistration, identity
 PAGE_SIZE = 1_000
 BATCH_SIZE = 500
 BATCH_BYTES = 512 * 1024
-"""Half of what one write may take."""
+"""Half of the size limit of one write."""
 BATCH_VALUES = 15_000
 """Nodes also limit the number of JSON values in a request."""
 
@@ -87,7 +87,8 @@ class Registry:
         """Renew leases. Return the instances that are gone, or that somebody else has registered since."""
         rows = list(map(_reference, writes))
         failed = await self._renew_rows(rows)
-        # The response does not say which failures are refusals of the token.
+        # The response does not say which renewals failed for lack of permission. So if the token file has changed,
+        # retry all failed renewals with the new token.
         if failed and access_token_of(self.client).has_changed():
             with using_file_token(), suppress(Refused):
                 failed = await self._renew_rows(row for row in rows if _key_of(row) in failed)
@@ -106,7 +107,7 @@ class Registry:
     async def _write(self, changes: Iterable[Row]) -> dict[InstanceKey, Result]:
         if not access_token_of(self.client).has_changed():
             return await self._write_rows(changes)
-        # The file's new token may cover services that the kept one does not.
+        # The token file has changed. Retry failed writes with its new token, which may cover more services.
         rows = list(changes)
         results = await self._write_rows(rows)
         failed = {key for key, result in results.items() if result.error and not result.is_conflict}
@@ -145,7 +146,7 @@ class Registry:
         }
 
     async def _write_to_older_node(self, batch: Sequence[Row]) -> dict[InstanceKey, Result]:
-        """Write through the routes of applications, which is all that versions before 0.4.0 have."""
+        """Write through the ordinary registration API, because versions before 0.4.0 lack ``/api/mirror/write``."""
         if batch[0].get("remove"):
             keys = [{name: value for name, value in row.items() if name != "remove"} for row in batch]
             reply = await self.client.request("/api/registry/unregister", body={"instance_keys": keys})

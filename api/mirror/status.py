@@ -18,7 +18,7 @@ STALLED_S = 60.0
 """How long the event loop may be blocked before the liveness probe fails."""
 
 Role = Literal["starting", "leader", "standby", "alone"]
-"""``alone``: it works without the lock, because its token or the cluster's version does not allow one."""
+"""The role of this replica. ``alone``: it works without the leader lock, which its token or the cluster rules out."""
 
 
 class Problem(NamedTuple):
@@ -47,7 +47,7 @@ class _ReadCounter(Collector):
 
 
 class BaseStatus:
-    """The event loop writes it, and the threads of the probe server read it."""
+    """Problems, readiness and metrics. Written by the event loop, and read by the threads of the probe server."""
 
     def __init__(
         self, program: str, directions: Iterable[str], reasons: Collection[str], outages: Collection[str]

@@ -1,4 +1,7 @@
-"""The bridge's adapter for Consul's catalog."""
+"""The bridge's adapter for Consul's catalog.
+
+An *original* is an application's own registration. A *copy* is a registration that the bridge has written.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ NAMED_KEYS_MAX = 10
 
 
 class ConsulAdapter(Adapter):
-    """Copies in Consul have no lease, and cannot collide with an original: see ``copies``."""
+    """Reads and writes Consul's catalog. A copy has no lease, and its own node, so it cannot replace an original."""
 
     settle_s = 180.0
     """Agents sync with a server that has lost its data within a minute or two, later in large datacenters."""
@@ -49,7 +52,7 @@ class ConsulAdapter(Adapter):
         self._listed: set[Key] = set()
         """The originals of the last listing."""
         self._period: object | None = None
-        """The value of ``RestoreWatch.period`` when the last fetch began."""
+        """``RestoreWatch.period`` when the last fetch began. While it stays the same, Consul was not restored."""
         self._departed: dict[Key, float] = {}
         """When each original was seen to leave."""
 
@@ -71,7 +74,8 @@ class ConsulAdapter(Adapter):
                 self._catalog.note_reset()
             listing = await self._list()
             missing_permissions = await self._visibility.missing_permissions()
-            if missing_permissions != self._missing_permissions:  # no index shows what that has hidden or revealed
+            # A change of ACLs hides or reveals services without changing an index, so read them all again.
+            if missing_permissions != self._missing_permissions:
                 self._catalog.invalidate_all()
                 listing = await self._list()
                 self._missing_permissions = missing_permissions
@@ -99,7 +103,8 @@ class ConsulAdapter(Adapter):
         if not await self._permissions.has_acls(cached=not missing):
             self._visibility.next_to_probe({})
             return listing
-        # Permissions may change at any moment, and the catalog is a cache. So the read has a probe on each side.
+        # Permissions may change at any moment, and the catalog is cached. So read the services again, and check the
+        # permissions both before and after that read.
         keys = await self._visibility.readable(self._visibility.next_to_probe(missing))
         if keys:
             for key in keys:
@@ -125,10 +130,10 @@ class ConsulAdapter(Adapter):
         return listing
 
     def _note_departures(self, listing: Listing) -> None:
-        """An original has left if it is missing from the catalog that listed it a moment ago.
+        """Set ``listing.departed`` to the originals that recently vanished between two consecutive, reliable listings.
 
-        That is all that is certain. Consul may have lost its data before the bridge started, and it hides what a token
-        may no longer read without an error.
+        No other absence proves a deregistration. Consul may have lost its data before the bridge started, and it
+        silently omits what a token may no longer read.
         """
         now = time.monotonic()
         recent = {key: at for key, at in self._departed.items() if now - at < self.settle_s}
@@ -158,7 +163,7 @@ class ConsulAdapter(Adapter):
         try:
             operations = [each for write in writes.values() if write.fits_transaction for each in write.operations()]
             is_written = await self._transact(operations)
-            # One by one, a refusal concerns only the instance that caused it.
+            # Register the remaining copies one by one, so that a refusal affects only the instance that caused it.
             for key, write in writes.items():
                 if is_written and write.fits_transaction:
                     continue
@@ -187,7 +192,7 @@ class ConsulAdapter(Adapter):
         return (await self._http.request("PUT", "/v1/txn", json=operations, accept=_REFUSALS)).status not in _REFUSALS
 
     async def _write(self, path: str, body: Json) -> str | None:
-        """Return the reason if Consul refuses this write. Raises ``SourceError`` if it cannot serve any."""
+        """Return the reason if Consul refuses this write. Raises ``SourceError`` if Consul is unavailable."""
         response = await self._http.request("PUT", path, json=body, accept=_REFUSALS)
         if response.status not in _REFUSALS:
             return None

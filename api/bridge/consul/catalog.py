@@ -29,14 +29,14 @@ SERVERS = "consul"
 SERVICES_MAX = 20_000
 INSTANCES_MAX = 200_000
 CATALOG_BYTES_MAX = 256 * 1024 * 1024
-"""Bound of all responses that the cache is made from."""
+"""Limit on the total size of the responses from which the cached services were built."""
 SERVICE_BYTES_MAX = 32 * 1024 * 1024
 LIST_TIMEOUT_S = 30.0
 CONCURRENT_READS = 3
 PROBES_PER_REFRESH = 100
-"""How many services one refresh asks for their index."""
+"""How many services one refresh probes. A probe fetches only a service's index, to see whether it has changed."""
 SWEEP_INTERVAL_S = 300.0
-"""How often all services are read without a cause. A change of ACLs, or a removed passing check, has no other sign."""
+"""How often all services are read unconditionally, to notice changed ACLs and removed passing checks."""
 
 ONLY_THE_INDEX = {"node-meta": "artemis-bridge-matches:nothing"}
 _NOT_A_SERVICE_PATH = (301, 307, 308, 400, 404)
@@ -71,7 +71,7 @@ class CachedService:
 
 
 def index_of(response: Response) -> int:
-    """Raises ``SourceError``. The header also tells Consul's 404 from that of a proxy."""
+    """Return the ``X-Consul-Index`` header. Raises ``SourceError`` if it is missing, as in the 404 of a proxy."""
     text = response.headers.get("x-consul-index", "")
     if not (text.isascii() and text.isdigit() and len(text) <= 20):
         raise SourceError(f"{response.url}: the response has no X-Consul-Index; is this Consul's HTTP API?")
@@ -136,7 +136,8 @@ class Catalog:
         await for_each(list(self._to_read), self._read)
 
     async def _find_changes(self) -> None:
-        # A consistent read, because a leader that has just started serves others before it has applied its log.
+        # A consistent read, because a Consul leader that has just started serves default reads before it has applied
+        # its log.
         listed = await self._get("/v1/catalog/services", {"consistent": ""})
         names = listed.decode(dict[str, Raw])
         if len(names) > SERVICES_MAX:
@@ -157,12 +158,14 @@ class Catalog:
             self._swept_at = time.monotonic()
         for name, cached in self.services.items():
             if is_sweep_due or cached.is_filtered:
-                cached.index = 0  # so its probe, which is paced, has it read
+                # Force a mismatch at the next probe. Probes are rate-limited, so this spreads the reads out.
+                cached.index = 0
                 self._to_probe[name] = None
         if indexes != self._indexes:
             if len(self._names) > PROBES_PER_REFRESH:
                 await self._find_changes_of_checks()
-            # Services that have only copies come last. One that waits keeps its place, so none starves.
+            # Probe services that have only copies last. A service that is already queued keeps its position, so none
+            # starves.
             known = sorted(self.services, key=lambda name: not self.services[name].originals)
             self._to_probe.update(dict.fromkeys(known))
             self._indexes = indexes
@@ -175,7 +178,10 @@ class Catalog:
         self._to_read.update(self._names.keys() - self.services.keys())
 
     async def _find_changes_of_health(self) -> None:
-        """Every change of a status enters or leaves one of two lists, which are short in a healthy datacenter."""
+        """Invalidate the services with a check whose status has changed.
+
+        Such a check enters or leaves the list of critical or warning checks. Both are short in a healthy datacenter.
+        """
         unhealthy = set()
         for status in ("critical", "warning"):
             checks = (await self._get(f"/v1/health/state/{status}")).decode(list[CheckJson])
@@ -188,7 +194,10 @@ class Catalog:
                     self._to_read.add(name)
 
     async def _find_changes_of_checks(self) -> None:
-        """An instance that comes or goes takes its checks along. That finds it sooner than probing many services."""
+        """Invalidate the services whose set of checks has changed.
+
+        Checks appear and vanish with their instance, so this finds such changes sooner than probing every service.
+        """
         response = await self._get("/v1/health/state/any", {"filter": f'CheckID != "{CHECK_ID}"'})
         digests: Counter[str] = Counter()
         for check in response.decode(list[CheckJson]):
@@ -205,7 +214,7 @@ class Catalog:
         del self._to_probe[name]
 
     async def _read(self, name: str) -> None:
-        # First, so that a write during the request invalidates the service again.
+        # Clear the flag before the request, so that a concurrent write can invalidate the service again.
         self._to_read.discard(name)
         if name not in self._names:
             return
@@ -224,7 +233,8 @@ class Catalog:
             timeout_s=LIST_TIMEOUT_S,
         )
         if response.status in _NOT_A_SERVICE_PATH:
-            if name in self.services and self.services[name].problem is None:  # so the name is not the cause
+            # If the service was read successfully before, its name cannot be the cause of the error.
+            if name in self.services and self.services[name].problem is None:
                 raise SourceError(f"{response.url}: {response.summary}")
             return CachedService(problem=f"Consul does not list a service with this name: HTTP {response.status}")
         service = CachedService(index_of(response), len(response.body), is_filtered=is_filtered(response))

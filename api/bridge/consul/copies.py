@@ -26,10 +26,10 @@ CHECK_ID = "artemis-bridge"
 INSTANCE_ID = "artemis_instance_id"
 """Key in the metadata of a copy's node. The id in Artemis may be longer than that of the service: ``ID@NODE``."""
 STATUS = "artemis_status"
-"""Key in the same metadata: the status that its check was given."""
+"""Key in the metadata of a copy's node: the status that the bridge gave the copy's check."""
 META_PAIRS_MAX = 64
 META_VALUE_BYTES_MAX = 512
-"""Consul's limits. It also restricts the keys."""
+"""Consul's limits on service metadata. ``_META_KEY`` matches the keys that it accepts."""
 
 _META_KEY = re.compile(r"(?!consul-)[A-Za-z0-9_-]{1,128}")
 _NODE_NAME = re.compile(r"artemis-[a-z0-9-]*-(?P<bridge>[0-9a-f]{6})[0-9a-f]{16}")
@@ -63,7 +63,7 @@ class CatalogWrite(NamedTuple):
 
 
 class Copies:
-    """The copies of the bridge with one name."""
+    """Builds and recognizes the copies that belong to the bridge called ``name``."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -82,7 +82,8 @@ class Copies:
         key = Key.of(row.service.service, meta.get(INSTANCE_ID) or row.service.id)
         if named["bridge"] != self._tag:
             return key, None
-        # Somebody may have changed or removed its check. A digest that no instance has gets it written again.
+        # Somebody may have changed or removed the copy's check. The digest "altered" matches no original, so the bridge
+        # then rewrites the copy.
         is_intact = any(check.id == CHECK_ID and check.status == meta.get(STATUS) for check in row.checks or ())
         return key, Copy(valid_digest(meta.get(DIGEST)) if is_intact else "altered", row.node.node)
 
@@ -106,12 +107,13 @@ class Copies:
         else:
             status = "passing"
         name = self.node_name(key)
-        # The first two tell consul-esm that there is no agent, and not to ping the address.
+        # The two "external-" keys tell consul-esm that there is no agent, and not to ping the address.
         meta = {"external-node": "true", "external-probe": "false", MARKER: self._name, DIGEST: digest}
         meta |= {INSTANCE_ID: instance.instance_id, STATUS: status}
         node = {"Node": name, "Address": address or instance.ip, "Meta": meta}
         check = {"Node": name, "CheckID": CHECK_ID, "Name": "Status in Artemis", "ServiceID": service.id}
-        # An agent derives tagged addresses from the address. They say nothing new, and are not worth a request each.
+        # Transactions may drop tagged addresses. Those that an agent derives only repeat the service's address, so they
+        # do not justify a separate registration request.
         is_plain = all(each == (service.address, service.port) for each in service.tagged_addresses.values())
         return CatalogWrite(node, _encode(service), check | {"Status": status}, is_plain and service.locality is None)
 

@@ -5,8 +5,8 @@ hidden. Two things prove a deletion:
 
 - The bridge has listed the key, and has watched the same Consul without a gap since.
 - Consul has a tombstone, which it keeps for about 15 minutes. Tombstones show only in the index of a listing, which is
-  the highest of the keys and tombstones below its prefix. Without either, it is that of the last write of any key.
-  A tombstone is at a path exactly if no longer prefix shows its index.
+  the highest index of the keys and tombstones below its prefix. If there are none, the listing has the index of the
+  last write of any key. A tombstone belongs to a path itself if no extension of that path lists with the same index.
 """
 
 from __future__ import annotations
@@ -23,14 +23,20 @@ from artemis.api.bridge.consul.restores import RestoreWatch
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
 
 EXACT_KEYS_MAX = 20
-"""How many keys of one listing have their tombstones located exactly, which takes about 300 requests each. If more have
-one below their own name, that is no coincidence. Directories have no such limit, because each stands for many keys."""
+"""For how many keys of one listing the tombstone is located exactly, at about 300 requests each.
+
+Beyond that, any tombstone that has a missing key as its prefix counts as that key's, since so many matches are no
+coincidence. Directories are always located exactly, because each stands for many keys.
+"""
 _FIRST_BYTES = [f"%{byte:02X}" for byte in (*range(0x20, 0x7F), *range(0xC2, 0xF5)) if byte not in b"./"]
 _CONTINUATIONS = [*_FIRST_BYTES, *(f".{each}" for each in _FIRST_BYTES)]
-"""How a key in UTF-8 can go on after a prefix, as a part of a URL. A segment that is only a dot has no URL."""
+"""The URL-encoded bytes that can follow a prefix in a UTF-8 key, except for the slash.
+
+A dot is paired with the byte after it, because a URL cannot have a segment that is only a dot.
+"""
 
 Verdict = Literal["deleted", "hidden", "lost", "undecided"]
-"""``undecided``: the last write of Consul may have been its deletion. The next write of any key will tell."""
+"""Why a key is missing. ``undecided``: Consul's last write may have deleted it, which the next write will show."""
 
 
 class Origin(NamedTuple):
@@ -50,7 +56,7 @@ class KeyListing(NamedTuple):
     is_blind: bool
     """Whether the token is known not to see all keys below the prefix."""
     period: object | None
-    """The value of ``RestoreWatch.period`` when the read began."""
+    """``RestoreWatch.period`` when the read began. While it stays the same, Consul was not restored."""
     restore_count: int
     """The value of ``RestoreWatch.count`` when the read began."""
 
@@ -76,7 +82,7 @@ class Deletions:
         self._seen: dict[str, _Sighting] = {}
         """When each key was last listed."""
         self._undecided: dict[str, int] = {}
-        """The index of the last write when each of these keys was left undecided."""
+        """For each undecided key, the index of Consul's last write at the time of that verdict."""
 
     async def may_read_prefix(self) -> bool:
         """Whether the token may read new keys below the prefix."""
@@ -97,7 +103,8 @@ class Deletions:
             if response.status == 403:
                 verdicts[key] = "hidden"
             elif response.status == 404:
-                # The index of the last write of any key. An index below it belongs to a key or a tombstone.
+                # The 404 has the index of the last write of any key. A listing with a lower index must have got it from
+                # a key or a tombstone.
                 last_write = last_write or index_of(response)
                 is_watched = listing.period is not None and listing.period is self._restores.period
                 if is_watched and self._seen.get(key) == sighting:
@@ -108,7 +115,7 @@ class Deletions:
                     verdicts[key] = "undecided"
                 else:
                     unproven[key] = origin
-        # The write of a key that the listing lacks would look like a tombstone.
+        # If keys are hidden, the write of a hidden key raises the index just as a tombstone does.
         if listing.is_blind or "hidden" in verdicts.values():
             verdicts |= dict.fromkeys(unproven, "hidden")
         elif unproven and not await self._had_hidden_keys(listing):
@@ -117,7 +124,10 @@ class Deletions:
         return verdicts
 
     async def _had_hidden_keys(self, listing: KeyListing) -> bool:
-        """Whether the token has got to see older keys since. A blocking query has the permissions of its start."""
+        """Whether a new read shows keys that already existed at the time of ``listing``, but were hidden from it.
+
+        That can happen because a blocking query keeps the permissions that the token had when it began.
+        """
         response = await self._http.request(
             "GET",
             f"/v1/kv/{escape_path(self._prefix)}",
@@ -148,7 +158,8 @@ class Deletions:
                     continue
                 # The tombstone may be that of another key below the path, such as a lock.
                 if path not in is_exact:
-                    # That of ``a10`` hides that of ``a1``, so if both are missing, it counts for both.
+                    # A listing of ``a1`` also covers ``a10``, whose tombstone can mask the tombstone of ``a1``. So if
+                    # both keys are missing, one tombstone counts for both.
                     has_missing_below = any(each != key for each in _below(key, missing_keys))
                     is_trusted = path == key and (has_missing_below or len(is_exact) >= EXACT_KEYS_MAX)
                     is_exact[path] = is_trusted or not await self._is_further_down(path, index)
@@ -160,10 +171,12 @@ class Deletions:
                 if origin.consul_index < last_write and key not in self._undecided:
                     candidates.append(key)
 
-        # A tombstone of the last write has the same index as none at all. Only the prefix as a whole can show it.
+        # If the deletion was Consul's last write, listing the key gives the same index with or without a tombstone.
+        # Only the index of the whole prefix can then reveal the tombstone.
         if not candidates or listing.consul_index < last_write or last_write in listing.modify_indexes.values():
             return verdicts
-        # It may belong to any key, so it counts only without a sign of a restore, which could have lost these.
+        # That tombstone may belong to any key below the prefix. So it counts only if there is no sign of a restore,
+        # which could have lost the candidates.
         has_other_servers = any(_differ(missing[key].servers, listing.servers) for key in candidates)
         may_be_lost = has_other_servers or any(map(self._was_restored, candidates))
         is_proven = bool(live_keys) and not may_be_lost and _is_one_deletion(candidates, live_keys)
@@ -193,7 +206,7 @@ class Deletions:
         return False
 
     def _was_restored(self, key: str) -> bool:
-        """Whether a restore was noticed since the key was listed. A deletion near it then says nothing about it."""
+        """Whether a restore was noticed since the key was listed. A directory's tombstone then proves nothing."""
         return key in self._seen and self._seen[key].restore_count != self._restores.count
 
     async def _index_below(self, prefix: str, escaped_suffix: str = "") -> int:
@@ -233,7 +246,7 @@ def _directory_of(key: str) -> str:
 
 
 def _path_of(key: str) -> str:
-    """The URL path of a key. A transaction can write keys that have none, such as ``a//b``: a sibling stands in."""
+    """The URL path of a key, or of an unused sibling for a key such as ``a//b``, which only a transaction can write."""
     segments = key.split("/")
     for position, segment in enumerate(segments):
         if segment in (".", "..") or (not segment and position < len(segments) - 1):

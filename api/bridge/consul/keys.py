@@ -4,8 +4,8 @@ A copy has the value and flags of its original, so it has no room for a marker. 
 *receipt*, a key below ``RECEIPTS``. All writes of a transaction share one revision, so a key is a copy exactly as long
 as a receipt has its revision. A key that an application has written has none, and is never replaced or deleted.
 
-The copies of keys that Consul has lost are named in a key beside their receipt. A later deletion of another key could
-otherwise be taken for theirs.
+If Consul loses keys, as in a restore, their copies stay and are listed in the key ``<receipt>.lost``. Otherwise a later
+deletion of another key could be mistaken for the deletion of the lost keys.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from artemis.keys.model import RECEIPTS
 LOST_SUFFIX = ".lost"
 DIRECTION = "in"
 WAIT_S = 10
-"""Duration of a blocking query. A change of a copy in Artemis is noticed when one ends."""
+"""Duration of a blocking query to Consul. Changes to the copies in Artemis are noticed only between queries."""
 BATCH_KEYS = 100
 BATCH_BYTES = 512 * 1024
 """A transaction may have 128 operations and 1 MiB."""
@@ -72,7 +72,7 @@ class _Receipts(NamedTuple):
     by_revision: dict[int, tuple[str, _Receipt]]
     """Each receipt with its key."""
     lost: dict[str, set[str]]
-    """By the key of a receipt, those of its copies whose originals are lost."""
+    """Maps the key of a receipt to the copies written with it whose originals Consul has lost."""
 
     def is_lost(self, key: str, revision: int) -> bool:
         return key in self.lost.get(self.by_revision[revision][0], ())
@@ -186,7 +186,8 @@ class KeyCopier:
             self._report(plan)
             backoff.reset()
             await asyncio.sleep(self._interval_s)
-            # A deletion counts as watched only after a listing in the current period, so do not wait for that one.
+            # ``Deletions`` trusts a key's disappearance only if it was listed since the watch for restores was last
+            # interrupted. Until there is such a listing, use index 0, which does not block.
             is_watched = period is not None and period is self._restores.period
             index = plan.consul_index if is_done and is_watched else 0
 
@@ -212,7 +213,7 @@ class KeyCopier:
             found = stored.get(key)
             if original.session:
                 plan.leave_out(key, _WHY["held"])
-                if key in copies:  # it would show the lock as free
+                if key in copies:  # the copy has no session, so it would show the lock as free
                     plan.changes.append(_Change(key, copies[key], None))
             elif found is None:
                 plan.changes.append(_Change(key, 0, original))
@@ -221,7 +222,8 @@ class KeyCopier:
                     plan.changes.append(_Change(key, found.revision, original))
                 else:
                     plan.leave_out(key, _WHY["conflict"])
-            elif key in copies and receipts.is_lost(key, found.revision):  # it is back, and needs a new receipt
+            elif key in copies and receipts.is_lost(key, found.revision):
+                # The lost original is back. Rewrite the copy, to get a receipt that does not list it as lost.
                 plan.changes.append(_Change(key, found.revision, original))
 
         missing = {key: revision for key, revision in copies.items() if key not in originals}
@@ -310,7 +312,8 @@ class KeyCopier:
                 [{"key": each.key, "revision": each.revision} for each in batch], operations
             )
         except (InvalidInput, Refused) as exc:
-            if len(batch) > 1 and (isinstance(exc, InvalidInput) or exc.code == "http-413"):  # find the one to blame
+            if len(batch) > 1 and (isinstance(exc, InvalidInput) or exc.code == "http-413"):
+                # Bisect the batch to find the key that was refused.
                 half = len(batch) // 2
                 return await self._write(plan, batch[:half]) & await self._write(plan, batch[half:])
             for change in batch:

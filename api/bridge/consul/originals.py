@@ -83,7 +83,7 @@ class Original:
     """An application's own service in Consul."""
 
     entry: Entry
-    """Under the id that it had in the last listing."""
+    """The translated service, with the instance id that it had in the last listing."""
     consul_id: str
     node_address: str
     skip_reason: str | None
@@ -93,13 +93,13 @@ class Original:
         return self.entry.instance.machine_name or ""
 
     def ids(self) -> Iterator[str]:
-        """The ids that it may have in Artemis, the best first. Consul's ids are unique only within a node."""
+        """Yield the candidate ids in Artemis, the preferred first. Consul's ids are unique only within a node."""
         yield self.consul_id
         for host in (self.entry.instance.ip, self.node_address, self.node_name):
             yield f"{self.consul_id}@{host}"
 
     def is_same(self, other: Instance) -> bool:
-        """Whether an instance in Artemis with one of its ids is its copy, or the same application after a move."""
+        """Whether ``other``, from Artemis, is the copy of this original, or its application after a migration."""
         is_copy = MARKER in (other.metadata or ())
         return other.ip == self.entry.instance.ip or (is_copy and other.machine_name == self.node_name)
 

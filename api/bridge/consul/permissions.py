@@ -18,9 +18,9 @@ from artemis.api.bridge.http import Http
 Resource = Literal["service", "node", "session"]
 
 UNUSED_NAME = "0-artemis-bridge-probe"
-"""No rule names it, so the permission for it is the default for all names."""
+"""A name that no ACL rule mentions, so probing it reveals the token's default permission."""
 ACLS_OFF_CACHE_S = 60.0
-"""A Consul without ACLs logs each question about them as an error, so it is not asked on each poll."""
+"""How long "ACLs are disabled" is cached, because such a Consul logs every ACL request as an error."""
 
 _ACLS_OFF = 401
 _NO_SUCH_API = (403, 404, 405)
@@ -72,7 +72,7 @@ class Permissions:
     async def agent_allows(self, resource: Resource, name: str) -> bool | None:
         """Whether the agent would let the token read something, or None if it cannot be asked.
 
-        A client agent caches policies for 30 s, so this is no proof that the servers have shown it.
+        A client agent caches policies for 30 s, so the servers may already decide differently.
         """
         question = [{"Resource": resource, "Segment": name, "Access": "read"}]
         response = await self._http.request("POST", "/v1/internal/acl/authorize", json=question, accept=_NO_SUCH_API)

@@ -31,7 +31,7 @@ class RestoreWatch:
         self.count = 0
         """How often Consul has ended a query early. A server that shuts down does that too."""
         self.period: object | None = None
-        """Identifies the current span of unbroken watching, which had no restore. None while no query is open."""
+        """A marker that keeps its identity while there is no restore and no gap in watching. None during a gap."""
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -40,13 +40,14 @@ class RestoreWatch:
             pause_s = 0.0
             self.period = object()
             try:
-                # The queries overlap, because Consul adds a random time to each wait, in which an end means nothing.
+                # Consul adds jitter to each wait, during which a restore looks like a normal timeout. The queries
+                # overlap, so that another one still ends early.
                 async with asyncio.TaskGroup() as queries:
                     while True:
                         queries.create_task(self._block())
                         await asyncio.sleep(WAIT_S / 2)
                         backoff.reset()
-            except* (SourceError, _EndedEarly) as errors:  # the polls report an outage
+            except* (SourceError, _EndedEarly) as errors:  # the bridge's regular polls report an outage
                 pause_s = max(getattr(each, "retry_after_s", 0.0) for each in errors.exceptions)
             finally:
                 self.period = None

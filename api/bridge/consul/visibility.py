@@ -34,7 +34,7 @@ class Visibility:
 
     @property
     def has_lost_servers(self) -> bool:
-        """Whether the servers were listed and no longer are. That shows at once, even through a client agent."""
+        """Whether Consul has stopped listing its servers: a sign of lost permissions that no agent's cache delays."""
         return bool(self._catalog.known_servers) and not self._catalog.servers
 
     async def missing_permissions(self) -> list[str]:
@@ -121,7 +121,7 @@ class Visibility:
         return await self._permissions.is_authenticated()
 
     async def _doubts_about_rules(self) -> list[str]:
-        """A rule that denies one name shows only to a probe of that name, so the rules themselves have to be read."""
+        """Return the ``doubts`` from the token's ACL rules. Probes cannot find a rule that denies an unknown name."""
         has_deny_rule = await self._permissions.has_deny_rule()
         cause = "Consul reports hidden results only since 1.11, and only to a token"
         if has_deny_rule is None:

@@ -168,7 +168,7 @@ def export(
     for section in SECTIONS:
         prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
         for page in _read_section(section, list(prefixes) if services or key_prefixes else [""]):
-            # Version 0.4.0 has neither field, and hides no such values.
+            # Version 0.4.0 sends neither "unverified" nor "hidden", and does not hide values from variables.
             if with_values and "unverified" in page and page.get("hidden") is None:
                 raise CommandError("--with-values requires version 0.6.0 on the node", EXIT_UNAVAILABLE)
             if page["definitions"]:

@@ -1,4 +1,4 @@
-"""Parses the files of a set, and remembers where each definition came from."""
+"""Parses the files of one ``artemis apply`` (a *set*), and remembers where each definition came from."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Source(NamedTuple):
     """The variable of each field that refers to one, such as ``checks[0].url``."""
 
     def error(self, field: str, message: str) -> FileError:
-        """An error in a field of the definition, such as ``checks[0].url``. Empty: in all of it."""
+        """Return an error for a field such as ``checks[0].url``, or for the whole definition if ``field`` is empty."""
         inner = [name or int(position) for position, name in _PATH_PART.findall(field)]
         path = (*self.path, *inner)
         line = self.document.line_of(path)
@@ -90,7 +90,7 @@ class FileSet:
             self.errors.append(FileError("", None, "", message))
 
     def locate(self, path: str, message: str) -> FileError:
-        """Place an error that the cluster has reported for a path in the request."""
+        """Map an error that the cluster has reported for a path in the request to its file and line."""
         element, _, field = path.partition(".")
         source = self.sources.get(element)
         if source is None:
@@ -153,7 +153,10 @@ class FileSet:
     def _renamed_variables(
         self, sections: Mapping[str, Any], variables: Mapping[locations.Path, str]
     ) -> dict[locations.Path, str]:
-        """Return the fields whose value comes from the variable that an export generates for them."""
+        """Return the fields that are read from another environment variable than they name, with that variable.
+
+        The cluster generates a variable name for each exported secret. If that variable is set, it takes precedence.
+        """
         generated = {
             place: generated_variables(sections[str(place[0])][place[1]], names, self._environment)
             for place, names in _by_definition(variables).items()

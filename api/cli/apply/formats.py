@@ -42,7 +42,7 @@ class Document(NamedTuple):
     lines: Lines
 
     def line_of(self, path: Path) -> int:
-        """The line of a field. If the document lacks it, that of the nearest thing around it."""
+        """The line of a field, or of its nearest ancestor if the document lacks the field."""
         return next((self.lines[path[:end]] for end in range(len(path), -1, -1) if path[:end] in self.lines), 1)
 
 
@@ -56,7 +56,7 @@ def parse(text: str, format_name: str) -> Parsed:
         documents, flaws = parsers[format_name](text)
     except RecursionError:
         return [], [Flaw(None, (), "is nested too deeply")]
-    except ValueError:  # Python refuses to convert them
+    except ValueError:  # Python limits the number of digits that ``int`` converts
         return [], [Flaw(None, (), "has a number with thousands of digits")]
     if not documents:
         flaws = [flaw._replace(message=flaw.message + _likely_cause(text, flaw.line, format_name)) for flaw in flaws]

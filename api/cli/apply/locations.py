@@ -31,7 +31,7 @@ class _Scanner:
         self.token, self.line = "", 1
         self.lines: Lines = {}
         self.repeated: list[tuple[Path, int, int]] = []
-        """Each key that an object has again, with its line and the earlier one."""
+        """Each duplicate key of an object, with its line and the line of the previous occurrence."""
         self.advance()
 
     def advance(self) -> None:

@@ -1,7 +1,7 @@
 """Recognizes a ``--prune`` whose files may be incomplete, and asks a person before it deletes.
 
-Such a prune may just as well be intended, so a script only gets the warnings. In a terminal, silence may be a person
-who is still reading, or a job with a pseudo-terminal. So the question has a timeout, after which the prune fails.
+Such a prune may just as well be intended, so a script only gets the warnings. A terminal may belong to a person or to
+an unattended job that never responds. So the question has a timeout, after which the prune fails.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def _ask(question: str) -> str | None:
     """Return the line that is typed, or None if nobody answers. Ctrl-C and Ctrl-D are empty answers."""
     was_readable = _wait_for_input(0)
     if was_readable and _is_in_background():
-        return None  # that input is not for us, and hides any answer
+        return None  # the pending input is for the foreground job, so we could not detect a response
     try:
         click.echo(question, nl=False, err=True)
         if not _wait_for_input(CONFIRMATION_S):

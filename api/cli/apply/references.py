@@ -30,7 +30,7 @@ def restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], 
         reference = row.get(field)
         if not isinstance(reference, dict) or not by_reference.get(reference["env"]):
             continue
-        # Very long keys may share a generated name. Both lists have the same order.
+        # Very long keys may share a generated name. ``hidden`` and ``places`` have the same order, so take the first.
         original = by_reference[reference["env"]].pop(0)
         variable = original["variable"]
         if with_values:
@@ -43,7 +43,10 @@ def restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], 
 def generated_variables(
     definition: Definition, variables: Mapping[str, str], environment: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the generated names that are set, for the fields that refer to other ``variables``."""
+    """Return the generated variable to read for each field, where it is set and the file names another variable.
+
+    ``variables`` maps the fields of ``definition`` to the variables that the file names.
+    """
     names: dict[str, str] = {}
     if isinstance(definition, Key):
         names["value"] = key_reference(definition.key).env
@@ -51,7 +54,8 @@ def generated_variables(
         for position in range(INSTANCE_CHECKS_MAX):
             names[f"checks[{position}].url"] = url_reference(definition, position + 1).env
     found = {field: name for field, name in names.items() if environment.get(name) and name not in variables.values()}
-    # Otherwise checks were removed or moved after the export, and one could get the URL of another.
+    # Generated names depend on a check's position. If they no longer fit the fields, checks were removed or moved after
+    # the export, and one check could get the URL of another.
     if all(field in variables and variables[field] not in names.values() for field in found):
         return found
     return {}

@@ -1,4 +1,4 @@
-"""Sends the definitions of a set to the cluster, and reports what became of them."""
+"""Sends the definitions of one ``artemis apply`` (a *set*) to the cluster, and reports the outcome."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from artemis.errors import ArtemisError
 ERRORS_SHOWN_MAX = 200
 NAMES_SHOWN_MAX = 5
 STALLED_ROUNDS_MAX = 100
-"""Requests after which no fewer changes are pending than ever before. Only applies that undo each other get here."""
+"""Limit on requests that bring the number of pending changes to no new low, as when two applies undo each other."""
 OLD_NODE = "the node does not have this command's route; it requires version 0.4.0 on every member"
 
 
@@ -117,7 +117,7 @@ class Run:
         """Send the pending definitions a few at a time, and return the changes that are left, such as deletions.
 
         A request plans all of its definitions but commits one transaction, so repeating the whole set would take
-        quadratic time. ``batch_size``: the changes that the last transaction has held.
+        quadratic time. ``batch_size``: the number of changes in the last transaction.
         """
         defined = [change for change in pending if change.path]
         while batch_size and defined:
@@ -220,7 +220,7 @@ class Run:
             hint(f"To restore the {counted(pruned, 'pruned object')}, apply the previous files with their variables.")
 
     def _without_secrets(self, change: Change) -> Change:
-        """Hide what comes from a variable, and old values that the cluster cannot vouch for."""
+        """Mask values that come from a variable, and old values that the cluster flags as possibly secret."""
         source = self._files.sources.get(change.path)
         has_variables = source is not None and any(map(may_hold_secret, source.variables))
         fields = []

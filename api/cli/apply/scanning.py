@@ -40,7 +40,7 @@ class Scan:
         self.contents: dict[Path, Content] = {}
         self.errors: dict[Path, str] = {}
         self.ignored: list[Path] = []
-        """Files whose name ends otherwise. They may be mistakes, such as ``orders.yaml.txt``."""
+        """Files without a supported suffix. They may be mistakes, such as ``orders.yaml.txt``."""
         self.empty_directories: list[Path] = []
         """Named directories without a file to apply, and subdirectories without any entry."""
         self._visited = set[Path]()
@@ -60,7 +60,7 @@ class Scan:
             real_path = path.resolve(strict=True)
             children = _children(path) if path.is_dir() else None
         except (OSError, RuntimeError) as exc:  # a loop of links is a RuntimeError before Python 3.13
-            # Even a broken link without a suffix: it may be a directory whose objects would be pruned.
+            # Report even a broken link without a suffix: it may stand for a directory, whose objects would be pruned.
             self.errors[path] = f"cannot be read: {getattr(exc, 'strerror', None) or exc}"
             return
         if children is None and path.suffix.lower() not in SUFFIXES:

@@ -39,7 +39,7 @@ class Validator:
                 return self.convert(value, kind.type, path)
             case inspect.UnionType():
                 options = [each for each in kind.types if not isinstance(each, inspect.NoneType)]
-                # Where there are two, they are text and a reference to a secret.
+                # The only union of two types is text or a reference to a secret, which is written as a mapping.
                 return self.convert(value, options[-1] if isinstance(value, dict) else options[0], path)
             case inspect.StructType():
                 fields = self.fields(value, kind, path)

@@ -82,7 +82,7 @@ def bridge(**given: Any) -> int:
     if given["dry_run"] + given["check"] + given["clean"] > 1:
         raise click.UsageError("give only one of --dry-run, --check and --clean")
     if given["dry_run"] or given["check"] or given["clean"]:
-        logging.getLogger("artemis").addHandler(logging.NullHandler())  # the result has the problems
+        logging.getLogger("artemis").addHandler(logging.NullHandler())  # the command's output lists the problems
     else:
         configure_logging(given["log_level"], given["log_format"])
         logging.getLogger("httpx").setLevel(logging.WARNING)

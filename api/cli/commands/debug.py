@@ -68,7 +68,7 @@ def debug(file: str | None) -> None:
 
 
 def _urls() -> dict[str, str]:
-    """Return the URL of each member. One that worked is preferred: the advertised one may be for another network."""
+    """Return the URL of each member. Prefer a URL that responded: the advertised URL may be for another network."""
     reports, errors = fetch_reports(servers())
     if not reports and all(map(is_tls_failure, errors.values())):
         raise no_report_error(errors)
@@ -99,7 +99,7 @@ def _add(archive: tarfile.TarFile, name: str, content: IO[bytes]) -> None:
 
 
 def _fetch_files(client: httpx.Client, node_id: str, url: str, missing: list[str]) -> Iterator[tuple[str, IO[bytes]]]:
-    """Yield the files of one member, each open until the next, and append the ones that fail to ``missing``."""
+    """Yield the files of one member, and append failures to ``missing``. A file is closed when the next is fetched."""
     import httpx
 
     url = url.rstrip("/")

@@ -34,7 +34,7 @@ def _past_time(text: str) -> int:
 
 
 def end_time(text: str) -> int:
-    """As ``_past_time``. A whole second includes its milliseconds, because tables print times without them."""
+    """Parse an inclusive end time like ``_past_time``. A whole second, as tables print it, extends to its .999."""
     at_ms = _past_time(text)
     is_exact = at_ms % 1000 or (len(text) == 13 and text.isdigit())
     return at_ms if is_exact else at_ms + 999
@@ -60,7 +60,7 @@ def hint_extent(found: Mapping[str, Any]) -> None:
 def table_with_actors(
     header: Sequence[str], rows: Iterable[Sequence[object]], changes: Iterable[Mapping[str, Any]]
 ) -> Iterator[str]:
-    """Format a row for each of ``changes``. If any has an actor, add a column: at the end, so that no other moves."""
+    """Format a table with one row per change. If any has an actor, append a column ACTOR, so no other column moves."""
     actors = [_actor_text(change.get("actor")) for change in changes]
     if not any(actors):
         return table(header, *rows)

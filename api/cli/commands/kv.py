@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 IMPORT_BYTES_MAX = 1 << 30
 STEP_OVERHEAD_BYTES = 64
-"""More than the encoding adds to the key and value of one step."""
+"""Upper bound on the bytes that encoding adds to the key and value of one transaction step."""
 _INPUT = click.Path(path_type=Path, dir_okay=False, allow_dash=True)
 _EXPECTED_REVISION = click.option(
     "--expected-revision",

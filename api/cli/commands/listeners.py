@@ -74,7 +74,7 @@ def _watcher_table(result: Row, *, all_members: bool) -> Iterator[str]:
     if all_members or len(servers()) > 1:
         header.append("NODE")
     for field in ("token", "subject"):
-        # Only on request: scripts read the columns of the list without the flag.
+        # Add these columns only with --all-members or --readers, because scripts parse the default columns.
         if all_members and any(field in each for each in result["listeners"]):
             header.append(field.upper())
     if any("client_id" in each for each in result["listeners"]):

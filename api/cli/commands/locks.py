@@ -119,7 +119,7 @@ def _wait_for_lock(
         except ArtemisError as exc:
             if not programs.is_temporary(exc) or time.monotonic() >= give_up_at:
                 raise
-            # Nobody wants to wait for ever at a wrong address.
+            # Fail if the first attempt reached no node: the address may be wrong, and the wait would never end.
             is_unreachable = isinstance(exc, ClusterUnavailable) and not any(each.reached for each in exc.attempts)
             if is_unreachable and is_first and wait_s is None:
                 raise

@@ -61,7 +61,7 @@ def _interval(reader: Row) -> str | None:
 
 def advise_on_readers(service_ids: Sequence[str]) -> None:
     """Name the readers that may keep calling instances of these services after a pull-out. Never fails."""
-    # A program that asks for JSON may parse stderr too, because its errors arrive there.
+    # With --json, errors go to stderr as JSON, so a program may be parsing stderr too.
     if not service_ids or options().quiet or options().json:
         return
     named = service_ids if len(service_ids) <= QUERY_SERVICES_MAX else None
@@ -86,7 +86,7 @@ def advise_on_readers(service_ids: Sequence[str]) -> None:
 
 
 def _advice(readers: Sequence[Row]) -> Iterator[str]:
-    # Prometheus polls slowly, but sends no requests that a stop could lose.
+    # Ignore Prometheus: it polls slowly, but only scrapes, so stopping an instance loses no real traffic.
     pollers = [each for each in readers if each["polling"] and each["protocol"] != "prometheus"]
     if pollers:
         slowest = max(pollers, key=lambda each: each["interval_ms"])

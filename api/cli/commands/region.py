@@ -74,7 +74,8 @@ def export(
         raise click.UsageError("give either --service or --all, or --rotate to change only the secret")
     if update and urls:
         raise click.UsageError("--url cannot be combined with --update, which prints no invitation")
-    ca = _own_ca()  # first, so that an unreadable file does not cost an existing link its secret
+    # Read the CA before the write, which replaces the link's secret. A later failure would lose the new secret.
+    ca = _own_ca()
     body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update}
     if rotate:
         body["rotate"] = True  # earlier versions refuse the field
@@ -194,7 +195,10 @@ def list_regions() -> None:
 
 
 def _add_errors_of_all_members(found: dict[str, Any]) -> None:
-    """Each member knows only its own errors, and the one that responded need not be the one that polls."""
+    """Add the import errors of the other members to ``found``.
+
+    Each member knows only its own errors, and the member that responded may not be the one that polls the exporter.
+    """
     reports, _ = fetch_reports(servers())
     members = {member["node_id"]: member["url"] for report in reports.values() for member in report["members"]}
     others = [url for node_id, url in members.items() if url and node_id != found["node_id"]]

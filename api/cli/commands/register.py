@@ -205,7 +205,7 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
 
 
 def _lost_last(service: str, instance: str) -> list[Mapping[str, Any]]:
-    """Return the loss of a service if this was its last instance. Unregistering that instance dismisses the loss."""
+    """Return the service's entry in ``lost-services`` if ``instance`` was its last. Unregistering dismisses it."""
     with connect() as client:
         log_format = client.request("/api/status/report").content.get("log_format", 0)
     if log_format < formats.STORED_LOSSES:

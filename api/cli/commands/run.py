@@ -77,7 +77,8 @@ def run(
     Example: artemis run orders --port 8080 -- gunicorn orders:app
     """
     require_unix("run", "use artemis register, or register from the program with the Python client")
-    # Here, so that other commands start faster. Not later, because an upgrade may replace the files while we run.
+    # Imported here, so that other commands start faster. Importing any later is unsafe, because an upgrade may replace
+    # the files while this command runs.
     from artemis.api.cli.wrapper import programs
     from artemis.api.cli.wrapper.candidate import Candidate
     from artemis.api.cli.wrapper.readiness import Readiness, program_port
@@ -97,7 +98,8 @@ def run(
     checks = [Check(**check) for check in check_fields(given, fields["url"])]
     has_address = given["port"] or given["url"]
     probes_instance = any(each.type != "ttl" and each.url in (None, "/") and not each.address for each in checks)
-    if probes_instance and not has_address:  # the cluster would refuse it, and the candidate would wait for ever
+    if probes_instance and not has_address:
+        # The cluster would refuse the registration, and --primary would wait for ever to be elected.
         raise CommandError("--check needs --port, or an address of its own such as tcp=HOST:PORT", EXIT_USAGE)
     ttl_ms = round(ttl * 1000)
     described = Instance(**fields)
@@ -127,7 +129,7 @@ def _require_published_port(port: int | None, url: str | None) -> None:
         raise CommandError(f"--url is invalid: {exc}", EXIT_USAGE) from exc
     if not port and not url_port:
         raise CommandError("--listen-port requires the port that callers use, in --port or --url", EXIT_USAGE)
-    if port and url_port and port != url_port:  # some views show the one, and some the other
+    if port and url_port and port != url_port:  # some APIs give callers the port, and others the URL
         raise CommandError(
             f"with --listen-port, --port and --url must both have the port that callers use, not {port} and {url_port}",
             EXIT_USAGE,

@@ -183,7 +183,7 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
 
 @contextmanager
 def _previous_data_moved(data_dir: Path) -> Iterator[Path | None]:
-    """Move a member's data into a new subdirectory, and yield that. Raises ``OSError``, also if the member runs.
+    """Move a member's data into a new subdirectory, and yield its path. Raises ``OSError``, as for a running member.
 
     If the block fails, the data is put back. A repeated ``recover`` would otherwise start from a half-written state.
     """

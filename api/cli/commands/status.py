@@ -84,7 +84,7 @@ def status() -> int:
 def judge(
     members: list[Report], reports: Mapping[str, Report], errors: Mapping[str, ArtemisError], foreign: set[str]
 ) -> tuple[dict[str, Any], int]:
-    """Return the result of the command and its exit code, which is the gate of rolling restarts."""
+    """Return the result of the command and its exit code, which tells a rolling restart whether to proceed."""
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
     findings, unreachable = _collect_findings(members, reports, errors, foreign)
     problems = [each.text for each in findings if each.severity == "critical"]
@@ -116,7 +116,7 @@ def _collect_findings(
             code = "not-ready" if node_id in reports else "no-report"
             findings += [Finding(code, "critical", text, node_id) for text in _problems(member, reports, errors)]
     findings += _merged_findings(reports, explained={each.member for each in findings})
-    # A witness sees only that the state of a member is current. The member itself may have reported more.
+    # A peer calls a member healthy if its state is current. A relayed "not-ready" from the member overrides that.
     for each in findings:
         if each.code == "not-ready" and each.member is not None:
             unreachable.pop(each.member, None)
@@ -240,7 +240,7 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
 
 
 def _merged_findings(reports: Mapping[str, Report], explained: Container[str | None]) -> Iterator[Finding]:
-    """Yield the findings of all reports, each from one of them. The members in ``explained`` are known to be down."""
+    """Yield the findings of all reports without duplicates. Skip what peers say about members in ``explained``."""
     reported = [(name, each) for name, report in reports.items() for each in _findings_of(report)]
     # A member knows most about itself, so its own findings come first.
     reported.sort(key=lambda pair: pair[0] != pair[1].member)
@@ -248,7 +248,8 @@ def _merged_findings(reports: Mapping[str, Report], explained: Container[str | N
     for name, finding in reported:
         if finding.member != name and finding.member in explained:
             continue
-        # Peers relay these with a delay. A member's own report has them as its reasons and its silent peers.
+        # Peers relay these findings with a delay. If the member itself has responded, its report already says why it
+        # is not ready, and which peers it does not hear from.
         if finding.code in ("not-ready", "link-broken") and finding.member in reports:
             continue
         if sources.setdefault(finding._replace(message=""), name) == name:

@@ -45,7 +45,7 @@ access = "enforce"
 """``peers`` has dotted keys and no ``[peers]`` header, so that a setting which is appended does not become a member."""
 
 STAGGER_DAYS = 21
-"""Between the expiries of two members, so that a forgotten renewal affects one member and not the quorum."""
+"""Days between the expiries of the members' certificates, so that a forgotten renewal does not cost the quorum."""
 
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 

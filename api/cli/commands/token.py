@@ -191,7 +191,7 @@ def update(name: str, unset: tuple[str, ...], **options: Any) -> None:
         result = write("tokens/update", {"id": name, **fields}).content
         before, after = result["before"], result["after"]
         removal.after = {name: after}
-        if before != after:  # the response to a retry no longer has the earlier token
+        if before != after:  # after a retry, "before" already shows the updated token
             removal.before = {name: before}
     show(result, _token_table([after]))
     _warn_of_patterns(fields)

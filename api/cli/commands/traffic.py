@@ -70,7 +70,8 @@ def pull_out(for_s: float | None, min_available: int | None, wait_s: float | Non
     kind, target = _target(params)
     if wait_s is not None and min_available is None:
         raise click.UsageError("--wait requires --min-available")
-    if wait_s and options().token_file is None:  # each attempt reads a file or a pipe again
+    # With --token-file, each attempt reads the token again, so an expiring JWT can be replaced.
+    if wait_s and options().token_file is None:
         with connect() as client:
             warn_of_expiry(client, wait_s)
     need_leader()
@@ -160,9 +161,12 @@ def _target(params: Row) -> tuple[str, dict[str, Any]]:
 
 
 def _registered(target: Row, params: Row) -> list[Row]:
-    """Return the instances that a target covers in any region, or else the others of its service."""
+    """Return the instances from which to infer a target's region and zone.
+
+    These are the instances that the target covers or, if there are none, all of its service if they share a region.
+    """
     if params["region"] is not None and "group_id" not in target:
-        return []  # nothing is left to find out, and a zone may have very many
+        return []  # the region is already known, and listing a zone's instances may be expensive
     if "ip" in target:  # an IPv6 address has many spellings
         query = {"machine" if ":" in target["ip"] else "text": target["ip"]}
     elif "all_services" in target:
@@ -189,7 +193,7 @@ def _is_failover(row: Row) -> bool:
 
 
 def _matches(row: Row, target: Row) -> bool:
-    """Whether an instance or a pull-out has the names of a target."""
+    """Whether the ids or the address of ``row``, an instance or a pull-out, match ``target``."""
     if "ip" in target:
         machine = machine_of(Instance(service_id="", instance_id="", ip=row.get("ip"), url=row.get("url")))
         return machine == canonical_address(target["ip"])
@@ -225,11 +229,11 @@ def _located(target: Row, params: Row, rows: list[Row]) -> Row:
 
 
 def _with_home_region(rows: list[Row], params: Row) -> list[Row]:
-    """Give rows without a region that of the registry, where they are compared with another region."""
+    """Fill in the registry's own region for rows without one, if they will be compared with a named region."""
     named = {canonical(row.get("region_id")) for row in rows}
     if "" not in named or (len(named) == 1 and not params["region"]):
         return rows
-    # Nodes before 0.4.0 name no regions, and treat a missing region as one of its own.
+    # Nodes before 0.4.0 send no "home_regions", and treat the empty region as a separate region.
     homes = read("traffic", service=params["service"]).get("home_regions", ())
     if imported_from := next((row["imported_from"] for row in rows if "imported_from" in row), None):
         homes = [imported_from] if homes else []
@@ -290,7 +294,7 @@ def traffic(service: str) -> None:
 
 
 def _hint_shares_across_zones(rule: Row) -> None:
-    """The table has a row for each zone of a group, so a canary of 10% in two zones shows as 5% twice."""
+    """Print each group's total share. The table has a row per zone, so 10% in two zones shows as 5% twice."""
     shares: dict[str, float] = {}
     for group in rule["groups"]:
         name = canonical(group["group_id"])

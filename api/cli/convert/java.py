@@ -1,4 +1,4 @@
-"""Converts the ``.properties`` files of the Java server (``java-http.md`` 9)."""
+"""Converts the ``.properties`` files of the Java server (``docs/reference/contracts/java-http.md``, section 9)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Describes tokens and issuers. The cluster lists neither their secrets nor the files that they were given."""
+"""Describes how to restore a replaced or deleted token or JWT issuer.
+
+The cluster does not return their secrets or the contents of their files, so those cannot be restored.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ def access_token(name: str) -> Subject:
 
 
 def _token_loss(old: Row, new: Row | None) -> Loss | None:
-    """``new`` is the request that has replaced the token. Its command says itself that the secret has changed."""
+    """Describe how to restore the token ``old``. ``new`` is the request that replaced it, or None after a deletion.
+
+    A new secret alone is not reported, because ``token create`` prints its own warning about that.
+    """
     if old["right"] == "export":  # an export is stored as a token
         return export_loss({"name": old["id"].removeprefix("export-"), "services": old["services"]}, None)
     flags = token_flags(old)
@@ -50,7 +56,7 @@ def token_flags(token: Row) -> list[Flag]:
     """The options of ``token create`` that describe a token, except for its expiry."""
 
     def prefixes(field: str) -> list[str]:
-        # The options drop one final *, which also stands for the empty prefix.
+        # The options strip one final *, so append one to a prefix that is empty or itself ends in *.
         values = [canonical(each) if "services" in field else each for each in token.get(field, ())]
         return [f"{each}*" if not each or each.endswith("*") else each for each in values]
 

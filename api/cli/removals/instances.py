@@ -1,4 +1,7 @@
-"""Describes permanent instances. Their checks come from the route of ``artemis export``, which hides the secrets."""
+"""Describes how to restore a replaced or deleted permanent instance.
+
+The settings of its checks come from its *definition*, as ``artemis export`` reads it, which hides the secrets.
+"""
 
 from __future__ import annotations
 
@@ -47,14 +50,15 @@ def _read(service: str, instance: str, region: str | None, get: Get) -> Rows:
     }
     by_region: dict[str | None, Row] = {}
     if any(row.get("permanent") for row in rows.values()):
-        with suppress(ArtemisError):  # the rows alone have all but the settings of the checks
+        with suppress(ArtemisError):  # without the definitions, only the settings of the checks are missing
             for each in definitions_of(get, "instances", service):
                 if canonical(each["instance_id"]) == canonical(instance):
                     by_region[canonical(each["region_id"]) if "region_id" in each else None] = each
-    # A definition leaves out the region of the cluster.
+    # A definition omits ``region_id`` if it is the cluster's own region. Its key here is None.
     merged = {key: _merged(row, by_region.get(key) or by_region.get(None)) for key, row in rows.items()}
     if any(map(_has_variables, merged.values())):
-        # Two hidden URLs look the same. What they probe tells them apart, and is compared but never printed.
+        # Check URLs that are hidden as secrets all look the same. Their probe targets reveal a change, so those are
+        # compared, but never printed.
         with suppress(ArtemisError):
             checks = get("checks", service=service, instance=instance)["checks"]
             for key, row in merged.items():
@@ -63,12 +67,12 @@ def _read(service: str, instance: str, region: str | None, get: Get) -> Rows:
 
 
 def _merged(row: Row, definition: Row | None) -> dict[str, Any]:
-    """Add the definition to a listed instance. One with a lease, or from Consul's API, has none."""
+    """Merge a listed instance with its definition. Instances with a lease, or from Consul's API, have no definition."""
     if definition is None or not row.get("permanent") or definition.get("url", "") != (row.get("url") or ""):
         metadata = {name: value or "" for name, value in (row.get("metadata") or {}).items() if name != "tags"}
         checks = [{"type": check["type"]} for check in row.get("checks", ())]
         return {**row, "metadata": metadata, "tags": row.get("tags", []), "checks": checks, "definition": None}
-    # Unlike the row, the definition does not have the marks of an election.
+    # Take tags and metadata from the definition. The row also has those that an election of a primary has added.
     return {**row, "metadata": {}, "tags": [], "checks": [], **definition, "definition": definition}
 
 
@@ -158,7 +162,8 @@ def _register_flags(instance: Row) -> list[Flag] | None:
         *checks,
     ]
     words = (instance["service_id"], instance["instance_id"], *(str(value) for _, value in flags))
-    return flags if all(word.isprintable() for word in words) else None  # not every shell can quote the others
+    # Not every shell can quote unprintable characters.
+    return flags if all(word.isprintable() for word in words) else None
 
 
 def _address_flags(instance: Row) -> list[Flag] | None:

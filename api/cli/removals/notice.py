@@ -1,6 +1,6 @@
-"""Reads the objects that a write concerns before and after it, and reports what they have lost.
+"""Reads the affected objects before and after a write, and reports what was replaced or deleted.
 
-The reads are optional. If one fails or is slow, the command goes on as if it had not been made.
+The reads are best-effort. If one fails or is slow, the command continues without its result.
 """
 
 from __future__ import annotations
@@ -67,12 +67,13 @@ class Removal:
 
 @contextmanager
 def report_removals(subject: Subject, *, deletes: bool = False, dry_run: bool = False) -> Iterator[Removal]:
-    """Report what the enclosed write takes from ``subject``. With ``deletes``, nothing of the subject remains."""
+    """Report what the enclosed write replaces or deletes in ``subject``. ``deletes``: it deletes all of the subject."""
     removal = Removal({} if dry_run else _read_durable(subject), {} if deletes else None)
     try:
         yield removal
     except CommandError as exc:
-        # A retry would find nothing left to report. But with --json, stderr must remain one JSON error.
+        # The write may have been applied, so report now: a retry would no longer find the old objects. Skip this with
+        # --json, where stderr must remain one JSON error.
         if exc.exit_code == EXIT_UNKNOWN and not options().json:
             _print(_lines(subject, removal.before, {}, "This may have replaced or removed"))
         raise

@@ -75,7 +75,7 @@ def _quoted(word: str) -> str:
     if word.isprintable():
         quoted = shlex.quote(word)
         return f"'{word}'" if quoted.startswith("=") else quoted  # zsh expands =name
-    # The quote is escaped by its number too, so a shell without $'…' still sees a single word.
+    # Escape ' in octal too, so that a shell without $'…' still sees a single word.
     parts = (
         each if each.isprintable() and each not in "'\\" else "".join(f"\\{byte:03o}" for byte in _bytes_of(each))
         for each in word

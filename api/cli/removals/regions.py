@@ -1,4 +1,4 @@
-"""Describes the links to other regions, and failover policies."""
+"""Describes how to restore a replaced or deleted region export, region import or failover policy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def region_export(name: str) -> Subject:
 
 
 def export_loss(old: Row, new: Row | None) -> Loss | None:
-    """Compare an export with its successor. The commands say themselves when its secret changes."""
+    """Describe how to restore an export that was deleted or narrowed. ``region export`` reports a new secret itself."""
     flags = [*repeated("service", old["services"]), ("all", not old["services"]), ("update", new is not None)]
     command = command_line("region export", [old["name"]], flags)
     if new is None:

@@ -1,8 +1,8 @@
 """Describes the restrictions that ``artemis token update`` drops from a token.
 
 A restriction is dropped if a value has gone from one of the token's lists and the token now allows something that it
-did not, or if the token no longer expires. Adding a value drops nothing. Neither does changing one that the command
-names: the permission, the issuer, the date of expiry, or the value of a claim.
+did not, or if the token no longer expires. Adding a value drops nothing. Neither does explicitly changing a single
+value: the permission, the issuer, the date of expiry, or the value of a claim.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _ALL = ServiceScope(("",))
 
 
 def token_restrictions(name: str, update: Row) -> Subject:
-    """The restrictions of a token, around a request with the fields ``update``."""
+    """The restrictions of a token, to compare before and after an update. ``update`` has the request's fields."""
     return Subject(access_token(name).read, partial(_loss, update))
 
 
@@ -41,7 +41,8 @@ def _loss(update: Row, old: Row, new: Row | None) -> Loss | None:
             return None
         warning = f"The token {old['id']} is no longer limited by {', '.join(dropped)}."
 
-    # All that the update has named is restored, because a limit is valid only with some permissions.
+    # Restore every field of the update, not only the dropped ones, because some restrictions are valid only with
+    # certain permissions.
     expiry, notes = expiry_of(old) if "days" in update else ([], [])
     flags: list[Flag] = []
     for field in update:
@@ -52,7 +53,7 @@ def _loss(update: Row, old: Row, new: Row | None) -> Loss | None:
 
 
 def _dropped(old: Row, new: Row) -> Iterator[Flag]:
-    """Yield the values that ``new`` lacks, in the lists by which it allows more than ``old``."""
+    """Yield the options of the token ``old`` that ``new`` lacks, for each kind of access that has become wider."""
     widened = set[str]()
     for (options, before), (_, after) in zip(_scopes(old), _scopes(new), strict=True):
         if not _includes(before, after):

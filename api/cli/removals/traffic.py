@@ -1,4 +1,4 @@
-"""Describes what steers traffic: route rules, and the elections of primaries."""
+"""Describes how to restore a deleted route rule, or a disabled election of a primary."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _GROUP_FIELDS = ("group_id", "weight", "zone_id")
 
 
 def route_rule(service: str, name: str) -> Subject:
-    """A route rule with its staged weights, for its deletion. A change of weights prints the old ones itself."""
+    """A route rule with its staged weights. Used only for deletions, since a change prints the old weights itself."""
     return Subject(partial(_read_rule, service, name), _rule_loss)
 
 
@@ -39,7 +39,7 @@ def _read_rule(service: str, name: str, get: Get) -> Rows:
     row = {
         "service_id": rule["service_id"],
         "name": rule["name"],
-        # The definition of a canary names no zones, so it also covers those that a group has gained.
+        # Prefer the exported definition. For a canary it names no zones, so it also covers a group's new zones.
         "groups": linked if definition is None else definition["groups"],
         "is_complete": definition is not None,
         "staged": staged if any("new_weight" in group for group in rule["groups"]) else [],

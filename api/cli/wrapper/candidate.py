@@ -19,7 +19,7 @@ from artemis.client.runtime.blocking import run_sync
 from artemis.errors import ArtemisError
 
 STANDBY_S = 1.0
-"""How long a deposed primary delays its successor to register as ``starting`` first."""
+"""How long a deposed primary waits for its registration as ``starting``. This can delay its successor."""
 
 
 @dataclass
@@ -43,7 +43,7 @@ class Candidate:
 
     def run(self) -> int:
         """Compete until the program exits by itself or a signal ends the wait. Return the exit code."""
-        if shutil.which(self._command[0]) is None:  # rather now than at the first failover
+        if shutil.which(self._command[0]) is None:  # fail now, rather than at the first failover
             raise CommandError(
                 f"{self._command[0]}: not found, or not executable", programs.EXIT_NOT_FOUND, "not-started"
             )
@@ -78,7 +78,8 @@ class Candidate:
         hint(f"artemis: elected with the token {lock.token}")
         registration: Registration | None = None
         readiness = Readiness(self._instance, self._command, self._port)
-        # Its daemons will be stopped. By default that waits for those that may still write, but not for ``gpg-agent``.
+        # By default, the program's daemons may finish before they are stopped, as long as they hold an inherited
+        # descriptor (the marker) and so may still write. Daemons that close it, like ``gpg-agent``, are not awaited.
         with_marker = self._leftovers is None
         ttl_s = self._ttl_ms / 1000
         with guard.GuardedProgram(self._command, lock, ttl_s, self._signals, with_marker=with_marker) as program:
@@ -95,11 +96,11 @@ class Candidate:
                 return program.exit_code
             hint(f"artemis: no longer the primary, because {reason}; stopping the program")
             if signal.SIGTERM not in program.received:
-                program.received.clear()  # the program has survived them
+                program.received.clear()  # the program has survived the earlier signals, so they must not end us
         if program.ending_signal is not None:
             return 128 + program.ending_signal
-        lock.release()  # the watchdog may have ended the term, and not the cluster
-        # If this change arrived during the next term, it would end that term.
+        lock.release()  # the lock may still be held, if the watchdog's deadline has ended the term
+        # Wait for the status change: if it reached the cluster during our next term, it would end that term.
         self._register("starting").wait(STANDBY_S)
         return None
 
@@ -108,7 +109,7 @@ class Candidate:
         return program.is_running or leftovers_serve
 
     def _hand_over(self, program: guard.GuardedProgram, campaign: Campaign) -> None:
-        """Unlist the instance of a program that has exited, and keep the lock while its leftovers finish."""
+        """Unregister the instance of an exited program, and keep the lock while its remaining processes finish."""
         # In a thread, because a slow cluster must not delay deadlines and signals.
         threading.Thread(target=self._unlist, args=(campaign,), name="unlist", daemon=True).start()
         leftovers.after_primary(program, self._leftovers)

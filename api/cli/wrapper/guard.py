@@ -1,7 +1,8 @@
 """Runs a program under a lock, so that none of its processes outlives the lock.
 
-``watchdog`` is the program's parent and enforces the deadline. This side passes on deadlines and signals, and takes
-over if the watchdog itself is killed or paused.
+A helper process, ``watchdog.py``, is the program's parent and enforces the lock's deadline. This module runs in the
+``artemis`` process. It sends deadlines and signals to the watchdog, and kills the program's processes itself if the
+watchdog is killed or paused. *Leftovers* are the processes that still run after the program has exited.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ EXIT_LOCK_LOST = 75
 POLL_S = 0.02
 """How often the lock is checked."""
 KILL_MARGIN = 1 / 50
-"""Part of the TTL by which SIGKILL precedes the deadline of the lock, up to the next value."""
+"""Fraction of the TTL by which SIGKILL precedes the deadline of the lock, up to ``KILL_MARGIN_S_MAX``."""
 KILL_MARGIN_S_MAX = 0.5
 NAMED_MAX = 5
 
@@ -39,7 +40,7 @@ class GuardedProgram:
     def __init__(
         self, command: Sequence[str], lock: LockHandle, ttl_s: float, signals: SignalRelay, *, with_marker: bool = False
     ) -> None:
-        """``with_marker``: the program inherits a descriptor for ``is_marker_closed``."""
+        """With ``with_marker``, the program inherits the write end of a pipe, which ``is_marker_closed`` observes."""
         self._with_marker = with_marker
         self._marker: int | None = None
         self.lock_name = lock.name
@@ -116,7 +117,8 @@ class GuardedProgram:
         self._forward_signal()
         self._read_reports(0)
         if self.has_leftovers and not had_exited:
-            # The signal that has ended the program may still be on its way to us, and so may the report "empty".
+            # The signal that ended the program may not have reached us yet. The same goes for the watchdog's report
+            # that no process is left. So poll once more.
             self._group.poll()
             self._forward_signal()
             self._read_reports(0)
@@ -150,11 +152,11 @@ class GuardedProgram:
         self._is_done = True
 
     def kill_within(self, limit_s: float) -> None:
-        """Bound the time from now until SIGKILL, if the processes are stopped. A long TTL would allow them more."""
+        """Send SIGKILL within ``limit_s`` from now if the processes get stopped, even if the TTL would allow longer."""
         self._kill_at_max = clock.now() + limit_s
 
     def is_marker_closed(self) -> bool:
-        """Whether all processes have closed their inherited descriptors, which would release the lock of ``flock``."""
+        """Whether all processes have closed the inherited marker pipe. ``flock(1)`` would release its lock then."""
         with suppress(BlockingIOError):
             return self._marker is not None and not os.read(self._marker, 1 << 16)
         return False
@@ -201,7 +203,8 @@ class GuardedProgram:
         if lock_deadline == self._lock_deadline:
             return False
         self._lock_deadline = lock_deadline
-        # In this order, a pause between the readings of the clocks makes the result early and not late.
+        # Convert to the watchdog's clock. Reading that clock first means that a pause between the two readings makes
+        # the deadline early, not late.
         deadline = clock.now() - time.monotonic() + self._lock.deadline
         if self._is_stopping:
             self._kill_at = min(self._kill_at, deadline - self._margin_s)
@@ -222,7 +225,7 @@ class GuardedProgram:
             elif kind == "exited":
                 self.exit_code = programs.shell_code(values[0])
                 if not self._is_subreaper:
-                    self._group.close()  # its witness would count as a leftover
+                    self._group.close()  # the helper process that leads the group would count as a leftover
             elif kind == "empty":
                 self._is_done = True
             elif not self._is_stopping:
@@ -247,7 +250,7 @@ class GuardedProgram:
         if self._is_done:
             return
 
-        # What the watchdog has not ended is now ours.
+        # Kill the processes that the watchdog has left running.
         orphans = self._orphans()
         orphans.session = self._tree.session
         give_up_at = clock.now() + watchdog.KILL_S_MAX

@@ -1,7 +1,7 @@
-"""Starts the wrapper's helper scripts as processes, without reading the installation.
+"""Starts the helper scripts of ``artemis run`` and ``artemis lock``, without reading the installed files again.
 
-A wrapper may wait for its lock for months, while its package is upgraded or its virtual environment is deleted. So the
-scripts are read at import, and sent through a socket to the interpreter on which that environment is based.
+These commands may wait for a lock for months, while the package is upgraded or its virtual environment is deleted. So
+the scripts are read at import, and sent through a socket to the base interpreter of that environment.
 """
 
 from __future__ import annotations

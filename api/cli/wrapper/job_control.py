@@ -6,6 +6,9 @@ But shells and terminals address a job by one group. Three rules join the two:
 1. A signal for the job is repeated for the program's group.
 2. A signal that the terminal sends to the program's group is repeated for the job.
 3. While either group is in the foreground, the terminal goes to the one that tries to use it.
+
+The *wrapper* is this ``artemis run`` or ``artemis lock`` process, and the *job* is its process group. The *witness* is
+a helper process in the program's group that reports which signals that group receives.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ def join_job(signals: SignalRelay, before_suspend: Callable[[], None]) -> Shared
 
 
 class SharedGroup:
-    """Job control for a program in the wrapper's own process group, which the kernel does almost alone."""
+    """Job control for a program in the wrapper's own process group, where the kernel does most of the work."""
 
     id: int | None = None
     """The group that the program has to join, if not the wrapper's."""
@@ -58,7 +61,7 @@ class SharedGroup:
         """React to the signals that the program's group has received."""
 
     def relay(self, received: Received) -> Received:
-        """Pass on a signal of the wrapper if it was for the job. The result says whether it was."""
+        """Pass a signal on to the program's group if it was sent to the job. ``is_for_group`` of the result says so."""
         if received.number in STOPPING:
             self._suspend(received.number, os.getpid())
         return received
@@ -73,7 +76,10 @@ class SharedGroup:
             self._signals.handle(number)
 
     def _suspend(self, number: int, *targets: int) -> None:
-        """Stop ``targets``, as ``kill`` names them. The last includes this process, so this returns after SIGCONT."""
+        """Send a stop signal to ``targets``, which are pid arguments of ``kill``.
+
+        The last target must include this process, so the call returns only after SIGCONT.
+        """
         handler = signal.getsignal(number)
         if handler == signal.SIG_IGN:
             return
@@ -109,17 +115,18 @@ class OwnGroup(SharedGroup):
         for number in STOPPING:
             self._handle_unless_ignored(number)
         if self._foreground() == os.getpgrp():
-            # A shell's ``$(…)`` ignores it. If the program inherited that, its reads would fail instead of telling us.
+            # A shell's ``$(…)`` ignores SIGTTIN. If the program inherited that, its reads of the terminal would fail,
+            # instead of raising the signal that tells us to give it the terminal.
             signals.handle(signal.SIGTTIN)
 
     def needs_terminal(self) -> bool:
-        """True if no other process of the job can be using it. Programs show progress only in the foreground."""
+        """True if nothing else in the job can be using the terminal. Programs show progress only in the foreground."""
         if self._foreground() != os.getpgrp() or not os.isatty(0) or _is_pipe(1) or _is_pipe(2):
             return False
         if "ARTEMIS_LOCK_NAME" in os.environ:
             return False  # an outer wrapper has to get Ctrl-C from the terminal, or it would not repeat it
         if signal.SIGINT in self._signals.ignored:
-            return False  # as after a script's ``&``, so the caller goes on
+            return False  # probably started with a script's ``&``, so the script may still use the terminal
         return _job_waits_for_us() if has_proc() else os.getpgrp() == os.getpid()
 
     def on_program_start(self) -> None:

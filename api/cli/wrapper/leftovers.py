@@ -1,7 +1,8 @@
 """Decides what happens to the *leftovers*: the processes that still run when a program under a lock has exited.
 
-Some finish its work, such as ``>(gzip)``, and stopping them loses output. Others never end, and waiting for them blocks
-the successor. ``--leftovers`` lets the user say which they are. A *daemon* is a leftover with a session of its own.
+Some finish the program's work, such as ``>(gzip)``, and stopping them loses output. Others never end, and waiting for
+them blocks the next holder of the lock. ``--leftovers`` lets the user say which kind they are.
+A *daemon* is a leftover with a session of its own.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
         _settle(program)
         return
     if policy in (None, "wait") and program.exit_code in CRASH_CODES:
-        # It may have been waiting for work in another session, as under ``setsid --wait``.
+        # The crashed program may have been waiting for a worker in another session, as under ``setsid --wait``. So wait
+        # for daemons too.
         _wait(program, limit_s=IDLE_S_MAX)
         if not program.has_leftovers or program.ending_signal is not None:
             return
@@ -57,7 +59,8 @@ def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
 def after_primary(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
     """Like ``after_lock``, for ``artemis run --primary``. Daemons are not spared, since they may be serving."""
     program.kill_within(HANDOVER_KILL_S)
-    if policy == "wait-all" and program.ending_signal is not None:  # they have served until this signal
+    if policy == "wait-all" and program.ending_signal is not None:
+        # With wait-all, the leftovers were serving until this signal, so the exit code reports it.
         program.exit_code = program.exit_code or 128 + program.ending_signal
     if _was_interrupted(program) or (policy is None and program.exit_code != 0):
         _settle(program)
@@ -77,7 +80,7 @@ def _was_interrupted(program: GuardedProgram) -> bool:
 
 
 def _died_alone(program: GuardedProgram) -> bool:
-    """Whether a signal has ended only the program, typically a shell whose worker knows nothing of it yet."""
+    """Whether the program died of a signal that its group did not get, such as a shell whose worker still runs."""
     return program.exit_code is not None and program.received.get(program.exit_code - 128) is False
 
 
@@ -93,7 +96,7 @@ def _settle(program: GuardedProgram) -> None:
 
 def _wait(program: GuardedProgram, *, limit_s: float = math.inf, idle_s_max: float = math.inf) -> None:
     """Hold the lock until the leftovers have ended, a limit is reached, or a signal ends the wait."""
-    program.received.clear()  # the program has survived them
+    program.received.clear()  # the program has survived the earlier signals, so they must not end the wait
     began = clock.now()
     active_at = began
     scan_at = began
@@ -109,7 +112,8 @@ def _wait(program: GuardedProgram, *, limit_s: float = math.inf, idle_s_max: flo
         if now >= scan_at:
             scan_at = now + SCAN_S
             left = program.leftovers()
-            # One has started, ended or used the CPU. Of a process that is hidden from this user, we cannot tell.
+            # The list changes when a leftover starts, ends or uses the CPU. An empty list means that the leftovers are
+            # hidden from this user, so assume that they are active.
             if left != last_seen or not left:
                 last_seen = left
                 active_at = now

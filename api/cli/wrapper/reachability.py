@@ -14,12 +14,12 @@ CONNECT_S = 0.1
 
 
 def warn_if_refused(instance: Instance, open_ip: str, open_port: int) -> None:
-    """Warn if the address of ``instance`` refuses connections. The program has accepted one at the other address."""
+    """Warn if the address of ``instance`` refuses connections, although ``open_ip:open_port`` has accepted one."""
     ip = instance.ip or ""
     port = instance.port or 0
     if not any(listening_ips(open_port)):  # the program has closed its port again, or this is not Linux
         return
-    # The socket table comes first, so that a reachable program gets no second connection: some serve only a few.
+    # Check the kernel's socket table first, to avoid a second test connection: some programs serve only a few.
     if _has_listener(ip, port, open_ip) or not _refuses(ip, port):
         return
     remedy = _remedy(ip, port, open_ip, open_port)
@@ -38,7 +38,7 @@ def _remedy(ip: str, port: int, open_ip: str, open_port: int) -> str:
     publish = f"pass --ip with the address at which port {port} is published"
     if is_local_service or _has_listener(ip, open_port, open_ip):
         return publish
-    # An address from --ip is not tested, so this is the only chance to report a program on loopback.
+    # Once the user passes --ip, this check no longer runs. So also say now that the program listens on loopback.
     return f"{publish}, and {listen}"
 
 

@@ -1,4 +1,4 @@
-"""Decides when ``artemis run`` may list its program."""
+"""Decides when the program of ``artemis run`` is ready to be registered."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ProgramPort(NamedTuple):
     """0 if the program has no port."""
     hosts: Sequence[str]
     is_ip_detected: bool
-    """Whether the command has chosen the registered address. One that the user has given is not questioned."""
+    """Whether the registered address was detected. Only then is it tested for reachability."""
 
 
 def program_port(
@@ -60,11 +60,11 @@ class Readiness:
         self._open_host = ""
         self._should_check_address = port.is_ip_detected
         self._report_at: float | None = time.monotonic() + REPORT_AFTER_S
-        # Gunicorn opens its port before it imports the application, which may fail. So wait for one of its workers.
-        # Other programs may never close an empty connection, which is how the probe notices a worker.
+        # Gunicorn opens its port before it imports the application, which may fail. So wait until a worker accepts and
+        # closes an empty connection. Other programs may never close one, so only Gunicorn is probed this way.
         self._is_gunicorn = any(os.path.basename(word) == "gunicorn" for word in command)
         self._probe: AcceptProbe | None = None
-        # The program has not started yet, so these are a proxy's, systemd's or a predecessor's.
+        # The program has not started yet, so these sockets belong to a proxy, systemd or a previous run.
         self._foreign = set(listening_sockets(self.port))
         self._draining = Claim(("draining", self.port))
 
@@ -100,14 +100,14 @@ class Readiness:
         return self._probe.was_accepted()
 
     def has_closed(self) -> bool:
-        """Whether the port was open because of a foreign socket, and no longer is."""
+        """Whether the sockets that listened before the program started have closed, and nothing else has the port."""
         if not self._foreign or not self._foreign.isdisjoint(listening_sockets(self.port)):
             return False
         self._foreign.clear()
         return self._open_address() is None
 
     def announce_drain(self) -> None:
-        """Tell a successor that the port is about to close, if the program has opened it, and not a proxy."""
+        """Tell the next ``artemis run`` on this port that it is about to close, if our program owns the socket."""
         opened = set(listening_sockets(self.port)) - self._foreign
         if not opened:
             return

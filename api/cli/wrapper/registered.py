@@ -44,8 +44,10 @@ class RegisteredProcess:
                 )
             elif self._registration is not None and self._terminate_at is None and readiness.has_closed():
                 hint(f"artemis: unlisted, because the process that had port {readiness.port} open has closed it")
-                with suppress(ArtemisError):  # it then expires
-                    self._registration.unregister()  # this leaves it listed if a predecessor has renewed it too
+                with suppress(ArtemisError):  # on failure, the lease expires by itself
+                    # ``unregister`` leaves the instance listed if a previous run has renewed it too, so also remove it
+                    # unconditionally.
+                    self._registration.unregister()
                     body = {"instances": [self._registration.instance.to_dict()]}
                     self._client.request("/api/registry/unregister.json", body=body)
                 self._registration = None

@@ -42,7 +42,7 @@ MERGE_S = 0.02
 """``timeout`` and systemd signal us first and the other processes a moment later. That counts as one signal."""
 WITNESS_EXIT_S = 0.5
 WAIT_S_MAX = 0.25
-"""A signal that the kernel gives to another thread does not wake the main thread, which has to run its handler."""
+"""Longest single wait. Only the main thread runs handlers, and a signal delivered to another does not wake it."""
 
 
 class Received(NamedTuple):
@@ -50,7 +50,10 @@ class Received(NamedTuple):
     is_for_group: bool
 
     def has_reached(self, pid: int, group: int | None = None) -> bool:
-        """Whether a process that was started in ``group``, or in ours, has the signal too. ``timeout`` leaves it."""
+        """Whether ``pid``, started in ``group`` (default: ours), has received this signal too.
+
+        It has not if it has left that group since, as ``timeout`` does.
+        """
         with suppress(OSError):
             return self.is_for_group and os.getpgid(pid) == (group or os.getpgrp())
         return False
@@ -93,7 +96,7 @@ class SignalRelay:
         """Queue signals from now on. SIGCHLD only wakes up ``receive``."""
         for number in (*FORWARDED, signal.SIGCHLD):
             self.handle(number)
-        self._replace_witness(_start_witness())  # an earlier one has inherited the ignored signals
+        self._replace_witness(_start_witness())  # an earlier witness would still ignore the signals in ``ignored``
 
     def handle(self, number: int) -> None:
         """Queue this signal too."""
@@ -170,7 +173,8 @@ class SignalRelay:
     def ensure_witness(self) -> None:
         """Start a witness unless one is running.
 
-        Call this after starting a program too. It may have missed the signals before, so those are then forwarded.
+        Call this after starting a program too. The program may have missed earlier signals for the group.
+        The new witness has not seen them either, so they are forwarded.
         """
         if self._witness is None or self._witness.poll() is not None:
             self._replace_witness(_start_witness())
@@ -197,8 +201,8 @@ class SignalRelay:
 def is_after_ampersand(ignored: Collection[int], *, reads_terminal: bool) -> bool:
     """Whether a script has started this command with ``&``, with or without ``nohup``.
 
-    POSIX makes such a command ignore exactly SIGINT and SIGQUIT, and redirects its stdin. Its program inherits that
-    only under ``nohup``, where it is meant to survive Ctrl-C for the script.
+    POSIX makes such a command ignore exactly SIGINT and SIGQUIT, and redirects its stdin. The program that we run keeps
+    ignoring these signals only under ``nohup``, where it is meant to survive a Ctrl-C that ends the script.
     """
     return set(ignored) - {signal.SIGHUP} == {signal.SIGINT, signal.SIGQUIT} and not reads_terminal
 

@@ -13,6 +13,8 @@ When the socket closes, it terminates the tree at once, and kills it at the last
 
 Wrappers of 0.5.0 reach ``serve`` through ``../watchdog.py``. They take any other message for a failure, and their
 ``LAUNCH`` lacks the fields that are read with ``get``.
+
+The *wrapper* is the ``artemis run`` or ``artemis lock`` process, and the *job* is the wrapper's process group.
 """
 
 from __future__ import annotations
@@ -89,7 +91,8 @@ class ProcessTree:
         orphans = [each.pid for each in processes.values() if each.pid in self._known or each.group in self.groups]
         inside = _take_descendants(children.pop(self._root, []) + orphans, children)
         if self._is_subreaper:
-            # Not all others: one whose parent has exited during the scan may be ours.
+            # Cache as outside only the processes whose ancestry is known. A process whose parent has exited during the
+            # scan may still belong to the tree.
             outside = set(_take_descendants([0, *(pid for pid, _ in self._outside)], children))
             self._outside = {entry for entry in entries if entry[0] in outside}
         else:
@@ -339,8 +342,8 @@ class Watchdog:
         try:
             if group is not None:
                 self._sentinel = Sentinel(group, self._channel)
-                # A signal that kills or stops the job does not reach the program's group, so it must spare the
-                # watchdog from the program's first moment. ``setsid`` has to wait: the program needs this session.
+                # SIGKILL or SIGSTOP for the job misses the program's group, so the watchdog must be able to repeat it.
+                # Leave the job before the program starts. ``setsid`` comes later: the program needs this session.
                 _leave_process_group(self._channel)
             elif not self._is_subreaper and not (has_terminal() and any(_list_with_ps())):
                 group = 0  # only a new group lets us find the program's orphans
@@ -367,7 +370,7 @@ class Watchdog:
 
     def _prepare(self) -> None:
         """Give the program the terminal and the signal handling that the wrapper has chosen. Runs in the child."""
-        _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # the last resort if both of our processes are killed
+        _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # the last resort if both wrapper and watchdog are killed
         with suppress(OSError):
             if self._launch.get("foreground") and os.tcgetpgrp(0) == self._job:
                 os.tcsetpgrp(0, os.getpgrp())
@@ -397,7 +400,8 @@ class Watchdog:
             return True
         # A zombie of ours counts until it is collected, because it may have started a process that the scan has missed.
         left = [each for each in self._tree.scan() if not each.is_zombie or each.parent == os.getpid()]
-        return not left and bool(self._tree.daemons)  # without daemons, the children are hidden from this user
+        # Children remain. If the scan found no daemons either, they are hidden from this user and still count.
+        return not left and bool(self._tree.daemons)
 
     def _collect_children(self) -> bool:
         """Handle the state changes of our children, and return whether any child remains."""
@@ -442,7 +446,7 @@ def serve(descriptor: int) -> None:
             for message in messages[1:]:
                 watchdog.handle(*message)
             watchdog.run()
-            os._exit(0)  # at once, because the successor waits for it
+            os._exit(0)  # skip the interpreter's cleanup, which would delay the next holder of the lock
 
 
 if __name__ == "__main__":

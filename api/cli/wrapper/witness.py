@@ -2,6 +2,8 @@
 
 All signals are blocked, so they stay pending until the wrapper asks. The response to each line on the socket is a line
 of JSON: ``[[NUMBER, IS_FROM_TERMINAL], …]``. This file imports only the standard library.
+
+The *wrapper* is the ``artemis run`` or ``artemis lock`` process that starts this helper and the program.
 """
 
 import os
@@ -28,7 +30,7 @@ def _take_pending() -> list[list[int]]:
 def main(descriptor: int) -> None:
     job = os.getpgrp()
     os.setpgid(0, 0)
-    _take_pending()  # these were for the job
+    _take_pending()  # discard the signals that arrived while we were in the wrapper's group
     with suppress(ConnectionError):
         os.write(descriptor, b"\n")
         while os.read(descriptor, 4096):
