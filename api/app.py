@@ -71,7 +71,7 @@ def create_app(
     ``now_ms``: the wall clock in milliseconds, used only for timestamps that people read.
     ``metrics``: the collector registry behind ``/metrics``; the process may add its own collectors.
     ``deployment``: the settings and location of the node, for the status routes.
-    ``skipped``: counts the instances that a view cannot represent.
+    ``skipped``: counts the instances that a compatibility API, such as Eureka's or Consul's, cannot represent.
     ``filters``: discovery filters by name.
     ``authorizer``: checks permissions. The default has no node token and no audit log.
     ``process_metrics``: with workers, the registry for what each process counts by itself.

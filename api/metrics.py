@@ -275,7 +275,7 @@ def check_metrics(node: ReplicatedRegistry, job: CheckJob) -> Iterator[Metric]:
 
 
 def import_metrics(node: ReplicatedRegistry, job: ImportJob, now_ms: Callable[[], int]) -> Iterator[Metric]:
-    """The copies of other regions, failover to them, and this node's share of following them."""
+    """Metrics of the instances imported from other regions, of failover to them, and of this node's import jobs."""
     imports, followers = node.registry.imports, job.followers.items()
     links = imports.by_name.values()
     ages = [(each.name, import_status(node, each.name, now_ms()).age_ms) for each in links]
@@ -343,7 +343,8 @@ def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> It
     yield _labelled(build, [((VERSION, python_version()), 1)])
     registry, status = deps.node.registry, deps.node.status()
     losses = deps.layer.losses.current()
-    # Lazy, because a service may get an instance while the metrics before its own are rendered.
+    # A generator, so that it is evaluated together with the service sizes: an empty service may get an instance while
+    # the earlier metrics are rendered.
     empty = (loss.spelling for loss in featured(losses) if not registry.whole_service(loss.key.service_id))
     yield _findings(deployment.findings(deps))
     yield from _registry(registry, empty)

@@ -86,7 +86,7 @@ def bind(address: Address, key: str, kind: socket.SocketKind = socket.SOCK_STREA
         family, _, protocol, _, where = found[0]
         bound = socket.socket(family, kind, protocol)
         try:
-            if kind is socket.SOCK_STREAM:  # for UDP, this would let two processes share the address
+            if kind is socket.SOCK_STREAM:  # for UDP, SO_REUSEADDR would let two processes share the address
                 bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             bound.bind(where)
         except OSError:
@@ -390,7 +390,7 @@ def _fit_to_file_limit(config: Config) -> Config:
     """Raise the limit of open files, usually 1,024, to fit ``connections_max``.
 
     If the hard limit is too low, lower ``connections_max`` instead, so that clients cannot starve the journal and the
-    peers of file descriptors. The limit is that of one process, and workers share the connections.
+    peers of file descriptors. The file limit applies per process, so each worker adds room for connections.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = config.connections_max + RESERVED_FILES

@@ -99,7 +99,7 @@ class Reloader:
         return result._replace(warning=self._warn_of_late_hold())
 
     def _warn_of_late_hold(self) -> str | None:
-        """Log and return a warning if this node's data is newer than its ``upgrade_hold``."""
+        """Log and return a warning if this node's data has a newer format than ``upgrade_hold`` allows."""
         warning = too_late(self._live.config.held_format, self._node.status().stored_format)
         if warning is not None:
             logger.warning(warning)
@@ -183,7 +183,7 @@ class Reloader:
             return
         policy = tls_policy(config)
         try:
-            read_private("tls_key_file", config.tls.key_file)  # the next start would insist on it
+            read_private("tls_key_file", config.tls.key_file)  # check the file mode, as the next start will
         except ConfigError as exc:
             self._certificates.reject(str(exc))
         else:
@@ -221,7 +221,8 @@ async def _log_failure(reload: Awaitable[object]) -> None:
 
 
 def record_legacy_access(live: LiveSettings) -> None:
-    """Warn if ``access`` is implied by data of version 0.1.0, and note it for the next start. Raises ``OSError``."""
+    """Warn if the ``access`` setting has its legacy default because version 0.1.0 created the data directory. Record
+    that for the next start. Raises ``OSError``."""
     if live.uses_legacy_access:
         logger.warning(legacy.ACCESS_WARNING)
     legacy.record(live.config.data_dir, in_use=live.uses_legacy_access)
@@ -245,5 +246,6 @@ def cluster_settings(config: Config) -> tuple[ClusterSetting, ...]:
         SetCoordinationQuota(config.coordination_quota),
         SetRetention(config.operation_log),
         SetMemberMeta(config.node_id, tuple(sorted(config.http.consul_node_meta.items()))),
-        SetKeyVersions(config.key_versions),  # the newest comes last: during an upgrade it must not delay the others
+        # Last, because older members may not support it, and it would then block the commands after it.
+        SetKeyVersions(config.key_versions),
     )

@@ -13,7 +13,8 @@ import yaml
 
 _LINE = re.compile(r"[^\r\n\x85\u2028\u2029\0]+")
 _INDENTATION = re.compile(r"\ufeff?(?:[ \t]|[-?:](?=[ \t]))*+")
-"""Includes indicators, because in ``- a: b`` the width of the white space decides what the next lines belong to."""
+"""Matches a line's indentation, including the indicators ``-``, ``?`` and ``:``, because in ``- a: b`` the width of the
+white space decides what the next lines belong to."""
 
 
 def _without_separating_tabs(line: re.Match[str]) -> str:
@@ -28,7 +29,8 @@ def _without_separating_tabs(line: re.Match[str]) -> str:
 
 
 class YamlLoader(yaml.SafeLoader):
-    """Shows the scanner a space for each such tab. Values keep their tabs, because they are cut from ``buffer``."""
+    """Shows the scanner a space for each tab that is not indentation. Values keep their tabs, because they are sliced
+    from the unchanged ``buffer``."""
 
     def __init__(self, text: str | bytes) -> None:
         super().__init__(text)  # decodes all of the text into buffer

@@ -24,7 +24,7 @@ class AppliedState:
     def __init__(self, registry: Registry, now: float) -> None:
         self.registry = registry
         self.clock_moved_at = now
-        """When this process first applied the lease clock's current value."""
+        """When the lease clock (the replicated time by which leases expire) last changed in this copy."""
         self._replaced: Iterator[object] = iter(())
         """Parts of replaced registries that are still to be freed."""
 

@@ -26,9 +26,10 @@ class Applier:
     reads: Reads
     digests: StateDigests
     before_fan_out: Callable[[], None]
-    """Called before a small entry that may take long (``Command.fans_out``)."""
+    """Called before applying an entry that is small but may change many records, such as the deletion of a prefix."""
     on_slow_entry: Callable[[float], None]
-    """Called with the seconds that a slow entry took (``timer.SLOW_ENTRY_SECONDS_MAX``)."""
+    """Called with the time taken to apply an entry, if that is between ``STALL_SECONDS`` and
+    ``SLOW_ENTRY_SECONDS_MAX``."""
     listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called with the applied index whenever it grows. Must not raise."""
     copies: list[Callable[[int, bytes | None], None]] = field(default_factory=list)

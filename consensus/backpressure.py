@@ -1,9 +1,9 @@
-"""Backpressure on large writes, so that they leave time for all others.
+"""Backpressure on large writes, so that they do not starve small writes.
 
 A command is applied atomically on every member, and one with 5,000 instances can take half a second. Once a proposal
-has its sequence number, no later one of its node can overtake it. So large proposals wait here, before they are
-numbered: while earlier ones are pending, and for a while after an entry was slow to apply. Small writes and renewals
-pass them. A write that is still waiting at its deadline fails as not applied.
+has its sequence number, no later proposal from the same node can overtake it. So large proposals wait here, before they
+are numbered: while earlier large proposals are pending, and for a while after an entry was slow to apply. Small writes
+and lease renewals bypass the queue. A write that is still waiting at its deadline fails as not applied.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, Unavailable
 
 REST_FACTOR_MIN, REST_FACTOR_MAX = 0.25, 0.75
-"""After a slow entry, large writes wait for a fraction of the time that it took. The fraction is random, so that one
-member proposes first, and the others see its entry in their log and keep waiting."""
+"""After an entry was slow to apply, large writes pause for a fraction of its apply time. The fraction is random, so
+that one member proposes first. The other members then see its large entry in their log and keep waiting."""
 BUSY = "the cluster is busy with other large writes"
 
 
@@ -37,7 +37,7 @@ class LargeWriteQueue:
     """The large writes of one node that wait to be proposed, oldest first. Times are monotonic seconds."""
 
     def __init__(self, limits: Limits, rng: Random, pending_bytes: Callable[[], int]) -> None:
-        """``pending_bytes`` returns the size of the large proposals that are known to be on their way."""
+        """``pending_bytes`` returns the size of the large proposals that are proposed but not applied yet."""
         self._limits = limits
         self._rng = rng
         self._pending_bytes = pending_bytes
@@ -64,7 +64,10 @@ class LargeWriteQueue:
         self._queued_bytes += write.size
 
     def on_slow_entry(self, seconds: float, now: float) -> None:
-        """Record that applying an entry took ``seconds``. Rests that slow entries interrupt add up."""
+        """Pause large writes after an entry took ``seconds`` to apply.
+
+        If the entry interrupted an earlier pause, the remainder of that pause is added.
+        """
         owed = max(0.0, self._rest_until - (now - seconds))
         factor = REST_FACTOR_MIN + (REST_FACTOR_MAX - REST_FACTOR_MIN) * self._rng.random()
         self._rest_until = now + owed + seconds * factor

@@ -5,22 +5,24 @@ entries could be lost: n1 and n2 acknowledged them, n1's disk is replaced, and n
 a node takes part in Raft only after it has been *admitted*, which it records durably in its journal.
 
 - **Bootstrap.** Empty nodes introduce themselves to all their peers. Once every peer has replied that it is empty too,
-  each node stores all their journal ids (``founders``). A founder that missed this step is later recognised by its
-  journal id.
+  each node stores all their journal ids (``founders``). A journal id is a random id that is created with the data
+  directory. A founder that missed this step is later recognised by its journal id.
 - **Restore.** Nodes restored from a backup bootstrap in the same way if their logs begin in the same term, which is
-  derived from the backup. Bootstrapping adds a generation to the term, which distinguishes two clusters restored from
-  one backup until they have cluster ids.
+  derived from the backup. Bootstrapping adds a pseudo-random *generation* in the high bits of the term, which
+  distinguishes two clusters restored from one backup until they have cluster ids.
 - **Join.** A node that an operator has added installs a snapshot from the leader (``joins``).
 - **Rejoin.** Any other empty node that the cluster knows has lost its data. With ``--rejoin`` or ``auto_rejoin`` it
-  joins as the next incarnation of its name. Otherwise it stops, because its disk may only be unmounted.
+  joins as a new Raft member with the same name (the next *incarnation*). Otherwise it stops, because its disk may only
+  be unmounted.
 
 A cluster without an id cannot record incarnations, so a member that rejoins it remains a voter. It may have voted for a
 partitioned candidate: n1 holds n3's forgotten vote for term 3, n3 rejoins in term 2 and votes for n5 in term 3, and
-both n1 and n5 lead term 3. To prevent this, it first learns the term of every other member and abstains in the highest.
+both n1 and n5 lead term 3. To prevent this, the rejoining member first learns the term of every other member, and does
+not vote in the highest of those terms.
 
 An empty node cannot know which cluster it belongs to. It joins the cluster that has added it, and accepts state from
-one cluster only. It stops for data loss only if a configured peer reports it and all reachable peers are in one
-cluster.
+one cluster only. It stops because of data loss only if a configured peer reports the loss and all reachable peers are
+in one cluster.
 """
 
 from __future__ import annotations
@@ -106,7 +108,8 @@ class Bootstrap:
     """For each peer, the last entry that it knows this member to have stored."""
 
     def __post_init__(self) -> None:
-        # A running cluster that ``peers`` does not name can reach a lone node only by dialing it.
+        # A node whose ``peers`` setting names only itself may have belonged to a larger cluster. Give the members of
+        # that cluster time to connect before bootstrapping a new one.
         waits = self.policy.auto_rejoin and self.identities.bootstraps_alone and not self._is_restored
         self._bootstrap_at = self.clock() + DISCOVERY_SECONDS if waits else float("-inf")
 
@@ -242,7 +245,7 @@ class Bootstrap:
     # -- stopping ------------------------------------------------------------------------------------------------------
 
     def _stop_if_unwanted(self) -> None:
-        """Stop if a running cluster knows this node with other data and only an operator can resolve that."""
+        """Stop if a running cluster knows this node under another journal id, and only an operator can resolve that."""
         if self._is_restored:
             witnesses = sorted(self._replies)
         elif self._may_rejoin or self._peers_saying("added"):
@@ -317,7 +320,7 @@ class Bootstrap:
 
     def _join_if_complete(self) -> None:
         core, cluster_id = self.core, self.identities.cluster_id
-        # The state may arrive before the replies, which wait for their senders' disks.
+        # The state may arrive before the replies, which each peer sends only after its next fsync.
         replies = [reply for reply in self._replies.values() if reply.cluster_id == cluster_id]
         if not self._has_state or not replies:
             return
@@ -325,10 +328,10 @@ class Bootstrap:
         if not cluster_id:
             if not all(peer in self._terms for peer in core.peers()):
                 return
-            # Use up the vote of the highest term, in which the lost data may already have voted.
+            # Use up the vote of the highest term, in which this member may have voted before it lost its data.
             core.elections.adopt_term(max(self._terms.values()), core.node_id)
             if member is not None and member.journal_id:
-                founders.pop(member.node_id, None)  # it was added after the bootstrap
+                founders.pop(member.node_id, None)  # this member was added after the bootstrap
             else:
                 founders[core.node_id] = core.journal.journal_id
         elif member is None or member.journal_id != core.journal.journal_id:
@@ -345,7 +348,7 @@ class Bootstrap:
         if not self._may_bootstrap or self.clock() < self._bootstrap_at:
             return
         if core.journal.configurations.newest is not None or (self._may_rejoin and self._peers_saying("lost")):
-            return  # it belongs to a running cluster
+            return  # this node belongs to a running cluster
         if all(peer in self._empty and self._has_same_backup(peer) for peer in core.peers()):
             log.info("cluster bootstrapped")
             founders = {peer: self._empty[peer] for peer in core.peers()} | {core.node_id: core.journal.journal_id}

@@ -1,10 +1,12 @@
 """What two nodes tell each other about their identity, and the rule that decides whether they may talk.
 
 Names and addresses do not identify a node: a cluster can be bootstrapped again under the same names, and a name can be
-removed and added again. So a cluster has a random id, and each name has an incarnation (``members.ClusterIdentity``).
+removed and added again. So a cluster has a random id, and each name has an *incarnation* number, which increases
+whenever its member is removed or replaced (``members.ClusterIdentity``).
 
-The id is an entry of the log. A member may lack it, or hold one that a later leader replaces, so the entry also lists
-the journal ids of the members at that time. Those members are recognised by their journal until they have the entry.
+The cluster id is stored in a log entry. A member may lack that entry, or hold a version that a later leader overwrites.
+So the entry also lists each member's journal id, the random id of its data directory. Until a member has the entry, it
+is recognised by its journal id.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ class Credentials(msgspec.Struct, frozen=True, array_like=True, tag=25):
     """The sender's identity and what it knows of the receiver's. Sent in the handshake, and again when it changes."""
 
     cluster_id: bytes = b""
-    """Empty while the sender's log has none."""
+    """Empty while the sender's log has no cluster id."""
     committed: bool = False
     """The sender knows that the entry with ``cluster_id`` is committed."""
     journal_id: bytes = b""
@@ -28,7 +30,7 @@ class Credentials(msgspec.Struct, frozen=True, array_like=True, tag=25):
     receiver_journal_id: bytes = b""
     """The receiver's journal id when the cluster got its id. Empty if it was no member then."""
     receiver_incarnation: int = 0
-    """Incarnations of the receiver's name below this one were removed."""
+    """Incarnations of the receiver's name below this number were removed."""
     bootstraps_alone: bool = False
     """With an empty data directory, the sender's settings would bootstrap a cluster of one."""
     receiver_left_before_id: bool = False

@@ -8,15 +8,16 @@ import msgspec
 
 
 class Deadline(msgspec.Struct, frozen=True):
-    """A deadline that moves while the cluster is slow, if its request permits that. Times are monotonic seconds.
+    """A deadline that is extended while the cluster is slow, by up to ``extension_max``. Times are monotonic seconds.
 
-    The allowance is read at each check, so that it also covers the request during which the cluster becomes slow.
+    ``allowance`` returns the extra time that requests currently need. It is called at each check, so a request that was
+    already waiting when the cluster became slow is extended too.
     """
 
     at: float
     """The deadline on a healthy cluster."""
     extension_max: float = 0.0
-    """0 for a request that has named its timeout."""
+    """The longest extension. 0 if the client has set an explicit timeout."""
     allowance: Callable[[], float] = lambda: 0.0
 
     def remaining(self, now: float) -> float:

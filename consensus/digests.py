@@ -1,7 +1,8 @@
 """Detects state divergence between members. Raft keeps logs equal, but bugs or bad memory can still make states differ.
 
-Every entry that moves the lease clock past a multiple of ``CHECKPOINT_MS`` is a checkpoint, the same on every node.
-Each member computes a digest of its state there and sends it to the others. There are three outcomes:
+Every entry that moves the lease clock (the replicated time by which leases expire) past a multiple of ``CHECKPOINT_MS``
+is a checkpoint, the same on every node. Each member computes a digest of its state there and sends it to the others.
+There are three outcomes:
 
 - This node agrees with a quorum. Its state is correct, and members that differ are reported.
 - A quorum agrees and this node differs. The node is *quarantined*: until it is restarted it serves no requests and does
@@ -9,9 +10,10 @@ Each member computes a digest of its state there and sends it to the others. The
 - Digests differ and no quorum agrees, because a member is down. After ``MISMATCH_GRACE_SECONDS`` the members that
   differ stop serving requests. They stay in the cluster, so that the missing member can break the tie when it returns.
 
-With its digest, each member announces a log format: the newest that it can read, or that of its upgrade hold
-(``artemis.upgrade_hold``). The leader switches to a format once all members announce it. Two members compare digests if
-they read the same formats, or announce the same one. So a held member is also compared with the release that it names.
+With its digest, each member announces a log format: the newest that it can read, or an older one if an operator has
+pinned the format to allow a rollback (an *upgrade hold*, see ``artemis.upgrade_hold``). The leader switches to a format
+once all members announce it. Two members compare digests if they can read the same formats, or announce the same one.
+So a member with a hold is also compared with members that still run the older release.
 
 Digests double as health reports. A member sends one every few seconds even when idle, and only once its log is on disk.
 So a silent member is down or cannot write, and one that reports an old index is lagging.
@@ -87,7 +89,7 @@ class StateDigests:
     hold: int | None = None
     """The log format of this node's upgrade hold. Change it with ``set_hold``."""
     _digests: dict[int, dict[str, int]] = field(default_factory=dict)
-    """entry index -> member -> digest, the newest ``CHECKPOINTS_KEPT`` of them"""
+    """Digests by entry index and member, for the newest ``CHECKPOINTS_KEPT`` indexes."""
     _checkpoint: int = 0
     _mismatch: tuple[float, int, tuple[str, ...]] | None = None
     """A mismatch that no quorum has resolved: (monotonic seconds, entry index, other members)."""
@@ -141,7 +143,7 @@ class StateDigests:
         """The newest log format that this version and all known upgrade holds allow."""
         log_format = self.state.registry.log_format
         if log_format == LOG_FORMAT:
-            return log_format  # the usual case, and responses need this for their status
+            return log_format  # fast path for the usual case: every HTTP response reads this property
         return capped_format(min(self.holds().values(), default=None), log_format)
 
     @property
@@ -168,7 +170,7 @@ class StateDigests:
         return self._last_reports[peer][1] if peer in self._last_reports else None
 
     def supports(self, peer: str, log_format: int) -> bool:
-        """Whether a connected peer is known to read ``log_format``, and thus the messages that came with it."""
+        """Whether a connected peer is known to read ``log_format``, and thus the message types added with it."""
         report = self.last_report(peer)
         return report is not None and report.readable_format >= log_format
 
@@ -226,7 +228,8 @@ class StateDigests:
         registry = self.state.registry
         digest = registry.state_digest()
         if self.quarantined is not None:
-            # Memory corruption does not change the digest, so alter it, per node: quarantined nodes must not agree.
+            # Memory corruption does not change the incrementally maintained digest, so make the digest differ. Mixing
+            # in the node id keeps two quarantined nodes from agreeing with each other.
             digest ^= crc32(self.node_id.encode())
         self._record(registry.applied_index, self.node_id, digest)
         return StateDigest(

@@ -2,6 +2,8 @@
 
 Messages from another term are ignored. Handlers that must react to a newer term check the term themselves; for all
 others it is checked here.
+
+A node is *admitted* once it has bootstrapped or joined a cluster (``bootstrap``). Until then it takes no part in Raft.
 """
 
 from __future__ import annotations
@@ -76,7 +78,8 @@ BEFORE_ADMISSION = (
 carries the peer's log format, and the next may be seconds away."""
 
 FROM_UNADMITTED = (Introduction, IntroductionReply, Contact, SnapshotReply, StateDigest)
-"""Messages accepted from a node that is not admitted. Nothing else counts, since its data may come from any backup."""
+"""Messages accepted from a node that is not admitted. Its other messages are dropped, because its data may come from an
+arbitrary backup."""
 
 
 @dataclass(eq=False, repr=False)
@@ -229,7 +232,7 @@ class MessageDispatcher:
             if chunk.term == self.core.term:
                 self.snapshots.on_chunk(peer, chunk)
             return
-        # A joining node abstains in the sender's term, in which its lost data may already have voted.
+        # A joining node must not vote in the sender's term: it may have voted in that term before it lost its data.
         if self.bootstrap.accepts_snapshot(peer, chunk.index) and chunk.term >= self.core.term:
             self.core.elections.adopt_term(chunk.term, peer)
             self.snapshots.on_chunk(peer, chunk)

@@ -5,7 +5,8 @@ they depend on are on disk, or a power failure could make this node forget them.
 sent immediately.
 
 A node that cannot write its journal acknowledges nothing, steps down, and reports not ready until the disk recovers. A
-slow disk is no failure, because the others may be just as slow. Only a write that hangs counts as one.
+slow disk does not count as failed, because the disks of the other members may be just as slow. A write that hangs does
+count as a failure.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ RECENT_SYNCS_SECONDS = 15.0
 """How long a sync counts as recent."""
 
 LATEST_SYNCS_SECONDS = 5.0
-"""How soon a disk that has recovered counts as fast again."""
+"""The shorter window of ``RecentSyncs.longest_latest``: a disk that has recovered counts as fast again after this
+time."""
 
 TYPICAL_SAMPLES = 5
 """A typical duration is the median of this many samples, so that two outliers change nothing."""
@@ -140,7 +142,8 @@ class Durability:
 
     @property
     def running_seconds(self) -> float:
-        """How long the current sync has run, or 0. The time up to a stall of this process is not the disk's fault."""
+        """How long the current sync has run, or 0. Time before the end of the last event-loop stall is not counted,
+        because the disk did not cause that delay."""
         if self._sync_started_at is None:
             return 0.0
         return min(self.clock() - self._sync_started_at, self.timer.seconds_since_stall())
@@ -202,7 +205,8 @@ class Durability:
         if self._failure is None and journal.failure is not None:
             self._failed(journal.failure)  # found by a job other than a sync
         if journal.syncing and len(self.outbox) and not self.healthy:
-            self.outbox.drop()  # or replies would pile up for as long as the disk hangs, and then flood the leader
+            # Otherwise replies would pile up for as long as the disk hangs, and then flood the leader.
+            self.outbox.drop()
         if self._failure is None:
             if not journal.is_sync_due:
                 return

@@ -4,8 +4,8 @@ Messages, timers and disk completions come in; messages, disk jobs and outcomes 
 
 ``Engine`` builds the components and schedules them. In a step the Raft core checks elections and commitment, queued
 proposals become one log entry, waiting reads share one ReadIndex round, and the journal starts one sync. The requests
-of one event-loop iteration share a step, so batching needs no timer. A read from a peer or a finished sync gets a
-step only if it has left work to do, and at once if there is nothing to batch.
+of one event-loop iteration share a step, so batching needs no timer. Incoming messages and completed syncs trigger a
+step only if they leave work to do. That step runs immediately if there are too few requests to batch.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ P = ParamSpec("P")
 log = logging.getLogger("artemis.consensus")
 
 APPLY_WAIT_SECONDS = 0.001
-"""How long a follower may postpone applying for a sync. The disk thread cannot run while this one applies, and the next
-commit would wait for both."""
+"""How long a follower may postpone applying entries, so that its journal sync can run first. The disk thread cannot run
+while the engine's thread applies entries, so the next commit would wait for the apply and then for the sync."""
 
 
 class Engine:
@@ -85,7 +85,7 @@ class Engine:
         self._env = env
         self._on_fatal = on_fatal
         self.after_message: Callable[[], None] = lambda: None
-        """Called after each read from a peer. Must not raise."""
+        """Called after each socket read from a peer. Must not raise."""
         self._seen_leadership: tuple[int, str | None] = (0, None)
         self._clock = clock = env.clock
         self._timing = timing
@@ -277,7 +277,8 @@ class Engine:
         )
 
     def _build_recovery(self, store: SnapshotStore) -> None:
-        """Build snapshots and rollback detection. Both write on the snapshot queue, to keep the journal's free."""
+        """Build snapshots and rollback detection. Both write on the snapshot queue, so that they do not delay the
+        journal's queue."""
         queue = self._env.snapshot_queue
         self.rollback_detector = RollbackDetector(
             core=self.core, outbox=self.outbox, clock=self._clock, disk=self._env.disk, queue=queue
@@ -356,7 +357,8 @@ class Engine:
         self.journal.close()
 
     def set_upgrade_hold(self, hold: int | None) -> None:
-        """Change the upgrade hold of the running node. Removing the cluster's last one finalizes the upgrade."""
+        """Change the upgrade hold of the running node. Once no member has a hold, the cluster switches to the newest
+        log format."""
         self._guarded(self.digests.set_hold, hold)
         self.timer.wake()
 
@@ -403,12 +405,14 @@ class Engine:
         estimate = self.response_times.estimate()
         self.pace.update(estimate, was_paused=self.timer.stalls.reason(self._clock()) is not None)
         if estimate.members[self.node_id].slack_ms:
-            self.digests.tick(REPORT_SECONDS)  # version 0.5.0 learns the slack from digests, and needs it in elections
+            # This node is short of CPU. Peers of version 0.5.0 learn only from digests that they must extend their
+            # election timeouts.
+            self.digests.tick(REPORT_SECONDS)
         if stalled:
             # After a stall, read the messages that piled up before treating any timeout as real.
             self.timer.set(self.timer.grace_until)
             if self.core.role == "leader":
-                self.timer.wake()  # its heartbeat cannot wait
+                self.timer.wake()  # a leader must send its heartbeat without delay
             return
         now = self._clock()
         self.proposals.pending.expire(now)
@@ -460,8 +464,8 @@ class Engine:
     def _is_urgent(self) -> bool:
         """Whether to step and send at once, instead of in the next event-loop iteration.
 
-        With many requests, waiting is better: it makes larger batches, which cost less for each. On a starved process
-        an iteration takes too long for that.
+        With many requests, waiting is better: larger batches cost less per request. A process that is short of CPU
+        never waits, because its iterations take too long.
         """
         requests = len(self.proposals.pending)
         if not self.reads.barriers.idle:
@@ -475,7 +479,7 @@ class Engine:
             self.changes.expire(self._clock())
             self._advance_large_writes()
         if self._is_urgent:
-            # The other members must not wait for the responses and watch messages that this step has made due.
+            # Send Raft messages now, ahead of the client responses and watch messages that this step has triggered.
             self._env.transport.flush()
         self.durability.sync()
 
@@ -533,7 +537,7 @@ class Engine:
         self.readiness.invalidate()
         try:
             call(*args, **kwargs)
-        except Exception as exc:  # process boundary, see above
+        except Exception as exc:  # any exception stops the node, as the docstring explains
             log.exception("unexpected error in the engine")
             self.fail(f"{type(exc).__name__}: {exc}")
 
@@ -581,7 +585,7 @@ class Engine:
         self.identities.on_foreign(peer)
 
     def on_message(self, peer: str, message: Message) -> None:
-        """Dispatch a message. ``on_read_finished`` does the work that it leaves."""
+        """Dispatch a message. Any resulting work, such as a sync or a step, is started by ``on_read_finished``."""
         self._guarded(self._dispatcher.receive, peer, message)
 
     def on_query(self, listener: Callable[[str, Query | QueryReply], None]) -> None:
@@ -589,7 +593,7 @@ class Engine:
         self._dispatcher.on_query = listener
 
     def on_read_finished(self) -> None:
-        """Act on the messages of one read, and then do the periodic work that would soon wake this process."""
+        """Act on the messages of one socket read. If a periodic tick is almost due, run it now to save a wake-up."""
         is_storing = self.journal.is_sync_due and self.core.role == "follower"
         if is_storing:
             self._guarded(self.durability.sync)
@@ -628,7 +632,7 @@ class Engine:
             self._env.transport.flush()
 
     def _before_large_entry(self) -> None:
-        """Send what is due before this node falls silent.
+        """Flush outgoing messages before a large entry blocks the event loop.
 
         The leader announces the commit first, so that all members apply the entry at the same time. Otherwise the
         followers would wait for a leader that is busy with an entry of which they know nothing.
@@ -638,7 +642,7 @@ class Engine:
         self._env.transport.flush()
 
     def _on_slow_entry(self, seconds: float) -> None:
-        """Keep the time that an entry took from being mistaken for a failure, of this node or of another."""
+        """Record that an entry took ``seconds`` to apply, so that the delay is not mistaken for a node failure."""
         self.timer.after_stall(seconds)
         self.pace.on_slow_entry(seconds)
         self.proposals.large_writes.on_slow_entry(seconds, self._clock())

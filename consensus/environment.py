@@ -189,5 +189,5 @@ class Environment:
     addresses: Mapping[str, Address] = field(default_factory=dict)
     """The Raft address of each member, from this node's settings."""
     wall_ms: Callable[[], int]
-    """Returns Unix time in milliseconds. Used to timestamp log entries for people, and to keep the incarnation
-    increasing even if the data directory was lost."""
+    """Returns Unix time in milliseconds. Used to timestamp log entries for people, and to keep the number that
+    identifies each start of this node (its incarnation) increasing even if the data directory was lost."""

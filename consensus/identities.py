@@ -1,8 +1,9 @@
 """Tracks the credentials of this node and its peers, and disconnects peers that become unacceptable.
 
-The handshake rejects foreign and removed nodes (``credentials``). Identities also change while a connection is open: an
-empty node joins a cluster, the cluster id is committed, a member is removed. A node therefore sends its credentials
-again whenever they change. Connections keep the order, so every message is judged by its sender's current identity.
+The handshake rejects nodes of other clusters (*foreign* nodes) and removed members (``credentials``). Identities also
+change while a connection is open: an empty node joins a cluster, the cluster id is committed, a member is removed. A
+node therefore sends its credentials again whenever they change. Connections keep the order, so every message is judged
+by its sender's current identity.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ PEERS_MAX: Final = 64
 """Most peers whose credentials are tracked. Beyond it, the oldest peer that is not a member is disconnected."""
 
 FOREIGN_SECONDS: Final = 5.0
-"""How long a failed handshake with a foreign node is reported. A link is dialed again at least once per second."""
+"""How long a failed handshake with a foreign node is reported. A peer is redialed at least once per second."""
 
 
 @dataclass(eq=False, repr=False)
@@ -85,12 +86,13 @@ class Identities:
         return peer in self._received
 
     def is_successor(self, peer: str) -> bool:
-        """Whether ``peer`` is a later incarnation of its name than the member in this node's log."""
+        """Whether ``peer`` has replaced the member of the same name in this node's log: its incarnation number is
+        higher."""
         config = self.core.configuration
         return self.of(peer).incarnation > config.incarnation(peer) - (peer in config.removed)
 
     def on_credentials(self, peer: str, credentials: Credentials) -> None:
-        """Record the identity behind the following messages of ``peer``."""
+        """Record the credentials of ``peer``, which apply to all its messages from now on."""
         self._received.pop(peer, None)
         self._received[peer] = credentials
         if len(self._received) > PEERS_MAX:
@@ -101,7 +103,7 @@ class Identities:
         self._check(peer)
 
     def on_connected(self, peer: str) -> None:
-        """Send the credentials first on a new link: they may have changed during its handshake."""
+        """Send the credentials first on a new connection: they may have changed during its handshake."""
         self._foreign_at.pop(peer, None)
         self._sent.pop(peer, None)
         self._send(peer)
@@ -112,7 +114,7 @@ class Identities:
             self._foreign_at[peer] = self.clock()
 
     def refresh(self) -> None:
-        """Judge all peers again, and tell them this node's credentials. Call it when those may have changed."""
+        """Send changed credentials to all peers, and recheck theirs. Call this after any change of identity."""
         self._sent = {peer: sent for peer, sent in self._sent.items() if peer in self.outbox.links_up}
         for peer in sorted(self.outbox.links_up):
             self._send(peer)
@@ -120,7 +122,7 @@ class Identities:
             self._check(peer)
 
     def _send(self, peer: str) -> None:
-        # A legacy node closes a link that carries a message it does not know.
+        # A node of version 0.2.0 or older closes the connection when it gets an unknown message type.
         if self.transport.listener(peer) is not LEGACY and (own := self.own(peer)) != self._sent.get(peer):
             self._sent[peer] = own
             self.outbox.send(peer, own)

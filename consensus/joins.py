@@ -1,11 +1,12 @@
 """The cluster's side of a join: how members answer a node that has no data (``bootstrap`` is that node's side).
 
 A node joins as a learner, in three steps. The leader commits a configuration that binds the member's name to the node's
-journal id. It confirms its leadership with a quorum. Then it sends a snapshot that contains that configuration.
+journal id (the random id of its data directory). The leader then confirms its leadership with a quorum. Finally it
+sends a snapshot that contains that configuration.
 
-A member that lost its data joins in the same way, as the next incarnation of its name. For Raft it is a new member, so
-the votes and acknowledgements that it forgot bind nobody. Its log starts after the change, so it never votes for a
-candidate, or follows a leader, that could mistake it for its predecessor.
+A member that lost its data joins in the same way, under its old name but with a higher incarnation number. For Raft it
+is a new member, so forgetting its earlier votes and acknowledgements is safe. Its log starts after the change, so it
+never votes for a candidate, or follows a leader, that could mistake it for its predecessor.
 
 A cluster without an id, which has members of version 0.2.0 or older, uses their protocol (``_answer_legacy``).
 """
@@ -89,7 +90,8 @@ class Joins:
         term = self.core.term
 
         def confirmed(index: int) -> None:
-            # A transfer that replication started does not help: the peer accepts no chunk before it knows the index.
+            # Replace any transfer that normal replication has started: a joining peer accepts no chunk until it is told
+            # which index its snapshot must reach.
             if term == self.core.term and not self.snapshots.is_serving_rejoin(peer, journal_id):
                 self.snapshots.send_from(peer, index, journal_id)
 

@@ -1,6 +1,9 @@
 """The leader's duties: appending entries, announcing the commit index, and transferring leadership on request.
 
 Queued proposals, the lease clock and pending ReadIndex requests belong to one term as leader and are dropped with it.
+
+The *lease clock* is the replicated time by which leases expire. The leader advances it in *steps*, through the
+timestamps of its entries. A *stall* is a period in which the event loop did not run.
 """
 
 from __future__ import annotations
@@ -28,14 +31,15 @@ from artemis.consensus.timer import Timer
 
 ANNOUNCE_SECONDS = 0.003
 """Writes are back to back if an entry follows the previous commit within this time. The next entry will then carry the
-commit index, so the leader waits as long before it announces that in a message of its own."""
+commit index, so the leader waits up to this long before it sends the commit index in a separate message."""
 
 ANNOUNCE_RENEWALS_SECONDS = 0.02
-"""Replaces ``ANNOUNCE_SECONDS`` for renewals, which rarely concern watchers. A batch takes longer to collect."""
+"""Replaces ``ANNOUNCE_SECONDS`` for lease renewals. Watchers rarely wait for their commit, and the next batch of
+renewals takes longer to collect."""
 
 PIPELINE_WAIT_SECONDS = 0.05
-"""How long proposals wait for the entries in flight. On slow disks, a write would otherwise take three fsyncs: one
-until the pipeline has room, one that has just begun by then, and its own."""
+"""How long proposals wait for room in the pipeline before they are appended anyway. On slow disks, a write would
+otherwise wait for three fsyncs: the one that frees the pipeline, the one that has just begun by then, and its own."""
 
 TRANSFER_TIMEOUT_MS = 500
 """How long a transfer to a fast member may take."""
@@ -77,7 +81,7 @@ class Leadership:
     """The last commit index sent to the followers."""
     _committed_at: float = float("-inf")
     _announce_at: float | None = None
-    """When the commit index stops waiting for the next entry."""
+    """When to send the commit index in a separate message, if no new entry has carried it by then."""
     _awaited: int = 0
     """The highest entry for which a request on a follower is waiting."""
     _forwarded: bool = False
@@ -121,16 +125,18 @@ class Leadership:
     def was_busy(self) -> bool:
         """True if this leader has kept its term through a long stall.
 
-        A stall before the election has aged no proposal, because a ``Forward`` is only valid in the term that it names.
+        Stalls before the election are ignored. A ``Forward`` is valid only in the term that it names, so none of this
+        term can have waited during them.
         """
         return self.timer.stalls.busy_until > self._began_at
 
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queue the proposals forwarded by a follower, unless they may have waited during a long stall.
 
-        A stall that a slow entry or a shortage of CPU explains does not end the term, but ages proposals as in
-        ``was_stalled``. Everything after the follower's next response was sent after the stall. The origin fails what
-        is dropped here.
+        The leader stays in office after a stall that was caused by applying a slow entry or by a shortage of CPU. But
+        proposals in its socket buffers may have outlived their deadline (see ``was_stalled``). So a follower's
+        proposals are dropped until it has replied to a message sent after the stall. The follower reports the dropped
+        proposals to its clients as failed.
         """
         self.timer.after_stall()  # the sockets may be read before the timer fires
         if self.was_busy and self.core.replication.staleness.heard_until((peer,)) < self.timer.stalls.busy_until:
@@ -223,7 +229,7 @@ class Leadership:
     def on_committed(self, *, only_renewals: bool) -> None:
         """Announce a commit before it is applied, unless the next entry will soon carry it.
 
-        ``only_renewals``: this node has proposed nothing else.
+        ``only_renewals``: all pending proposals of this node are lease renewals.
         """
         now = self.clock()
         window = ANNOUNCE_RENEWALS_SECONDS if only_renewals else ANNOUNCE_SECONDS
@@ -233,7 +239,8 @@ class Leadership:
             announce_at = now + window if is_back_to_back else now
             if self._announce_at is None or announce_at < self._announce_at:
                 self._announce_at = announce_at
-        # Until it is ready, a leader has no staleness bound to send along.
+        # An announcement tells followers how stale the leader's state may be. That bound is unknown until the leader
+        # has applied an entry of its own term.
         if not len(self.batcher) and self.core.leader_ready and self._must_announce():
             self.announce()
 
@@ -250,8 +257,8 @@ class Leadership:
     def _next_entry(self) -> bytes | None:
         """Encode the entry to append now, or return None.
 
-        An entry is needed for queued proposals, a due lease clock step, work left over from the previous
-        entry, or a new log format that all members now support. It takes all queued proposals along.
+        An entry is needed for queued proposals, a due lease clock step, work left over from the previous entry, or a
+        new log format that all members now support. Whatever the reason, the entry includes the queued proposals.
         """
         clock, batcher, registry, now = self._lease_clock, self.batcher, self.state.registry, self.clock()
         if clock is None or self._transfer is not None:
@@ -260,9 +267,9 @@ class Leadership:
         if batcher.in_flight >= self._in_flight_max and not is_overdue:
             return None
         if batcher.in_flight and self._last_entry_bytes > self.limits.entry_bytes + ENTRY_OVERHEAD_BYTES:
-            return None  # the commit of an oversized entry must not reach the followers behind another one
+            return None  # a second oversized entry would delay the message that announces the commit of the first
         if not batcher.is_due() and not is_overdue:
-            # ``_step_at`` asks every part of the state, so the cheap conditions come first.
+            # ``_step_at`` searches the whole state for upcoming expiries, so the cheap conditions come first.
             may_step = clock.is_committed and now >= clock.counted_to + self.timing.lease_step_ms / 1000
             step_due = may_step and now >= self._step_at and clock.due_ms(now) > 0
             rest_due = batcher.in_flight == 0 and (registry.unfinished or self._can_upgrade_format)
@@ -278,7 +285,8 @@ class Leadership:
 
     @property
     def _overdue_at(self) -> float:
-        """When proposals stop waiting for the entries in flight. If stalls make those slow, more would not help."""
+        """When proposals stop waiting for the entries in flight. The wait is longer while this process keeps stalling,
+        because a deeper pipeline would not help then."""
         return self._last_entry_at + PIPELINE_WAIT_SECONDS + self.timer.stalls.slack(self.clock())
 
     def _is_batch_overdue(self, now: float) -> bool:
@@ -301,7 +309,8 @@ class Leadership:
         """Transfer leadership to ``successor``, or else to the best voter (Raft dissertation 3.10).
 
         ``done`` is called when this node is no longer the leader, or after ``timeout_ms`` plus the time that a slow
-        successor needs. Writes wait in the meantime and then go to the next leader. ``chosen``: an operator asks.
+        successor needs. Writes wait in the meantime and then go to the next leader. ``chosen``: an operator has named
+        the successor.
         """
         if self.core.role != "leader" or self.core.alone or self.timer.stopped:
             done()

@@ -115,7 +115,8 @@ class MemberChanges:
         if core.node_id in core.voters or self.timing.promotion_ms is None:
             self._promotion_at = float("inf")
         else:
-            # A rejoined member has proven its address, and the cluster tolerates one failure less until it votes again.
+            # Promote a member that rejoins after data loss sooner: its address is known to work, and the cluster
+            # tolerates one failure less until it votes again.
             self._request_promotion(self.timing.heartbeat_ms if self.bootstrap.rejoined else self.timing.promotion_ms)
         if not self._pending or (now := self.clock()) < self.due_at:
             return
@@ -146,7 +147,8 @@ class MemberChanges:
     def _request_promotion(self, wait_ms: int) -> None:
         """Request promotion to voter once this learner has kept up for ``wait_ms``."""
         now, is_due = self.clock(), self.clock() >= self._promotion_at
-        # Two round trips prove the staleness bound: this node's to the leader, and the leader's to a quorum.
+        # On slow links, allow for the two round trips that ``age_us`` includes: from this node to the leader, and from
+        # the leader to a quorum.
         keeps_up = self.core.age_us() <= PROMOTION_STALENESS_MAX_US + 2 * self.core.elections.slack * 1e6
         if is_due or self._promotion_at == float("inf") or not keeps_up:
             self._promotion_at = now + wait_ms / 1000

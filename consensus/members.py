@@ -4,6 +4,9 @@ The active configuration is the *newest* one in a member's log, committed or not
 therefore counts votes and acknowledgements in the same way as the leader that sent it the entry. If the entry is
 truncated, the previous configuration becomes active again. ``Configurations`` tracks them alongside the log, including
 across restarts.
+
+The *founders* are the members that bootstrapped the cluster. A *journal id* is the random id of a member's data
+directory. An *incarnation* number distinguishes successive members with the same name.
 """
 
 from __future__ import annotations

@@ -65,7 +65,8 @@ class Membership:
             self.on_connected(peer)
 
     def update_connections(self) -> None:
-        """Connect to exactly the members that may still count. Also call this when a configuration is committed."""
+        """Connect to exactly the members of all configurations that may still take effect. Also call this when a
+        configuration is committed."""
         known = self.core.possible_configurations()
         removed = frozenset(known[0].removed)
         wanted = {node_id: address for node_id, address in self._advertised.items() if node_id not in removed}
@@ -82,7 +83,8 @@ class Membership:
         wanted.pop(self.core.node_id, None)
         founding = self.core.founding
         state: ClusterStage = "empty" if known == [founding] else "rejoining"
-        if self.core.journal.founders:  # a rejoining member has the state before it knows the founders
+        # A rejoining member installs its snapshot before it learns which members bootstrapped the cluster.
+        if self.core.journal.founders:
             state = "grown" if self.core.joined or known != [founding] else "founded"
         self._named_by = {peer: names for peer, names in self._named_by.items() if peer in wanted}
         named = frozenset(self.addresses).union(*self._named_by.values())

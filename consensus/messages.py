@@ -3,6 +3,9 @@
 Most messages carry the sender's term. The Raft messages have the meaning given in the Raft paper (figure 2:
 ``RequestVote``, ``AppendEntries``; figure 13: ``InstallSnapshot``) and the dissertation (3.10 leadership transfer, 6.4
 ReadIndex, 9.6 pre-vote). A connection that delivers an undecodable message is closed.
+
+A *journal id* is the random id of a node's data directory. The *log format* is the version of the entry encoding, and
+also determines which messages a member knows. An *upgrade hold* pins it, so that an upgrade can be rolled back.
 """
 
 from __future__ import annotations
@@ -175,7 +178,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
     journal_id: bytes
     rejoin: bool
-    """The sender requests a snapshot, and agrees to replace a member of its name that is known with other data."""
+    """The sender requests a snapshot, and agrees to replace a member of its name that has another journal id."""
 
 
 class IntroductionReply(msgspec.Struct, frozen=True, array_like=True, tag=18):
@@ -283,7 +286,8 @@ class MembersReply(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
 
 JoinStatus = Literal["unknown", "added", "lost"]
-"""``unknown``: not a member. ``added``: a learner that may get a snapshot. ``lost``: a member with other data."""
+"""``unknown``: not a member. ``added``: a learner that may get a snapshot. ``lost``: a member that the cluster knows
+under another journal id, so it has lost its data."""
 
 
 class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag=26):
@@ -295,7 +299,8 @@ class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag=26):
 
 
 class Overloaded(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Asks the leader to record that the sender misses heartbeats (``artemis.leases.overload``). Since log format 8."""
+    """Asks the leader to record that the sender is too overloaded to serve client heartbeats
+    (``artemis.leases.overload``). Since log format 8."""
 
 
 class Measurements(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -304,7 +309,7 @@ class Measurements(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     sync_ms: int = 0
     """The longest recent journal sync, including one that is still running."""
     slack_ms: int = 0
-    """What the member's stalls add to election timeouts. 0 unless it is short of CPU."""
+    """The time added to election timeouts for the member's event-loop stalls. 0 unless it is short of CPU."""
     latest_sync_ms: int = 0
     """Like ``sync_ms``, but of a shorter period."""
     typical_sync_ms: int = 0
@@ -338,7 +343,8 @@ class Chosen(msgspec.Struct, frozen=True, array_like=True, tag=33):
 
 
 class Missed(msgspec.Struct, frozen=True, array_like=True, tag=34):
-    """Asks the leader to hold what the sender may have missed. Replaces ``Overloaded`` in log format 9."""
+    """Asks the leader to postpone the expiry of leases whose heartbeats the overloaded sender may have missed. Replaces
+    ``Overloaded`` in log format 9."""
 
     evidence: Evidence
 
@@ -394,9 +400,10 @@ Message = (
 )
 
 DEPTH_MAX = 64
-"""Levels of arrays and maps in a message. The interpreter's own limit depends on its version."""
+"""Maximum nesting of arrays and maps in a message. The interpreter's recursion limit varies with its version."""
 _FIXARRAY = 0x90
-"""Plus its length, the first byte of an array of up to 15 elements. A longer one begins with a higher byte."""
+"""In msgpack, an array of up to 15 elements begins with this byte plus its length. A longer array begins with a higher
+byte."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

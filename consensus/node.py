@@ -45,7 +45,7 @@ from artemis.part import Command
 from artemis.registry import Registry
 
 ANNOUNCE_SECONDS = 0.2
-"""Delay between attempts to announce this member."""
+"""Delay between attempts to store this member's address and settings in the registry (``announce``)."""
 
 READY_POLL_SECONDS = 0.05
 """How often a starting node checks whether it can make its first announcement."""
@@ -92,7 +92,8 @@ class RegistryNode:
         self._engine.proposals.propose(
             command, request, timeout_ms, resolve, address, extension_ms_max=extension_ms_max, actor=actor
         )
-        if command.is_renewal and self._engine.timer.is_starved:  # it is a batch already, and has waited for that
+        # The caller has already batched these renewals, so do not wait for another slow event-loop iteration.
+        if command.is_renewal and self._engine.timer.is_starved:
             self._engine.timer.step_now()
         return future
 
@@ -112,7 +113,7 @@ class RegistryNode:
         """Return the current status of this node."""
         status = self._engine.readiness.status()
         if self._first_announcement_pending and status.ready:
-            # Until then the cluster may have the default quota, and lists no address for this node.
+            # Until the first announcement, the cluster may have the default quota, and lists no address for this node.
             reasons = (*status.reasons, "starting: storing this node's address and settings")
             return replace(status, reasons=reasons, joined=False)
         return status
@@ -163,7 +164,8 @@ class RegistryNode:
                             log.warning("this member changed a setting of the cluster: %s", command)
                 except Unavailable as exc:
                     log.debug("not announced yet: %s", exc)
-                # Also after a failure: an older member may keep a setting from being stored until it is upgraded.
+                # Cleared even after a failure: a setting that an older member does not support cannot be stored until
+                # that member is upgraded.
                 self._first_announcement_pending = False
                 if not wanted:
                     return
@@ -299,7 +301,8 @@ class Node(RegistryNode):
                 policy=config.policy,
                 upgrade_hold=config.upgrade_hold,
             )
-            # After the recovery, which yields the credentials: a foreign node must not keep this one from starting.
+            # This check needs the recovered cluster id, so that a node with the same id in another cluster does not
+            # keep this node from starting.
             await transport.refuse_second_process()
         except BaseException:
             for queue in queues:
@@ -325,7 +328,7 @@ class Node(RegistryNode):
         self._verifying = self._loop.call_later(VERIFY_FILES_SECONDS, self._queues[1].submit, disk.verify, verified)
 
     def on_peer_message(self, listener: Callable[[], None]) -> None:
-        """Call ``listener`` after each read from another member, instead of the previous listener."""
+        """Call ``listener`` after each socket read from another member. Replaces the previous listener."""
         self._engine.after_message = listener
 
     def report_load(self, own_load: Callable[[], MemberLoad | None]) -> None:
@@ -333,7 +336,7 @@ class Node(RegistryNode):
         self._engine.digests.own_load = own_load
 
     def report_overload(self, evidence: Evidence) -> None:
-        """Tell the cluster that this node misses heartbeats. Call this every second for as long as it does."""
+        """Tell the cluster that this node misses client heartbeats. Call this every second during the overload."""
         self._engine.proposals.report_overload(self._engine.node_id, evidence)
 
     def peer_loads(self) -> dict[str, MemberLoad | None]:

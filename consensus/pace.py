@@ -1,4 +1,7 @@
-"""Derives from the members' response times how long a commit takes, and what that adds to each kind of timeout."""
+"""Estimates the commit latency from the members' response times, and extends timeouts while the cluster is slow.
+
+The extra time is called *slack* for elections, *allowance* for requests, and *grace* for leases.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,15 @@ FAST_SECONDS = 0.1
 """The fixed timeouts already allow for commits of this duration, so a faster cluster gets no extra time."""
 
 COMMIT_SECONDS_MAX = 5.0
-"""A longer measurement is an outage rather than a pace. This also bounds how long the extra time takes to decay."""
+"""Cap on the estimated commit latency; anything longer is an outage. The cap also bounds how long the extra time takes
+to decay."""
 
 ALLOWANCE_COMMITS = 6
-"""A write takes up to two commits, and a change of leader in between takes four more."""
+"""The allowance, in commit latencies. A write takes up to two commits, and a change of leader in between takes four
+more."""
 
 GRACE_COMMITS = 3
-"""A renewal takes up to two commits. The third covers their variance."""
+"""The grace, in commit latencies. A lease renewal takes up to two commits. The third covers their variance."""
 
 DECAY = 0.5
 """Seconds of extra time that are withdrawn per second. Requests and leases that a slow period has delayed would
@@ -35,9 +40,9 @@ class Pace:
     core: RaftCore
     clock: Clock
     allowance: float = 0.0
-    """Added to the timeout of a request that has named none."""
+    """Added to the timeout of a request whose client has not set a timeout."""
     grace: float = 0.0
-    """How long a commit may take without pausing the lease clock, and by how much expiry is delayed in return."""
+    """How long a commit may take before the clock for lease expiry pauses. Expiry is delayed by the same time."""
     distance: float = 0.0
     """This node's round trip to the leader, plus the leader's to a quorum. The applied state is always this old."""
     _updated_at: float = -inf
@@ -47,7 +52,7 @@ class Pace:
     def update(self, estimate: Estimate, *, was_paused: bool) -> None:
         """Adopt the latest measurements. Call this before deadlines are checked.
 
-        ``was_paused``: this process has just resumed, and reads requests whose clients have long gone elsewhere.
+        ``was_paused``: this process has just resumed, and reads requests that their clients have already abandoned.
         """
         core, now = self.core, self.clock()
         has_extra = self.allowance or self.grace or self.distance or core.elections.slack or core.elections.vote_seconds
@@ -85,7 +90,10 @@ class Pace:
             self.allowance = 0.0  # waiting does not help without a quorum, and an abandoned write must not take effect
 
     def on_slow_entry(self, seconds: float) -> None:
-        """Allow for an entry that took ``seconds`` to apply. The others apply it too, and may be twice as slow."""
+        """Extend election timeouts after an entry took ``seconds`` to apply.
+
+        The other members apply the same entry, and may take twice as long.
+        """
         elections = self.core.elections
         other_slack = elections.slack - self._entry_slack
         timeout = elections.timeout - self._entry_slack
@@ -106,7 +114,8 @@ class Pace:
         return max([response(leader, leader), *followers[:needed]])
 
     def _slack(self, estimate: Estimate) -> float:
-        """Return what election timeouts need for the stalls and links of the fastest quorum that includes this node.
+        """Return the slack that covers the event-loop stalls and round trips of the fastest quorum that includes this
+        node.
 
         Healthy members that form a quorum thus replace a stalling leader as quickly as a dead one. Disks do not count,
         because a member keeps responding while it syncs.

@@ -14,6 +14,9 @@ arrives after a later one would be taken for a duplicate and lost. Three rules p
 - A ``Forward`` names its term. Otherwise: proposal 4 is forwarded in term 3, the leader is deposed and drops it, then
   leads again in term 5 and accepts the delayed proposal 5. Proposal 4 could then never be applied.
 - The batcher drops everything when its node stops leading.
+
+A proposal's *origin* is the node that accepted it, and its *incarnation* identifies one start of that node. The *lease
+clock* is the replicated time, which the leader advances in steps through the timestamps of its entries.
 """
 
 from __future__ import annotations
@@ -49,13 +52,14 @@ CLOCK_BEHIND_MS = IDLE_STEP_MS + 50
 """How far this node's lease clock may lag the clock that checks a proposal's deadline: one step plus one commit."""
 
 CATCH_UP_SECONDS = 0.25
-"""How long a node that seems far behind holds a write. One that has just reconnected needs two heartbeats to prove that
-it is current."""
+"""How long a node that seems far behind delays a write before rejecting it. A node that has just reconnected needs two
+heartbeats to prove that it is current."""
 
 GATHER_STEPS = 4
 """Event-loop iterations that it takes to respond to the writes of an entry, and to read their clients' next ones."""
 GATHER_PROPOSALS = range(8, 64)
-"""An entry is large from the first of these sizes. From the last, a queue is not worth holding back."""
+"""Bounds for ``ProposalBatcher.gather``, in proposals. It delays the queue after an entry with at least the lower
+bound, and stops delaying once the queue reaches the upper bound."""
 
 NOT_SENT = "no leader could be reached in time"
 
@@ -72,9 +76,9 @@ class PendingProposal:
     deadline: Deadline
     resolve: Resolve
     catch_up_deadline: float = float("inf")
-    """When it fails if this node is still too far behind to send it."""
+    """When the proposal fails if this node is still too far behind to send it."""
     sent: bool = False
-    """True once it was given to a leader. From then on it may be applied even if the caller gets an error."""
+    """True once the proposal was given to a leader. From then on it may be applied even if the caller gets an error."""
 
 
 class PendingProposals:
@@ -121,7 +125,7 @@ class PendingProposals:
     ) -> None:
         """Add a proposal. It expires in the log after ``timeout_ms`` of lease time. ``address`` is the client's.
 
-        ``defer`` gets its size, and returns True if it has queued the write instead.
+        ``defer`` is called with the size of a large proposal, and returns True if it has queued the write instead.
 
         Raises ``Unavailable`` if too many proposals are pending or a member does not support the command, and
         ``InvalidInput`` if the command is too large.
@@ -273,18 +277,20 @@ class ProposalBatcher:
     def is_due(self) -> bool:
         """Whether the queued proposals need an entry now.
 
-        An entry costs every member as much as ten writes. So while one is in flight, the next one waits for its commit
-        unless it would have at least as many proposals. Single writes never wait for each other.
+        The fixed cost of an entry on each member is that of ten writes. So while an entry is in flight, the queue waits
+        for its commit, unless the queue holds at least as many proposals as that entry. Single writes never wait for
+        each other.
         """
         if self._gather_steps or (self._in_flight and len(self._queue) < self._last_entry_size):
             return False
         return bool(self._queue)
 
     def gather(self) -> bool:
-        """Count a step of the leader. Returns whether the queue waits for the next one.
+        """Count one engine step, and return whether to delay the queued proposals until the next step.
 
-        It does for a few steps after a large entry, whose clients may send again at once. They would otherwise take
-        turns with those that are queued, and double the entries. An idle loop passes these steps in microseconds.
+        The queue is delayed for a few steps after an entry with many proposals, whose clients may write again at once.
+        Otherwise those clients and the queued ones would form two alternating batches, which doubles the number of
+        entries. On an idle event loop the delay is microseconds.
         """
         if self._gather_steps and self._queue:
             self._gather_steps = self._gather_steps - 1 if len(self._queue) < GATHER_PROPOSALS[-1] else 0
@@ -400,15 +406,18 @@ class Proposals:
         return round((deadline.remaining(self.clock()) + behind) * 1000)
 
     def report_overload(self, member: str, evidence: Evidence) -> None:
-        """Try once to record what ``member`` may have missed.
+        """Try once to record which client heartbeats the overloaded ``member`` may have missed, so that their leases do
+        not expire.
 
-        The leader proposes this for its followers, because one that is far behind cannot propose anything itself.
+        The leader proposes this for its followers, because a follower that is far behind cannot propose anything
+        itself.
         """
         leader = self.core.leader_id
         registry = self.state.registry
         if leader is None or registry.log_format < ReportOverload.since_format:
             return
-        # Log format 8 can only hold everything, which one throttled address must not cause.
+        # In log format 8, a report postpones the expiry of all leases. A single throttled client address must not cause
+        # that.
         is_selective = registry.log_format >= ReportMissed.since_format
         if not is_selective and evidence.cause == "throttled" and len(evidence.origins) < 2:
             return

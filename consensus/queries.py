@@ -22,7 +22,7 @@ log = logging.getLogger("artemis.consensus")
 
 PAYLOAD_BYTES_MAX = 128 * 1024
 RUNNING_MAX = 4
-"""Queries that a node has in flight, and that it serves for each peer."""
+"""Maximum number of queries that a node has in flight, and maximum number that it serves at once for each peer."""
 PAUSE_SECONDS = 0.25
 """How long a query counts as in flight after its end. That limits the rate."""
 TIMEOUT_SECONDS = 2.0

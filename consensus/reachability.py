@@ -1,8 +1,9 @@
 """Spreads the addresses at which members reach each other, and tracks which members have connected to this node.
 
-Two members that both return at new addresses behind stale names cannot dial each other, so no handshake reveals those
-addresses. A third member that reaches both lists them in its reports (``StateDigest.reached``). The list also tells a
-starting node which members are running, and must therefore reach it before a rolling restart may continue.
+Two members that both restart at new IP addresses while DNS still has the old ones cannot dial each other, so no
+handshake reveals those addresses. A third member that reaches both lists them in its reports (``StateDigest.reached``).
+The list also tells a starting node which members are running, and must therefore reach it before a rolling restart may
+continue.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Reachability:
                 self.transport.suggest_address(member, reached[member])
 
     def reached(self) -> dict[str, str]:
-        """Return the IP address of each connected member. One that has fallen silent, as when frozen, is left out."""
+        """Return the IP address of each connected member. A silent member, such as a frozen process, is left out."""
         connected = self.transport.connected_addresses()
         return {peer: ip for peer, ip in connected.items() if self._is_recent(self._heard_at, peer)}
 

@@ -40,7 +40,8 @@ SLOW_MS = 250
 
 
 def _has_slow_disk(slowness: Measurements) -> bool:
-    # Stalls that are too short to be detected lengthen the syncs of a member that is short of CPU.
+    # On a member that is short of CPU (``slack_ms`` > 0), brief undetected pauses inflate the measured sync times. So
+    # its threshold is doubled.
     return slowness.sync_ms >= (2 * SLOW_MS if slowness.slack_ms else SLOW_MS)
 
 
@@ -212,7 +213,7 @@ class Readiness:
 
     def _outnumbered(self) -> str | None:
         foreign = [peer for peer in self._foreign_members() if peer in self.core.voters]
-        if len(foreign) < max(2, self.core.quorum):  # a single foreign node never stops anything
+        if len(foreign) < max(2, self.core.quorum):  # one node of another cluster must never stop this node
             return None
         return (
             f"data_dir belongs to another cluster than {', '.join(foreign)}. If theirs is the one to keep, add this"

@@ -4,8 +4,8 @@ Every member pings every other about once per second. Pings and pongs carry the 
 member knows every disk and every link, including those between followers, which only the next election will use.
 Pongs also carry the sender's wall clock, so that members notice when their clocks differ.
 
-Versions up to 0.5.0 do not know pings. Their disks and stalls are taken from their digests, and their links count as
-fast.
+Versions up to 0.5.0 do not support pings. Their fsync times and event-loop stalls are taken from their ``StateDigest``
+messages, and their links count as fast.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from artemis.consensus.timer import Timer
 PING_SECONDS = 1.0
 
 SILENT_SECONDS = 1.5
-"""A healthy member that sends nothing for this long is unresponsive. It is less than the default request timeout, so
-that a minority refuses requests on time."""
+"""A member that sends nothing for this long counts as unresponsive. This is less than the default request timeout, so a
+node that has lost its quorum notices in time and does not extend the deadlines of requests."""
 
 LOOP_ITERATIONS = 3
 """How many event-loop iterations of a member a measurement can span: send, poll, and handle the result."""
@@ -91,7 +91,8 @@ class Estimate:
         return max(self.round_trip(leader, member), own.slack_ms / 1000) + own.latest_sync_ms / 1000
 
     def typical(self, leader: str, member: str) -> float:
-        """Like ``longest``, but without outliers and CPU load, which would follow the leadership to any member."""
+        """Like ``longest``, but without outliers and without delays from CPU load, which any other leader would have
+        too."""
         disk = self._unless_busy(self.members[member].typical_sync_ms / 1000, member)
         return self.link(leader, member) + disk
 
@@ -140,9 +141,10 @@ class ResponseTimes:
             slack_ms=int(self.timer.stalls.slack(self.clock()) * 1000),
             latest_sync_ms=int(self.durability.latest_sync_seconds * 1000),
             typical_sync_ms=int(self.durability.typical_sync_seconds * 1000),
-            # Higher than the median, so that it rises before the round trips that it lengthens, and falls after them.
+            # Event-loop lag inflates round trips. The second highest sample rises before the median round trip does and
+            # falls after it, so that the lag is not blamed on the network.
             lag_ms=sorted(self._lags_ms)[-2],
-            # One long round trip is an outage, and predicts no other. So the longest is ignored, as for stalls.
+            # The longest round trip is ignored: a single outlier indicates a brief outage, not a slow link.
             round_trips_ms={
                 name: (median_low(peer.round_trips_ms), sorted(peer.round_trips_ms)[-2]) for name, peer in peers.items()
             },
@@ -223,7 +225,8 @@ class ResponseTimes:
 
     def _record(self, name: str, measurements: Measurements, valid_seconds: float) -> _Peer:
         peer = _Peer(measurements)
-        if name in self.outbox.links_up:  # else this node only hears the peer, and no event would make it forget
+        # Without an outbound connection, no ``on_disconnected`` call would ever remove the entry.
+        if name in self.outbox.links_up:
             peer = self._peers.setdefault(name, peer)
         now = self.clock()
         # The next message may be late by a stall of either side, or by the jitter of a slow link.

@@ -43,7 +43,8 @@ STORE_SECONDS: Final = 1.0
 """Minimum interval between writes of the file. A killed member forgets what it learned since the last write."""
 
 GENERATION: Final = 1 << 32
-"""Terms of a restored cluster start at its generation times this value (``bootstrap``). Others have generation 0."""
+"""A cluster that is restored from a backup gets a pseudo-random *generation* number, and its terms start at that number
+times this value (``bootstrap``). A cluster that was never restored has generation 0."""
 
 RETRY_SECONDS: Final = 10.0
 """Delay after a failed write, for example on a full disk."""
@@ -74,13 +75,13 @@ def decode(data: bytes) -> tuple[bytes, dict[str, int]]:
 
 
 def load(disk: Disk, journal_id: bytes) -> dict[str, int]:
-    """Read the stored indexes. Returns none if the file is missing, damaged, or belongs to another journal."""
+    """Read the stored indexes. The result is empty if the file is missing, damaged, or belongs to another journal."""
     if FILE not in disk.names():
         return {}
     try:
         owner, indexes = decode(disk.read(FILE))
     except DataDamaged as exc:
-        # The log does not depend on it, and the other members report their indexes again within a second.
+        # The log does not depend on this file, and the other members report their indexes again within a second.
         log.warning("%s is ignored: %s", FILE, exc)
         return {}
     return indexes if owner == journal_id else {}

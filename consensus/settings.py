@@ -21,7 +21,8 @@ class Timing:
     timer_ms: int = 20
     """How often elections, deadlines and lease clock steps are checked when no messages arrive."""
     lease_step_ms: int = 150
-    """Maximum interval between lease clock steps while a lease may expire (``lease_clock``)."""
+    """Maximum interval between entries that advance the replicated lease clock, while a lease is about to expire
+    (``lease_clock``)."""
     promotion_ms: int | None = 10_000
     """How long a learner must keep up before it requests promotion. None for a read replica, which never does."""
 
@@ -49,7 +50,7 @@ class StartPolicy:
     bootstrap: bool = True
     """Bootstrap a new cluster if all peers are empty too."""
     auto_rejoin: bool = False
-    """Rejoin if a running cluster knows this node with other data."""
+    """Rejoin if a running cluster already has this node as a member, which means that its data was lost."""
     rejoin: bool = False
     """The operator confirms that the data is lost: rejoin, and never bootstrap."""
 
@@ -79,9 +80,9 @@ class Limits:
     large_bytes: int = 32 * 1024
     """From this size, a proposal is subject to ``backpressure``, and an entry may take long to apply."""
     large_pending_bytes: int = 512 * 1024
-    """Maximum size of a node's pending large proposals, but at least one."""
+    """Maximum size of a node's pending large proposals. A single proposal may exceed it."""
     large_queued_bytes: int = 32 * 1024 * 1024
-    """Maximum size of the large writes that wait behind those."""
+    """Maximum size of the large writes that are queued because ``large_pending_bytes`` is reached."""
     waiting_reads: int = 50_000
     append_window_bytes: int = 8 * 1024 * 1024
     """Maximum unacknowledged log bytes in flight to one follower. Must stay below

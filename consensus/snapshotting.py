@@ -236,7 +236,7 @@ class SnapshotManager:
                 return
             term = self.core.term
             if transfer.rejoins is not None:
-                # Repeated with each chunk, because the connection may have lost it.
+                # Repeated with each chunk, because the connection may have lost the previous ``RejoinIndex``.
                 self.outbox.send(peer, RejoinIndex(term, header.index, transfer.rejoins))
             self.outbox.send(peer, SnapshotChunk(term, header.index, header.term, transfer.reader.total, offset, data))
 
@@ -248,7 +248,7 @@ class SnapshotManager:
         """Store a chunk. Install the snapshot after the last one."""
         if self._has_entry(chunk.index, chunk.index_term):
             # Installing an older snapshot would undo applied entries (hazard E4). A rejoining member may have installed
-            # this one before it was restarted.
+            # this snapshot before it was restarted.
             self.on_installed(chunk.index)
             self.outbox.send_when_durable(peer, SnapshotReply(self.core.term, chunk.index, chunk.total))
             return

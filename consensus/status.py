@@ -46,8 +46,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
     serves: bool | None
     """Whether the peer's state is correct and current. None if the peer has not reported for several seconds."""
     sync_ms: int | None = None
-    """``NodeStatus.sync_ms`` in the peer's last report. None without a recent one, and 0 from versions up to 0.4.0.
-    A peer whose disk hangs sends none."""
+    """``NodeStatus.sync_ms`` in the peer's last report. None without a recent report, and 0 from versions up to 0.4.0.
+    A peer whose disk hangs sends no reports."""
     slow_disk: bool = False
     short_of_cpu: bool = False
     unheard: tuple[str, ...] = ()
@@ -108,7 +108,7 @@ class ServingStatus(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str = ""
     """The cluster id in hexadecimal. Empty until the cluster has one."""
     format_cap: int = LOG_FORMAT
-    """The newest log format that the cluster may use. An upgrade hold lowers it."""
+    """The newest log format that the cluster may use. The setting ``upgrade_hold`` lowers it."""
 
 
 class NodeStatus(ServingStatus, frozen=True):
@@ -124,8 +124,8 @@ class NodeStatus(ServingStatus, frozen=True):
     """Why the node is not ready or is unhealthy. Empty on a healthy node."""
     peers: tuple[PeerStatus, ...]
     lease_clock_age_ms: int = 0
-    """Time since the lease clock last advanced on this node. With leases and a leader, it does so several times a
-    second."""
+    """Time since the replicated clock for lease expiry last advanced on this node. It advances several times a second
+    while there are leases and a leader."""
     quarantined: bool = False
     """True if this node's state has diverged from its peers', so that it serves no requests (``digests``)."""
     verified_index: int = 0

@@ -19,10 +19,10 @@ GIVE_WAY_FACTOR = 2
 """How much faster another leader must be. The margin keeps jitter from moving the leadership back and forth."""
 
 RETRY_SECONDS = 15.0
-"""Writes wait during a transfer, so one that has failed is not repeated sooner."""
+"""Minimum time between attempts to transfer leadership to a faster member. Writes wait during each attempt."""
 
 TIE_SECONDS = 0.05
-"""Successors that differ by less are equally good, and the first to catch up takes over."""
+"""Successors whose commit latencies differ by less than this are equally good, and the first to catch up takes over."""
 
 TRANSFER_RESPONSES = 3
 """A successor needs up to two response times to catch up, and one to take over."""
@@ -60,8 +60,9 @@ class Succession:
     def best_successors(self) -> list[str]:
         """Return the voters that should take over if this node stops leading. Empty if none is known to be healthy."""
         estimate = self.response_times.estimate()
-        # A quorum is as slow as its slowest member under each of its leaders. Of those, prefer one that is fast itself,
-        # by the measurements behind the findings ``disk-slow`` and ``cpu-short``.
+        # Candidates that need the same slow member for their quorum have the same commit latency. To prefer one that is
+        # fast itself, add its own fsync time and its delay from a shortage of CPU. The health findings ``disk-slow``
+        # and ``cpu-short`` use the same measurements.
         costs = {}
         for name, commit in self._rivals(estimate).items():
             member = estimate.members[name]
@@ -75,13 +76,14 @@ class Succession:
         return min(TRANSFER_RESPONSES * max(responses, default=0.0), TRANSFER_SECONDS_MAX)
 
     def faster_leader(self, estimate: Estimate) -> str | None:
-        """Return the member to which this leader should give way now, if any. Call this several times per second."""
+        """Return the member to which this leader should transfer leadership now, if any. Call this several times per
+        second."""
         now = self.clock()
         if now < self._retry_at or estimate.is_within(FAST_SECONDS) or self._much_faster(estimate, estimate) is None:
             self._slower_since = None
             return None
         if self._slower_since is None:
-            # The others may have become slow at the same moment, so only newer measurements decide.
+            # The other members may have become slow at the same moment, so only newer measurements decide.
             self._slower_since = now
             self.response_times.ping()
         successor = self._much_faster(estimate, self.response_times.estimate(self._slower_since))

@@ -2,6 +2,9 @@
 
 The timer fires at the next deadline, so an idle node uses almost no CPU. A new deadline can only make it fire earlier;
 an obsolete deadline costs at most one spurious tick. Ticks are frequent enough to detect that the process was paused.
+
+A *step* processes the engine's pending work. A *tick* checks deadlines and runs periodic work. The *slack* is the time
+that is added to election timeouts while the event loop keeps stalling.
 """
 
 from __future__ import annotations
@@ -13,17 +16,18 @@ from artemis.consensus.deadline import Deadline
 from artemis.consensus.environment import Clock, Scheduler, TimerHandle
 
 LONG_STALL_SECONDS = 1.0
-"""Longer than an election timeout. The other members may have elected a new leader meanwhile."""
+"""A stall of this length exceeds an election timeout, so the other members may have elected a new leader meanwhile."""
 
 STALL_NOT_READY_SECONDS = 2.0
 """How long a node reports not ready after a long stall: long enough for a probe to see it, but short, because a
 suspended host stalls all its nodes at once."""
 
 RECENT_STALLS_SECONDS = 5.0
-"""How long a stall counts towards the slack. This soon after a shortage of CPU, failover is as fast as before."""
+"""How long a stall counts towards the slack. Failover is back to normal speed this long after a CPU shortage ends."""
 
 SLACK_STALLS = 4
-"""The slack, in typical stalls. A round trip can span two stalls of the sender and one of the receiver."""
+"""The slack as a multiple of the typical stall duration. A round trip can span two stalls of the sender and one of the
+receiver."""
 
 SLACK_SECONDS_MAX = 3.0
 
@@ -35,7 +39,7 @@ class StallDetector:
         self.count = 0
         """Long stalls since the start, except those that a slow entry or a shortage of CPU explains."""
         self.busy_until = float("-inf")
-        """The end of the last long stall that is explained in this way."""
+        """The end of the last long stall that a slow entry or a shortage of CPU explains."""
         self.resumed_at = float("-inf")
         """The end of the last stall of any length."""
         self._recent: deque[tuple[float, float]] = deque()  # the end and the length of each stall
@@ -45,7 +49,7 @@ class StallDetector:
     def slack(self, now: float) -> float:
         """Return the seconds to add to election timeouts because this process keeps stalling, as under a CPU limit.
 
-        A single stall predicts no other, so the longest one is ignored.
+        The longest stall is ignored, because an isolated stall does not indicate that more will follow.
         """
         while self._recent and now - self._recent[0][0] >= RECENT_STALLS_SECONDS:
             self._recent.popleft()
@@ -90,8 +94,8 @@ PERIODS_MAX = 11
 stalls well below the minimum election timeout."""
 
 PERIODS_EARLY = 3
-"""A tick that serves no deadline may come this much earlier, with a message. By default every second heartbeat of the
-leader then replaces a wake-up of its follower."""
+"""A tick whose only purpose is stall detection may run this many periods early, if a message has woken the process
+anyway. With default settings, a follower then ticks on every second heartbeat and needs no timer wake-up."""
 
 LATE_SECONDS = 0.001
 """The timer fires this long after a deadline, so that the deadline has certainly passed. Event loops count whole
@@ -130,7 +134,7 @@ class Timer:
             self._scheduler.call_soon(self._on_woken)
 
     def wake_within(self, seconds: float) -> None:
-        """Schedule a step, which any earlier step replaces. A deadline instead would cost a tick in either case."""
+        """Schedule a step in ``seconds``, unless another step runs first. Unlike ``set_by``, this causes no tick."""
         if self._postponed is None:
             self._postponed = self._scheduler.call_later(seconds + LATE_SECONDS, self.step_now)
 
@@ -166,8 +170,8 @@ class Timer:
         if now > self._due:
             self._longest_lag = max(self._longest_lag, now - self._due)
             if now - self._due > STALL_SECONDS:
-                # A stall that the timeouts allow for needs no grace period. A process that runs for only a few
-                # milliseconds at a time would never get to the end of one.
+                # Skip the grace period if the slack already covers the stall. A process that runs for only a few
+                # milliseconds at a time would otherwise always be in a grace period.
                 if applying_seconds or now - self._due > self.stalls.slack(now) / 2:
                     self.grace_until = now + STALL_GRACE_SECONDS
                 self.stalls.ended(now, now - self._due, applying_seconds)
@@ -213,7 +217,7 @@ class Timer:
 
     def set_by(self, deadline: float) -> None:
         """Tick at ``deadline`` at the latest."""
-        # A deadline that has passed would put the tick one period away, which must not postpone it.
+        # For a deadline in the past, ``set`` ticks one period from now. Skip it if the next tick is due sooner.
         if deadline < self._due and (deadline > self._clock() or self._clock() + self._period < self._due):
             self.set(deadline)
 

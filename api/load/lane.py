@@ -1,10 +1,10 @@
-"""One lane of the work queue: steps of equal priority, in an order that is fair between their owners.
+"""One lane of the work queue: callbacks (*steps*) of equal priority, scheduled fairly between their owners.
 
 Turns alternate between owners that have not been served since they began to wait, and those that have, as in fq_codel.
 So an owner with thousands of steps takes at most every other turn, and cannot keep a newcomer waiting.
 
-Steps run in order of arrival while they wait briefly. In a lane that is late, that order would serve each just as its
-client gives up, and none would succeed. Three of four turns then go to the newest (adaptive LIFO).
+Steps run in order of arrival while they wait briefly. Under a backlog, FIFO order would run each step just as its
+client times out, and none would succeed. Three of four turns then go to the newest step (adaptive LIFO).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ Owner = TypeVar("Owner", bound=Hashable)
 
 
 class Lane(Generic[Owner]):
-    """It is late once a step has waited for ``late_s``."""
+    """A fair queue of steps, which switches to adaptive LIFO once a step has waited for ``late_s``."""
 
     def __init__(self, weight: float, late_s: float) -> None:
         self.weight = weight
         self.virtual_time = 0.0
-        """The time that its steps have used, divided by its weight. The lane with the lowest is served next."""
+        """The run time of this lane's steps, divided by ``weight``. The lane with the lowest value is served next."""
         self._late_s = late_s
         self._unserved = OrderedDict[Owner, Steps]()
         self._served = OrderedDict[Owner, Steps]()
@@ -54,7 +54,8 @@ class Lane(Generic[Owner]):
         self._turn += 1
         preferred = self._unserved if self._turn % 2 else self._served
         owners = preferred or self._unserved or self._served
-        # Two consecutive turns of eight take the oldest, so that both groups get one.
+        # Two of every eight turns take the oldest step. They are consecutive, so that the served and the unserved
+        # owners each get one.
         takes_newest = self._turn % 8 >= 2 and now - _oldest(next(iter(owners.values()))) >= self._late_s
         owner, steps = owners.popitem(last=takes_newest and owners is self._unserved)
         step, arrived_at = steps.popitem(last=takes_newest)

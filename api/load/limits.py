@@ -21,8 +21,8 @@ from artemis.api.load.queue import CLIENTS_KEPT, Client, WorkQueue
 from artemis.api.load.verdict import Pressure
 
 CLIENT = "artemis.client"
-"""Key of ASGI scopes: the ``Client`` of the connection. A fleet with more than ``CLIENTS_KEPT`` addresses would miss
-the cache with every heartbeat."""
+"""ASGI scope key that stores the connection's ``Client``. Without it, a fleet with more than ``CLIENTS_KEPT`` addresses
+would miss the address cache on every heartbeat."""
 
 
 class MoveRequest(NamedTuple):
@@ -38,14 +38,14 @@ class Mover(Protocol):
     """The server's side of rebalancing: ``server/mover.py``."""
 
     def move(self, request: MoveRequest | None) -> tuple[int, int]:
-        """Returns ``ProcessLoad.pending`` and ``ProcessLoad.moved``."""
+        """Ask clients to move to another member. Returns ``ProcessLoad.pending`` and ``ProcessLoad.moved``."""
 
 
 class ProcessLoad(NamedTuple):
     """What only one process of a node knows about its clients."""
 
     largest_client: dict[str, int]
-    """By setting, the node-wide usage of the client that uses most in this process."""
+    """For each limit, by setting name: the node-wide usage of this process's largest client."""
     pending: int
     """Connections that were asked to move and are still open."""
     moved: int
@@ -131,7 +131,7 @@ class ResourceLimits:
         self.shed = 0
         """New connections that were turned away under overload (``server/acceptor.py``)."""
         self.pressure = Pressure()
-        """Replaced whenever it is collected."""
+        """The signs of overload since the last ``rebalance_and_measure``, which resets them."""
         self._measured_at = time.monotonic()
         self._measured_cpu_s = time.process_time()
         self._exempt = tuple(map(ip_network, exempt))
@@ -162,7 +162,7 @@ class ResourceLimits:
         now = time.monotonic()
         cpu_s = time.process_time()
         pressure = self.pressure
-        # A request may wait for longer than a lease lasts, so it must count before it leaves the queue.
+        # A heartbeat may stay queued for longer than its lease lasts, so report it as missed while it still waits.
         for client in self.queue.overdue_clients():
             pressure.on_turned_away(client)
         pressure.cores = (cpu_s - self._measured_cpu_s) / (now - self._measured_at)

@@ -12,8 +12,9 @@ from math import inf
 INTERVAL_S = 0.03
 """Time between two measurements. A stall may appear shorter by up to this."""
 QUIET_INTERVAL_S = 0.11
-"""Replaces ``INTERVAL_S`` while the loop is punctual and has little to do, when waking up is most of its work. It is
-longer than the default interval of Raft heartbeats, so that ``measure_early`` can share their wake-ups."""
+"""Replaces ``INTERVAL_S`` while the event loop is nearly idle and on time, because measuring would then be most of its
+work. Longer than the default Raft heartbeat interval, so that ``measure_early`` can measure when a heartbeat wakes the
+loop."""
 EARLY_S = 0.04
 QUIET_WORK_S = 0.015
 THRESHOLD_S = 0.1
@@ -31,7 +32,7 @@ class StallMonitor:
     """Calls ``report(seconds)`` when a timer of the event loop is late by more than ``THRESHOLD_S``.
 
     ``on_lag(late_s, worked_s)`` gets every measurement: the delay, and the part in which the loop's own thread worked.
-    During the rest it waited for a processor or the interpreter, or the process was stopped.
+    During the rest it waited for a processor or the GIL, or the process was stopped.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class StallMonitor:
             self._handle.cancel()
 
     def measure_early(self) -> None:
-        """Measure now if a quiet loop would soon wake up only for that. Call this when it is awake anyway."""
+        """Take an almost due measurement now, to save a wake-up. Call this when the loop is awake anyway."""
         if self._early_from <= self._clock() < self._due:
             self.stop()
             self._tick(self._loop)
@@ -86,9 +87,9 @@ class CpuShare:
     def __init__(self) -> None:
         self.value = 1.0
         self.is_scarce = False
-        """Whether it is so little that timers are late by a whole interval, and commits by half a second."""
+        """Whether the share is so small that timers are late by a whole interval, and commits by half a second."""
         self.is_exhausted = False
-        """Whether the latest timer was late too. If not, the process has CPU to spare, however little."""
+        """Whether CPU is scarce and the latest timer was late. If not, the process has CPU to spare, however little."""
         self._worked_s = deque([0.0], SHARE_SAMPLES)
         self._waits_s = deque([0.0], SHARE_SAMPLES)
 
@@ -96,9 +97,10 @@ class CpuShare:
         """Record a measurement of the ``StallMonitor``."""
         self._worked_s.append(worked_s)
         self._waits_s.append(late_s - worked_s if late_s > JITTER_S else 0.0)
-        # A single pause predicts no other, so the longest is ignored.
+        # Ignore the longest wait: an isolated pause does not indicate a shortage of CPU.
         waits_s = [wait_s for wait_s in sorted(self._waits_s)[:-1] if wait_s > 0]
-        # A timer samples the process: one that finds it stopped stands for its whole interval, with any shorter stalls.
+        # Each timer is only a sample. If it fires late, assume that the process was also starved during the preceding
+        # interval, in which shorter stalls go unnoticed.
         starved_s = sum(waits_s) + len(waits_s) * INTERVAL_S
         running_s = sum(self._worked_s) + JITTER_S
         self.value = running_s / (running_s + starved_s)
@@ -107,7 +109,7 @@ class CpuShare:
 
 
 class StallLog:
-    """Logs stalls. Under a CPU limit, a line for each would take a noticeable part of the quota."""
+    """Logs stalls. Under a CPU limit, logging every stall would use a noticeable part of the CPU quota."""
 
     def __init__(self, logger: logging.Logger, loop_name: str = "the event loop") -> None:
         self._logger = logger

@@ -23,7 +23,7 @@ class Usage:
     def __init__(self) -> None:
         self._total = 0
         self.local: dict[bytes | None, int] = {}
-        """The amounts that this process has added, by client. None is 0."""
+        """The amounts that this process has added, by client. Clients whose amount is 0 are removed."""
 
     def total(self) -> int:
         return self._total
@@ -52,7 +52,7 @@ class Processes:
         return 1
 
     def usage(self, name: str) -> Usage:
-        """Return a counter that all processes share under ``name``. What a process has added ends with it."""
+        """Return a counter that all processes share under ``name``. A process's amounts are released when it exits."""
         return Usage()
 
     def in_consensus(
@@ -69,7 +69,8 @@ class Processes:
     ) -> Callable[[*Args], Awaitable[list[T]]]:
         """Return a function that collects the results of ``function`` from all processes that respond.
 
-        The first result is from the consensus process. It raises ``Unavailable`` if that one does not respond.
+        The first result is from the consensus process. The returned function raises ``Unavailable`` if that process
+        does not respond.
         """
 
         async def collect(*args: *Args) -> list[T]:

@@ -3,17 +3,21 @@
 Work runs in *steps*: admitting a connection, parsing bytes, running a handler from one ``await`` to the next, or
 notifying a watcher. On a process that keeps up, a step runs at once. Otherwise these rules apply:
 
-1. **Raft goes first.** Its messages are handled between event-loop iterations, and a commit takes up to fifteen of
-   those. So the steps of one iteration have a time limit, which shrinks with the CPU that the process gets.
-2. **``URGENT`` steps skip the queue**, up to a limit of their own. Each iteration in it would bring a timeout closer.
+1. **Raft goes first.** Its messages are handled between event-loop iterations, and a commit takes up to fifteen
+   iterations. So the steps of one iteration have a time limit, which shrinks with the CPU that the process gets.
+2. **``URGENT`` steps skip the queue**, up to a limit of their own. Queueing them would risk client timeouts.
 3. **Kinds of work share the time by ``WEIGHTS``** (weighted fair queueing), so none starves. Steps that continue work
    weigh twice as much as those that start it, because most of their cost is already paid.
-4. **``DEFERRABLE`` kinds get one step per ``LATE_S`` while a scarce quota is exhausted.** Otherwise they would keep it
-   so, and the process would be stopped whenever a renewal needs it.
-5. **Clients take turns within a kind**, mostly the newest first once they are late (``lane.py``).
-6. **Heavy clients are throttled** while others use the process. Ordering them would not be enough: a request takes
-   several iterations, and must not meet a long step in each. Each kind is accounted separately, so a flood of reads
-   does not delay the heartbeats or probes from its address.
+4. **``DEFERRABLE`` kinds get one step per ``LATE_S`` while the process has exhausted a small CPU quota.** Otherwise
+   they would keep using up the quota, and the kernel would be throttling the process whenever a lease renewal arrives.
+5. **Clients take turns within a kind**, with adaptive LIFO under a backlog (``lane.py``).
+6. **Heavy clients are throttled** while other clients are active. A client is *heavy* if it uses more than
+   ``FAIR_SHARE`` of the time. A lower priority would not be enough: another client's request takes several iterations,
+   and could wait for a long step in each of them. Each kind is accounted separately, so a flood of reads does not delay
+   the heartbeats or probes from its address.
+
+The *slice* is the part of an iteration that runs queued steps. A *lane* is the queue for steps of one priority. A
+*bookmark* is a watch message without changes, which shows the watcher that its connection is alive.
 """
 
 from __future__ import annotations
@@ -36,33 +40,36 @@ Kind = Literal[
 ]  # fmt: skip
 
 WEIGHTS: Final[dict[Kind, float]] = {
-    "bookmark": 128,  # a watcher that misses one reconnects, which costs as much as twenty
-    "probe": 64,  # a platform restarts a node that does not respond
+    "bookmark": 128,  # a watcher that misses a bookmark reconnects, which costs as much as twenty bookmarks
+    "probe": 64,  # an orchestrator restarts a node that fails its liveness probe
     "renewal": 64,  # of leases, TTL checks and sessions
     "registration": 8,
     "request": 8,
     "handshake": 8,
-    # A new client costs as much as ten heartbeats, and on a node that is behind it would only displace another.
+    # A new client costs as much as ten heartbeats, and on an overloaded node it would only displace another client.
     "urgent-connection": 8,  # for a probe or a renewal
     "connection": 2,
-    "close": 1,  # closing costs more than serving, so clients that give up would make others give up
+    "close": 1,  # closing costs more than serving, so closes after client timeouts would cause more timeouts
     "change": 1,  # changes that wait are delivered together, so the delay saves work
 }
 URGENT: Final = frozenset(("bookmark", "renewal"))
-"""A client that gets one of these too late reconnects, which costs far more."""
+"""Kinds that may skip the queue. If they are late, the client reconnects, which costs far more than serving them."""
 DEFERRABLE: Final = frozenset(("close", "change"))
-"""These cause no reconnection while they wait. Connections are not deferred: they may be all that a process serves."""
+"""Kinds that can be delayed without making clients reconnect. Accepting connections is not among them, because all
+requests of a process may arrive on new connections."""
 MAY_RENEW: Final = frozenset(("renewal", "registration", "handshake"))
-"""A member that leaves work of these kinds unread may miss a heartbeat."""
+"""Kinds whose unread input may contain a heartbeat, so that delaying them may let a lease expire."""
 
 ITERATION_S: Final = 0.016
-"""The budget of an iteration on a whole core. It is exceeded by one step. With less, fewer writes share a commit."""
+"""Time budget for the steps of one iteration, if the process gets a whole core. The last step may overrun it. With a
+smaller budget, fewer writes would share a commit."""
 SLICE_S: Final = 0.002
-"""The part of that for steps that have waited. Also the debt at which heavy clients are paused."""
+"""The part of ``ITERATION_S`` for queued steps. Also the value of ``WorkQueue._debt_s`` that pauses heavy clients."""
 URGENT_S: Final = 3 * SLICE_S
 """How long urgent steps may run in each iteration without being queued."""
 SLICE_STEPS_MAX: Final = 16
-"""A step that wakes a task is short, but causes more work in the next iteration."""
+"""Maximum steps per lane and slice. A time limit is not enough: a step that wakes a task is short, but causes more work
+in the next iteration."""
 ITEMS_PER_STEP: Final = 16
 """Small messages are sent in groups. That takes a fraction of the time, because the CPU's caches stay warm."""
 CONNECTION_S: Final = 0.001
@@ -72,15 +79,16 @@ OVERDUE_S: Final = 1.5
 LATE_S: Final = OVERDUE_S / 4
 
 FAIR_SHARE: Final = 0.1
-"""A client that uses more of the time is heavy. All heavy clients together get this fraction of the spare time."""
+"""A client that uses more than this fraction of the time is heavy. All heavy clients together get this fraction of the
+spare time."""
 MINIMUM_SHARE: Final = 0.02
 """The fraction of all time that heavy clients get even if the others leave none."""
 BURST_S: Final = 0.01
 """The time that a client may use at once after it has been quiet."""
 CONTENTION_S: Final = 0.02
-"""Heavy clients are throttled for this long after the step of another client. Also their largest debt."""
+"""Heavy clients are throttled for this long after the step of another client. Also the cap on ``WorkQueue._debt_s``."""
 CLIENTS_KEPT: Final = 4096
-"""The number of clients that a cache remembers."""
+"""The size of the LRU caches that have one entry per client."""
 
 Client = bytes | None
 """The part of the address that identifies a client; None for one that is exempt or has no address."""
@@ -96,16 +104,17 @@ class WorkQueue:
     def __init__(self) -> None:
         self.clock: Callable[[], float] = lambda: 0.0
         self.worked: Callable[[], float] = lambda: 0.0
-        """The server sets both: seconds, and CPU seconds of the event loop. Until then, steps take no time."""
+        """``clock`` returns seconds, and ``worked`` the event loop's CPU seconds. Both are 0 until the server sets
+        them."""
         self.cpu_share = CpuShare()
         self.is_congested = False
         """Whether the budget of this iteration is spent, or steps wait that are neither throttled nor deferred."""
         self.may_pause = False
-        """Whether ``is_pausing`` held after the last step. If not, nobody needs to ask."""
+        """Whether ``is_pausing`` was true after the last step. If not, callers can skip that slower check."""
         self.throttled_steps = 0
         self._accounts_of = lru_cache(CLIENTS_KEPT)(partial(Accounts, self))
         self._lanes: dict[tuple[Kind, bool, bool], Lane[Account]] = {}
-        """By kind, by whether its steps start new work, and by whether its clients are heavy."""
+        """The lanes, keyed by (kind, whether the steps start new work, whether the clients are heavy)."""
         for kind, weight in WEIGHTS.items():
             self._lanes[kind, False, False] = Lane(2 * weight, inf)
             self._lanes[kind, True, False] = Lane(weight, LATE_S)
@@ -121,9 +130,10 @@ class WorkQueue:
         self._is_serving = False
         self._timer: asyncio.TimerHandle | None = None
         self._spent_s = 0.0
-        """Since the last slice began. That may be several iterations ago, but ending one early costs little."""
+        """Time spent on steps since the last slice began. It may span several iterations, so the budget may run out
+        early, which costs little."""
         self._urgent_s = 0.0
-        """The part of that for urgent steps outside the slice."""
+        """The part of ``_spent_s`` that urgent steps have used without being queued."""
         self._charged_to = 0.0
         self._sampled_at = self._sampled_cpu_s = 0.0
         self._debt_s = 0.0
@@ -184,10 +194,10 @@ class WorkQueue:
         if not self._is_scheduled:
             self._is_scheduled = True
             loop = loop or asyncio.get_running_loop()
-            loop.call_soon(self._serve_slice, loop, context=Context())  # steps must not inherit that of a request
+            loop.call_soon(self._serve_slice, loop, context=Context())  # do not inherit a request's context variables
 
     def _serve_slice(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Renew the budget, and run waiting steps. Work that they do directly has had its turn, and does not wait."""
+        """Reset the time budget, and run queued steps. Steps nested in them are not queued again for congestion."""
         self._spent_s = self._urgent_s = 0.0
         self._is_serving = True
         self.is_congested = False
@@ -235,7 +245,7 @@ class WorkQueue:
         waiting = self._light if lane in self._light else self._heavy
         if not lane:
             waiting.remove(lane)
-        if account.heavy_until > now and waiting is self._light:  # it has become heavy while the step waited
+        if account.heavy_until > now and waiting is self._light:  # the client has become heavy meanwhile
             self._add(account, step, arrived_at, is_new=lane is self._lanes[account.kind, True, False])
             return
         if lane in self._deferrable:
@@ -272,9 +282,9 @@ class WorkQueue:
         until += seconds / FAIR_SHARE
         if until > now:
             if until > now + OVERDUE_S:
-                until = now + OVERDUE_S  # a flood is soon forgotten
+                until = now + OVERDUE_S  # cap how long a client stays heavy after a flood
             self._last_heavy = account.owner
-            self._contended_until += seconds  # the others could not use the loop meanwhile
+            self._contended_until += seconds  # other clients could not use the loop meanwhile
             self._debt_s += seconds
             if self._debt_s > CONTENTION_S:
                 self._debt_s = CONTENTION_S
@@ -292,7 +302,7 @@ class WorkQueue:
         return self._debt_s >= SLICE_S
 
     def _sample_cpu(self, now: float) -> float:
-        """Return the CPU time since the last sample, and pay off debt with the rest. This takes a system call."""
+        """Return the CPU time since the last sample, and reduce ``_debt_s`` for the idle time. Costs a system call."""
         elapsed_s = now - self._sampled_at
         cpu_s = self.worked() - self._sampled_cpu_s
         self._sampled_at = now
@@ -384,7 +394,7 @@ class Account:
             result: T = end.value
             return result
         finally:
-            awaited = None  # its exception may refer to this frame
+            awaited = None  # avoid a cycle: the awaited future's exception may refer to this frame
             if began is not None:
                 queue.charge(self, began)
 
@@ -406,13 +416,16 @@ class Accounts(dict[Kind, Account]):
 
 
 class Turn(asyncio.Future[None]):
-    """A future whose task runs within ``resume``. An ordinary one would run it later, outside the slice's budget."""
+    """A future that runs its waiting task synchronously in ``resume``.
+
+    An ordinary future would schedule the task for later, outside the slice's time budget.
+    """
 
     account: Account
     _wakeup: tuple[Callable[[Any], object], Context] | None = None
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
-        super().add_done_callback(fn, context=context)  # for a cancellation
+        super().add_done_callback(fn, context=context)  # still needed to wake the task on cancellation
         self._wakeup = fn, Context() if context is None else context  # an empty context is falsy
 
     def withdraw(self) -> None:

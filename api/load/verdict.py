@@ -1,11 +1,14 @@
 """Is this node overloaded, why, and how much headroom does it have?
 
-A node reports the heartbeats that it may have missed because it is slow, and the cluster holds only their leases.
+A node reports the client heartbeats that it may have missed because it is slow. The cluster then *holds* the affected
+leases: it postpones their expiry. Each process measures its load in *samples* of about one second. The *origin* of a
+request is its client address, as an integer.
 
-- A heartbeat that was read names its leases. Its failure alone proves nothing: there may be no leader, and then the
-  lease clock is paused anyway. It counts if the node lacks CPU, stays far behind a live leader, or kept it queued.
-- Work that was turned away unread stands for all that was registered from its address.
-- If that happens to many addresses, there are probably more that the node has not even seen. It then stands for all.
+- If a heartbeat was parsed and then failed, its leases are known. They are held only if the node lacks CPU, stays far
+  behind a live leader, or kept the heartbeat queued. A failure alone is not enough: there may be no leader, and then
+  no lease expires anyway.
+- If a request or connection was dropped unread, all leases that were registered from its address are held.
+- If that happens to many addresses, there are probably more that the node has not even seen, so all leases are held.
 """
 
 from __future__ import annotations
@@ -33,14 +36,16 @@ PAUSE_S = 0.2
 LAG_MS = 500
 """A node is far behind if its state may be this old. On a healthy node it is at most two Raft heartbeats old."""
 REPORT_SAMPLES = 3
-"""A report covers this many samples. Evidence is thus repeated, because a report is lost if the leader changes."""
+"""A report covers this many samples. Each sample is thus reported several times, because a report is lost if the leader
+changes."""
 ADDRESSES_MAX = 4
-"""A report that would name more addresses holds everything."""
+"""A report that would name more client addresses than this holds all leases instead."""
 REPORT_SIZE_MAX = 128 * 1024
-"""The characters of ids in one report, with 32 more for each renewal."""
+"""Maximum size of a report, counted as the characters of its ids plus 32 per renewal."""
 CPU_SAMPLES = 40
 CLIENT_SHARE = 2 / 3
-"""The part of a member's CPU that grows with its clients: 9 % of a core become 12 % with half as many more."""
+"""The fraction of a member's CPU usage that is proportional to its clients: 50 % more clients raise the usage from 9 %
+to 12 % of a core."""
 
 CAUSES: dict[Cause, str] = {
     "cpu": "it gets too little CPU",
@@ -49,24 +54,24 @@ CAUSES: dict[Cause, str] = {
     "unknown": "its log has the cause",
     "throttled": "a few client addresses exceed their share of CPU or connections",
 }
-"""In order of precedence."""
+"""The description of each cause of overload, in order of precedence."""
 
 
 class Failures(msgspec.Struct):
     """A bounded set of failed renewals."""
 
     renewals: dict[Renewal, int | None] = {}
-    """Each with the origin of its request, or with None if this node does not know what it would renew."""
+    """Maps each renewal to the origin of its request, or to None if this node does not know the renewed instance."""
     size: int = 0
     origins: set[int] = set()
-    """The origins of those that did not fit."""
+    """The origins of the renewals that did not fit into ``REPORT_SIZE_MAX``."""
 
     def add(self, renewal: Renewal, origin: int | None) -> None:
         if renewal in self.renewals:
             return
         key = renewal.key
         size = 32 + len(key.region_id) + len(key.service_id) + len(key.instance_id) + len(renewal.check_name or "")
-        # Unknown instances must not crowd out the others.
+        # Unknown instances must not crowd out known instances.
         room = REPORT_SIZE_MAX // 2 if origin is None else REPORT_SIZE_MAX
         if self.size + size <= room:
             self.renewals[renewal] = origin
@@ -84,7 +89,7 @@ class Pressure(msgspec.Struct):
     """The signs of overload that one process has seen since they were last collected."""
 
     cores: float = 0.0
-    """The CPU that the process has used."""
+    """The average CPU usage of the process, in cores."""
     starved_s: float = 0.0
     """The time for which the event loop had work but did not run."""
     was_paused: bool = False
@@ -93,16 +98,19 @@ class Pressure(msgspec.Struct):
     failed: Failures = msgspec.field(default_factory=Failures)
     """The other renewals that failed."""
     turned_away: list[bytes | None] = []
-    """The first few clients (``queue.Client``) of ``on_turned_away``."""
+    """The first few clients (``queue.Client``) that were passed to ``on_turned_away``."""
 
     def on_lag(self, late_s: float, worked_s: float) -> None:
-        """Record a measurement of the ``StallMonitor``. A single pause, however long, is an outage and no overload."""
+        """Record a measurement of the ``StallMonitor``. A single pause, however long, is an outage, not overload."""
         self.starved_s += min(late_s - worked_s, PAUSE_S)
         if late_s - worked_s >= PAUSE_S:
             self.was_paused = True
 
     def on_turned_away(self, client: bytes | None) -> None:
-        """Record unread work that was dropped or is overdue. An exempt address stands for many, so each time counts."""
+        """Record that unread work of ``client`` was dropped or is overdue.
+
+        None is an address that many clients share, such as a proxy's, so every occurrence of None is recorded.
+        """
         if len(self.turned_away) <= ADDRESSES_MAX + 1 and (client is None or client not in self.turned_away):
             self.turned_away.append(client)
 
@@ -117,7 +125,7 @@ class OverloadDetector:
         self._was_lagging = False
 
     def evidence(self, processes: Sequence[Pressure], status: ServingStatus) -> Evidence | None:
-        """Add a sample of all processes. Return what the node has recently missed by being slow, if anything."""
+        """Add a sample of all processes. Return the heartbeats that the node may have missed recently, or None."""
         self._samples.append((processes, self._slowness(processes, status)))
         causes = [slowness for _, slowness in self._samples]
         cause: Cause = next((each for each in CAUSES if each in causes), "throttled")
@@ -140,16 +148,16 @@ class OverloadDetector:
         return None
 
     def _slowness(self, processes: Sequence[Pressure], status: ServingStatus) -> Cause | None:
-        """What explains the failures in a sample. None if an outage does, which holds nothing."""
+        """Return the cause of a sample's failed renewals, or None for an outage, for which no leases are held."""
         starved_s = max(process.starved_s for process in processes)
         lacks_cpu = self._starved_before_s + starved_s >= 2 * PAUSE_S
         self._starved_before_s = starved_s
-        # The requests that have waited for a pause may be read in the next sample.
+        # The requests that arrived during a pause may not be read until the next sample.
         was_paused = any(process.was_paused for process in processes)
         follows_pause = was_paused or self._was_paused
         self._was_paused = was_paused
-        # Every node lags for a moment after an election, so this takes two samples.
-        # Distance is no backlog: a heartbeat that times out on a slow link is still applied.
+        # Every node lags for a moment after an election, so the lag must last for two samples. Network latency
+        # (``distance_ms``) is subtracted, because a heartbeat that times out on a slow link is still applied.
         is_lagging = status.known_leader and status.apply_lag_ms - status.distance_ms >= LAG_MS
         keeps_lagging = is_lagging and self._was_lagging
         self._was_lagging = is_lagging
@@ -164,7 +172,8 @@ class OverloadDetector:
 
 
 class OverloadReporter:
-    """Tells the cluster and the operator. Runs in the consensus process, on the samples of the ``CapacityJob``."""
+    """Reports overload to the cluster and logs it. Runs in the consensus process, on the samples of the
+    ``CapacityJob``."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -178,7 +187,8 @@ class OverloadReporter:
         evidence = self._detector.evidence(processes, self._node.serving_status())
         if evidence is not None:
             self._node.report_overload(evidence)
-            # Heartbeats of unknown instances are no overload, and neither is throttling an address.
+            # The node does not count as overloaded if it only missed heartbeats of unknown instances, or only throttled
+            # some addresses.
             subjects = evidence.subjects(self._node.registry)
             if any(kind != "origin" or evidence.cause != "throttled" for kind, _ in subjects):
                 cause = evidence.cause
@@ -190,7 +200,7 @@ class OverloadReporter:
 
 
 class CpuUsage:
-    """Measures which fraction of the CPU that it can get a node uses."""
+    """Measures a node's CPU usage as a fraction of the CPU that is available to it."""
 
     def __init__(self, cores: Callable[[], float] = cpu_cores) -> None:
         self._read_cores = cores
@@ -205,13 +215,16 @@ class CpuUsage:
         self._count += 1
         used = [each.cores for each in processes]
         if any(each.starved_s >= PAUSE_S for each in processes):
-            self._ratios.append(1.0)  # whatever the limits say, it gets no more than it uses
+            self._ratios.append(1.0)  # a starved process already uses all it can get, whatever its nominal limit
         else:
             # One process cannot use more than one core.
             self._ratios.append(max(*used, sum(used) / self._cores))
 
     def projected(self, survivors: int) -> float:
-        """The fraction if this many members shared the clients of a lost one. With 0, the current fraction."""
+        """Return the CPU usage to expect if a member failed and ``survivors`` members shared its clients.
+
+        With ``survivors`` = 0, return the current usage.
+        """
         ratio = median_low(self._ratios)
         if survivors:
             ratio *= 1 + CLIENT_SHARE / survivors

@@ -22,10 +22,10 @@ from artemis.errors import InvalidInput, Unavailable
 logger = logging.getLogger(__name__)
 
 UNSENT_BYTES_MAX = 64 * 1024 * 1024
-"""With more for a peer that does not read, the channel is closed. From half of it on, calls are refused."""
+"""The channel is closed if more than this is unsent. Above half of this size, new calls are refused."""
 READ_BUFFER_BYTES = 1024 * 1024
 RECHECK_SECONDS = 0.1
-"""How often a call that has outlasted its timeout checks whether that is still extended."""
+"""How often a call that has outlasted its timeout checks whether the timeout is still being extended."""
 
 _ErrorKind = Literal["definite", "indefinite", "input", "config"]
 
@@ -83,7 +83,7 @@ class Channel:
         self.is_paused = False
         """While set, messages stay queued until the owner calls ``flush``."""
         self.before_flush: Callable[[], None] = lambda: None
-        """May queue the last message of a frame."""
+        """Called before each flush. May queue the last message of a frame."""
         self.closed = asyncio.Event()
 
     async def call(
@@ -96,9 +96,10 @@ class Channel:
         writes: bool = False,
         is_extended: Callable[[], bool] = lambda: False,
     ) -> Any:
-        """Call a procedure. Without a reply in time it fails with ``Unavailable``, indefinite if it ``writes``.
+        """Call a procedure of the peer. Raises ``Unavailable`` without a reply in time.
 
-        After ``timeout_s``, it keeps waiting for as long as ``is_extended``.
+        If the procedure ``writes``, that error has ``definite=False``, because the write may have taken effect. After
+        ``timeout_s``, the call keeps waiting while ``is_extended`` returns True.
         """
         if self.closed.is_set() or self._unsent_bytes > UNSENT_BYTES_MAX // 2:
             raise Unavailable(f"{self._peer} does not respond", definite=True)
@@ -174,7 +175,8 @@ class Channel:
             self.close()
             return
         if not self._outbox:
-            # Two steps, because the replies for an applied entry follow it by one iteration.
+            # Flush after two event-loop iterations, so that an applied log entry shares a frame with the replies to its
+            # writes, which are queued one iteration later.
             self._loop.call_soon(self._loop.call_soon, self.flush)
         self._outbox.append(message)
         self._outbox_bytes += size
@@ -188,7 +190,7 @@ class Channel:
         return procedure.function(*procedure.args.decode(call.args))
 
     def _on_call(self, number: int, call: _Call) -> None:
-        """A call that fails concerns one request, so it must not close the channel."""
+        """Run a call and send its result or error. A failure concerns one request, so the channel stays open."""
         try:
             if isawaitable(result := self._invoke(call)):
                 asyncio.ensure_future(result).add_done_callback(partial(self._on_done, number))

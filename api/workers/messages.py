@@ -26,7 +26,8 @@ class Setup(Struct, frozen=True):
 
 
 class Settings(Struct, frozen=True):
-    """What a reload may change. Workers read no files, because those may hold what the node has rejected."""
+    """The settings that a reload may change. Workers do not read the files, whose contents the node may have
+    rejected."""
 
     http: HttpSettings
     log_level: str
@@ -40,11 +41,11 @@ class Settings(Struct, frozen=True):
 
 
 class Tick(Struct, frozen=True, array_like=True):
-    """What may be a moment old in a worker, and is therefore sent only periodically."""
+    """Status that the consensus process sends periodically, because a worker's copy may be slightly stale."""
 
     number: int
     at: float
-    """On ``request_age.CLOCK``, which all processes share."""
+    """When the status was read, on ``request_age.CLOCK``, which all processes share."""
     status: NodeStatus
     members: MemberList
     children: list[ChildState]
@@ -52,9 +53,9 @@ class Tick(Struct, frozen=True, array_like=True):
 
 
 class Position(Struct, frozen=True, array_like=True):
-    """Ends every frame, and describes the consensus process after the entries in it."""
+    """The last message of each batch sent to a worker: the state that the worker must have after applying the batch."""
 
     sequence: int
-    """See ``shared_memory.SEQUENCE``."""
+    """How many times the state or the settings have changed (``shared_memory.SEQUENCE``)."""
     revision: int
     digest: int

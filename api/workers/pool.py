@@ -43,18 +43,19 @@ from artemis.model import Instance
 from artemis.outcomes import Outcome
 
 TICK_SECONDS = 0.1
-"""How often workers get the status. Their delay is counted in ticks, so a stalled node does not blame them."""
+"""How often workers get the status. A worker's lag is counted in these ticks rather than in seconds, so that a stall of
+the consensus process does not count as worker lag."""
 BEHIND_TICKS_MAX = 50
 LOADING_TICKS_MAX = 1200
 """Replaces ``BEHIND_TICKS_MAX`` while a worker starts or loads a snapshot."""
 COLLECT_SECONDS = 2.0
-"""A worker that takes longer is left out of a report."""
+"""Timeout of a call to all workers. A worker that takes longer is left out of the results."""
 EXIT_SECONDS = 2.0
 """How long after ``shutdown_timeout_s`` a worker is killed."""
 
 
 class NodeCalls:
-    """The procedures behind a ``Replica``. Deadlines are on ``CLOCK``."""
+    """The procedures that a worker's ``Replica`` calls in the consensus process. Deadlines are on ``CLOCK``."""
 
     def __init__(self, node: RegistryNode, on_members_changed: Callable[[], None]) -> None:
         self._node = node
@@ -93,7 +94,8 @@ class NodeCalls:
         self._on_members_changed()
 
     def _timeout_ms(self, deadline: float, extension_ms_max: int) -> int:
-        """The time until ``deadline``. Raises ``Unavailable`` if its extension has passed too."""
+        """The time until ``deadline``. Raises ``Unavailable`` if the deadline has passed, including any extension for a
+        slow cluster."""
         timeout_ms = math.ceil((deadline - CLOCK()) * 1000)
         if timeout_ms <= 0 and Deadline(timeout_ms, None, extension_ms_max).extended_ms(self._node) <= 0:
             raise Unavailable("the deadline passed before the consensus process got the request", definite=True)
@@ -117,7 +119,7 @@ class WorkerPool(Processes):
         self.procedures: dict[str, Procedure] = {}
         self.copying = asyncio.Lock()
         self.stopping = asyncio.Event()
-        """See ``Parts.stopping``."""
+        """Set when the node begins to stop. Setting it stops the node, as a signal does."""
         self._start_error: str | None = None
         self.ticks = 0
         self._was_healthy = False
@@ -214,7 +216,9 @@ class WorkerPool(Processes):
         return Tick(self.ticks, CLOCK(), self.node.status(), self.node.members(), children, findings)
 
     def end_frame(self, channel: Channel) -> None:
-        if not self._was_healthy:  # a request that follows a successful one must not be refused for an old status
+        # The node may have just recovered. Send the current status, so that a worker does not refuse the request after
+        # a successful one because of an outdated status.
+        if not self._was_healthy:
             channel.notify("on_tick", self.tick())
         registry = self.node.registry
         channel.notify("on_position", Position(self.memory.own[SEQUENCE], registry.revision, registry.digest))
@@ -313,8 +317,8 @@ class WorkerProcess:
             with far:
                 files = (far.fileno(), pool.memory.file)
                 process = self.child.spawn([*map(str, files), str(self._row)], files, pool.environment)
-            # The sockets follow after the slow imports. During those, the worker would not notice the end of the
-            # node, and would keep its successor from binding the addresses.
+            # Send the listening sockets only after the worker has finished its slow imports. While importing, it would
+            # not notice that the node has exited, and would keep a restarted node from binding the addresses.
             near.setblocking(False)
             async with asyncio.timeout(LOADING_TICKS_MAX * TICK_SECONDS):
                 if not await asyncio.get_running_loop().sock_recv(near, 1):

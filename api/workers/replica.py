@@ -1,7 +1,7 @@
 """A worker's ``ReplicatedRegistry``: a copy of the state, and calls to the consensus process for everything else.
 
-A reply comes after all entries that the consensus process had applied by then. So a write or a barrier returns only
-when this copy has what it waited for.
+The consensus process sends each reply after all entries that it has applied so far. So when a write or a read barrier
+returns, this copy already includes the entries that the call waited for.
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ from artemis.part import Command
 from artemis.registry import Registry
 
 REPLY_SECONDS = 0.25
-"""How long after a deadline a worker still waits. The consensus process knows better whether a write was sent."""
+"""How long after a deadline a worker still waits for the reply. Only the consensus process can tell whether a timed-out
+write was sent to the leader."""
 SILENT_SECONDS = 1.0
-"""After this long without a sign of the consensus process, its leader is no longer known to be alive."""
+"""If the consensus process has not run for this long, the worker reports that no leader is known."""
 SILENT = "the consensus process of this node does not respond"
 
 _OUTCOME, _NOTHING = decoder(Outcome), decoder(None)
 
 
 class Replica:
-    """Usable once ``updated`` has been set for the first time."""
+    """A worker's copy of the registry. Usable once ``updated`` has been set for the first time."""
 
     def __init__(self, channel: Channel, memory: SharedMemory) -> None:
         self._channel = channel
@@ -66,7 +67,7 @@ class Replica:
             self._notify(self.registry.applied_index)
 
     def on_entry(self, index: int, payload: bytes) -> None:
-        if index > self.registry.applied_index:  # otherwise a snapshot has overtaken it
+        if index > self.registry.applied_index:  # otherwise a snapshot already includes the entry
             self._state.free_replaced()
             self.registry.apply(index, decode_entry(payload))
             self._notify(index)
@@ -88,16 +89,20 @@ class Replica:
     # Called by the application
 
     def is_behind(self) -> bool:
-        """Whether another process of this node may have shown a later state."""
+        """Whether another process of this node may have served a newer state to a client."""
         return self._sequence < self._memory.cells[SEQUENCE]
 
     def catch_up(self) -> Awaitable[None] | None:
-        """Before a request: wait for all that any process of this node may have shown. None if there is no need."""
+        """Return an awaitable that waits until this copy is as new as any state that this node may have served.
+
+        Returns None if the copy is current. Call this before each request, to keep reads monotonic across workers.
+        """
         sequence = self._memory.cells[SEQUENCE]
         return None if self._sequence >= sequence else self._reach(sequence)
 
     async def _reach(self, sequence: int) -> None:
-        # If the consensus process stalls before it has sent the rest, ``status`` keeps the request from the state.
+        # Stop waiting if the consensus process stalls before it has sent the missing entries. ``status`` then reports
+        # not ready, which keeps the request from reading the outdated copy.
         while self._sequence < sequence and (patience_s := SILENT_SECONDS - self._silent_s()) >= 0:
             self.updated.clear()
             with suppress(TimeoutError):
@@ -116,7 +121,7 @@ class Replica:
         return self.status()
 
     def status(self) -> NodeStatus:
-        """The last status of the consensus process. The staleness bound includes the time since."""
+        """The last status of the consensus process. The staleness bound includes the age of that status."""
         now = CLOCK()
         if now >= self._status_until:
             self._status_until = now + STATUS_SECONDS

@@ -16,19 +16,19 @@ TABLES_MAX = 64
 TABLE_CELLS = 65_536
 ROW_CELLS = TABLES_MAX * TABLE_CELLS
 ROW_BYTES = 8 * ROW_CELLS
-"""Address space. Only the pages in use take memory, at most 512 KiB for each table."""
+"""The virtual size of a row. Only the pages in use take memory, at most 512 KiB for each table."""
 
 # The first table of a row holds these cells instead of clients.
 SEQUENCE = 0
-"""In row 0, of the consensus process: how often state or settings have changed."""
+"""In row 0, which belongs to the consensus process: how many times state or settings have changed."""
 ALIVE_MS = 1
 """In row 0: when the consensus process last ran, on ``request_age.CLOCK``."""
 BACKLOG_EMPTY_MS = 2
-"""In row 0: when no connection was last waiting to be accepted, on the same clock."""
+"""In row 0: when the accept backlog was last seen empty, on ``request_age.CLOCK``."""
 AUDIT_IS_FULL = 3
 """In row 0: 1 while changes must be refused because they could not be audited."""
 REACHED_TICK = 4
-"""In the row of a worker: the last tick of the consensus process that it has processed."""
+"""In the row of a worker: the number of the last periodic status message (``Tick``) that the worker has processed."""
 
 
 class SharedMemory:
@@ -63,7 +63,10 @@ class SharedMemory:
                     self._memory[page : page + mmap.PAGESIZE] = zeros
 
     def usage(self, name: str) -> Usage:
-        """All processes build the same application, so they ask for the same names in the same order."""
+        """Return the shared counter ``name``.
+
+        Tables are assigned in order of first use. All processes build the same application, so they agree on the order.
+        """
         if name not in self._usages:
             table = len(self._usages) + 1
             assert table < TABLES_MAX

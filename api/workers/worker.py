@@ -96,7 +96,7 @@ class Worker(Processes):
         if settings.tls is not None:
             if self._certificates is None:
                 self._certificates = _certificates(*settings.tls)
-            elif settings.tls != self._settings.tls:  # new contexts do not resume the sessions of the old ones
+            elif settings.tls != self._settings.tls:  # only after a change: new contexts cannot resume TLS sessions
                 self._certificates.current = _certificates(*settings.tls).current
         self._settings: Settings = settings
         if self._app is not None:
@@ -190,7 +190,7 @@ class Worker(Processes):
         self._channel.notify("up")
         while True:
             await asyncio.sleep(1)
-            # Other workers count the requests of this one, also if it gets no more.
+            # This worker's requests count towards the rate limits of all workers, so expire them even while it is idle.
             self._app.state.deps.layer.rate_limits.expire(asyncio.get_running_loop().time())
 
     def _on_stall(self, seconds: float) -> None:
@@ -214,7 +214,7 @@ class _ForwardedAudit:
 
 
 class _ForwardedSkips(SkippedInstances):
-    """Lets the consensus process count and log, so that an instance is reported once for the node."""
+    """Forwards instances that an API cannot represent to the consensus process, which counts and logs each once."""
 
     def __init__(self, channel: Channel) -> None:
         super().__init__()
@@ -240,7 +240,8 @@ def _now_ms() -> int:
 
 
 async def main(stream: int, memory: int, row: int) -> None:
-    # A worker ends when its channel closes. One that is stopped must be continued to notice that.
+    # A worker ends when its channel closes. Request SIGCONT at the parent's death, so that a suspended worker notices
+    # that too.
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)
     connection = socket.socket(fileno=stream)
     try:

@@ -1,9 +1,9 @@
 """Log matching: the AppendEntries receiver rules of the Raft paper (figure 2, steps 2 to 5), as a pure function.
 
-The library deletes everything after ``prev_index`` and appends the message's entries, even if they are identical
-(hazard C). A repeated batch can thus delete acknowledged entries: the leader resends 4 to 6 after 7 and 8 were
-acknowledged, the follower's log then ends at 6, the leader dies, and 7 and 8 are lost. So only new and conflicting
-entries are passed on, and the reply claims only what this message verified.
+PySyncObj deletes everything after ``prev_index`` and appends the message's entries, even if they are identical (hazard
+C). A repeated batch can thus delete acknowledged entries: the leader resends 4 to 6 after 7 and 8 were acknowledged,
+the follower's log then ends at 6, the leader dies, and 7 and 8 are lost. So only new and conflicting entries are passed
+on, and the reply claims only what this message verified.
 """
 
 from __future__ import annotations

@@ -73,8 +73,8 @@ class RaftCore(TypedSyncObj):
         raises, the node stops. ``may_campaign`` is False while this node must not lead. ``on_role`` gets each new role.
         ``send_snapshot`` gets a follower that needs entries which the log no longer holds. ``on_members_committed`` is
         called when a configuration may have been committed. ``on_committed`` is called before committed entries are
-        applied, and ``before_large_entry`` before each that may take long. ``is_sync_late`` is
-        ``Durability.is_sync_late``. ``work`` gives ``Registry.work``.
+        applied, and ``before_large_entry`` before each entry that may be slow to apply. ``is_sync_late`` returns
+        whether a slow fsync is delaying replies. ``work`` returns how many instances the last entry removed or scanned.
         """
         self.journal = journal
         self._founders = members
@@ -175,7 +175,8 @@ class RaftCore(TypedSyncObj):
         now = self._clock()
         self.elections.begin_transfer()
         if self.unfinished or now >= self.due_at(now):
-            # The library would make up for missed seconds in quick succession, and the journal would think it is idle.
+            # After a stall, the library would call the journal's one-second timer once per missed second, in quick
+            # succession, and the journal would wrongly conclude that it is idle. So skip the missed seconds.
             self._SyncObj__startTime = max(self._SyncObj__startTime, now - self._SyncObj__numOneSecondDumps - 0.1)
             is_waiting = now < self._followers_busy_until
             self.set_quorum_timeout(float("inf") if is_waiting else self.elections.timeout)

@@ -1,14 +1,15 @@
 """Elections: pre-vote, terms and leader stickiness (Raft paper 5.2).
 
-The library casts and counts votes; two guards filter its input. A node with a live leader ignores vote requests and
-their terms (hazard G2), and each voter counts once (hazard J2).
+The library (PySyncObj) casts and counts votes; two guards filter its input. A node with a live leader ignores vote
+requests and their terms (hazard G2), and each voter counts once (hazard J2).
 
 With pre-vote (Raft dissertation 9.6), a node checks that it could win before it increments its term. Otherwise a
 partitioned node would return with a high term and depose a healthy leader.
 
 An election takes as long as the disks and links need. A pre-vote counts however late it arrives, and a candidate keeps
-collecting votes until a quorum grants it the next pre-vote. So that a new election does not overtake a slow one, a node
-takes no part in pre-votes while its vote is being written, nor does a candidate while its votes may be on their way.
+collecting votes until a quorum grants it the next pre-vote. Two rules keep a new election from interrupting a slow one.
+A node neither requests nor grants pre-votes while its vote is being written to disk. A candidate also does neither
+while votes for it may still be in transit.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ class Elections:
     _votes_requested_at: float = float("-inf")
     _yielded_at: float = float("-inf")
     _prevotes: dict[str, float] = field(default_factory=dict)  # when each voter's latest grant arrived
-    _yielded_to: dict[str, int] = field(default_factory=dict)  # the term of each rival since the last leader
+    # For each candidate that this node has yielded to since it last had a leader, the term in which it did so.
+    _yielded_to: dict[str, int] = field(default_factory=dict)
     _transfer_term: int | None = None  # the term whose leader has asked this node to take over
     transfer: bool = False
     """True while this node campaigns because of a leadership transfer."""
@@ -89,7 +91,8 @@ class Elections:
         if self.raft.alone or (self.transfer and self.raft.role == "follower"):
             self._has_own_vote = False
             return True
-        # A transfer allows one election without pre-votes. More would keep overtaking the votes of slow members.
+        # A transfer allows one election without pre-votes. Repeated elections would each start a new term before the
+        # votes of slow members arrive.
         self.transfer = False
         if self._is_election_under_way() or self.clock() < self._yielded_at + self.vote_seconds:
             self.raft.election_deadline = self.clock() + self.raft.random_timeout()
@@ -111,7 +114,8 @@ class Elections:
     def _has_prevotes(self) -> bool:
         """Return True once per granted round. Until then, start a round or repeat its request."""
         now = self.clock()
-        # A voter grants each repeated request. One that has stopped doing so has found a leader, or is unreachable.
+        # Ignore old grants. Requests are repeated and a voter grants each of them, so a voter without a recent grant
+        # has found a leader or is unreachable.
         granted = {peer for peer, at in self._prevotes.items() if now - at < self.timeout}
         if self._prevote_term != self.raft.term:
             self._prevote_round += 1
@@ -187,7 +191,8 @@ class Elections:
         self.outbox.send(peer, PreVoteGranted(request.term, request.round))
 
     def _yield_to(self, peer: str, request: PreVoteRequest) -> None:
-        """Give ``peer`` time to win, but only once per term: one that hears nobody would ask for ever."""
+        """Give ``peer`` time to win, but only once per term: a peer that receives no replies would keep asking, and
+        keep this node from campaigning."""
         if self._yielded_to.get(peer) == request.term:
             return
         self._yielded_to[peer] = request.term

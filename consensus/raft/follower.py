@@ -1,7 +1,7 @@
 """The follower's side of replication.
 
-``append_check`` decides which part of a leader's message is safe, and the library gets exactly that part. The library's
-reply is replaced, because it claims more than the message verified.
+``append_check`` decides which part of a leader's message is safe, and the library (PySyncObj) gets exactly that part.
+The library's reply is replaced, because it claims more than the message verified.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from artemis.consensus.timer import LONG_STALL_SECONDS
 NO_REPLY = ReplyFields(1, success=False, reset=False)
 
 STALL_GAP_US = LONG_STALL_SECONDS / 2 * 1_000_000
-"""A longer gap between the stamps of a leader's messages may hide a long stall."""
+"""If the timestamps of two consecutive leader messages are further apart, the leader's event loop may have stalled."""
 
 
 @dataclass(eq=False, repr=False)
@@ -89,8 +89,9 @@ class Follower:
     def echo_before_forward(self, leader: str) -> None:
         """Prove to ``leader`` that the proposals which follow were sent after any stall that it has had.
 
-        Without that proof it drops them (``Leadership.on_forward``). Ordinary replies come too late for a node that has
-        just returned: they echo the previous message, and wait for the disk. This reply acknowledges nothing. It is
+        The proof is a reply that echoes the leader's latest timestamp. Without it, a leader that has stalled drops the
+        proposals (``Leadership.on_forward``). Ordinary replies come too late for a node that has just reconnected: they
+        echo the timestamp of the previous message, and wait for fsync. This extra reply acknowledges no entries. It is
         sent once per term and connection, and again after a gap in the leader's messages.
         """
         target = (self.raft.term, self.outbox.links_up[leader])

@@ -2,6 +2,8 @@
 
 An acknowledgement counts only in its own term (hazard B) and only up to the entries on the leader's disk (hazard D1).
 It never moves the next index back (hazard C).
+
+"The library" is PySyncObj. The hazards are its known defects, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations
@@ -178,8 +180,9 @@ class Replication:
             return
         self.staleness.on_reply(peer, message.proof, self.clock(), votes=peer in raft.voters)
         if message.reset:
-            # The lowest of several resets wins. With batches in flight a follower replies 5, 6, 6; the last one alone
-            # would send from 6 for ever (hazard N7). Entries that are known to match are not sent again.
+            # Of several rejections, the lowest next index wins. With three batches in flight, a follower may ask for 5,
+            # 6 and 6. Obeying only the last reply would resend from 6 for ever (hazard N7). Entries that are known to
+            # match are not sent again.
             next_index = max(raft.match_index(peer) + 1, min(raft.next_index(peer), message.next_index))
             self.inflights.forget(peer)
             raft.step_append_reply(peer, next_index, success=False, reset=peer not in self.in_snapshot)

@@ -196,7 +196,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     ) -> None:
         """Recover term, vote and log from ``journal``. ``outgoing`` gets every message that the library sends.
 
-        It has no peers before ``set_members``.
+        The node has no peers before ``set_members``.
         """
         self.node_id = node_id
         self._nodes = _NodeByName()
@@ -300,7 +300,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     # -- changes -----------------------------------------------------------------------------------------------------
 
     def set_members(self, config: Configuration) -> None:
-        """Switch the library to the configuration ``members``.
+        """Switch the library to the configuration ``config``.
 
         The library counts ``otherNodes`` and this node towards quorums. It also replicates to ``readonlyNodes`` without
         counting them, so those are our learners. A leader is always a voter (``membership``).

@@ -1,7 +1,7 @@
 """``environment.Disk`` on a real directory, and ``environment.DiskQueue`` on a thread.
 
 An open file can be written and synced after it was deleted, and a restart would then find nothing. So each sync checks
-that the file is still in its place, and ``FileDisk.verify`` checks the others that a restart needs. After a failed
+that the file is still in its place, and ``FileDisk.verify`` checks the other files that a restart needs. After a failed
 check the directory is never changed again: it may hold other data by now.
 """
 
@@ -36,7 +36,7 @@ def _sync_data(descriptor: int) -> None:
 
 
 def _is_in_place(path: str, known: os.stat_result, size: int) -> bool:
-    """Whether ``path`` still leads to the file ``known``, and that has at least ``size`` bytes."""
+    """Whether ``path`` still leads to the file ``known``, and the file has at least ``size`` bytes."""
     try:
         found = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -48,7 +48,7 @@ class _File:
     """``environment.AppendFile`` on a descriptor."""
 
     def __init__(self, descriptor: int, path: str, on_lost: Callable[[str], None]) -> None:
-        """``on_lost`` gets the path if a sync finds that it does not lead to the written bytes, and raises."""
+        """``on_lost`` gets the path if a sync finds the file deleted, replaced or truncated. It must raise."""
         self._descriptor = descriptor
         self._path = path
         self._on_lost = on_lost
@@ -87,11 +87,12 @@ class FileDisk:
             _sync_directory(self.path.parent)
 
     def verify(self) -> None:
-        """Raise ``OSError`` if another program has ever taken away a segment or a snapshot."""
+        """Raise ``OSError`` if another program has ever deleted, moved, replaced or truncated a data file."""
         if self._lost is not None:
             raise OSError(self._lost)
         for path, known in self._data_files.copy().items():
-            # The other disk thread may remove a file meanwhile. It forgets the file first.
+            # The other disk thread may remove a file meanwhile. That thread drops the file from ``_data_files`` first,
+            # so check that the entry is still there.
             if not _is_in_place(path, known, known.st_size) and self._data_files.get(path) is known:
                 self._on_lost(path)
 

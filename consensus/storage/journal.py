@@ -6,9 +6,9 @@ sequence number, ``lsn``. A vote or acknowledgement is held back until ``synced_
 (``durability``), so a crash loses only what no other node has been told.
 
 Limits: the journal stores no commit index, because one that is ahead of the log would let a node commit alone. At
-start, only ``rollback_detection`` notices that the newest segment was deleted by hand. The last batch is confirmed by
-the next one, or by a mark after one to two idle seconds. Until then a flipped bit in it looks like a torn write and is
-truncated.
+start, only ``rollback_detection`` notices that the newest segment was deleted by hand. A *mark* is a record that proves
+that everything before it was synced. One is written with the next batch, or after one to two idle seconds. Until then,
+a flipped bit in the last batch looks like a torn write, and is truncated.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ _START_RANDOM_BITS: Final = 20
 def _next_start(number: int, random_bytes: bytes) -> Start:
     """Return a ``Start`` record with an incarnation above ``number``.
 
-    The random part keeps it distinct from an earlier start whose data was lost. With equal incarnations, that start's
-    outcomes would be taken for those of new proposals.
+    An incarnation identifies one start of this node. Its random part keeps it distinct from that of an earlier start
+    whose data was lost. Otherwise the outcomes of that start's proposals would be taken for those of new proposals.
     """
     return Start(number + 1 + int.from_bytes(random_bytes[:4], "big"))
 
@@ -327,7 +327,7 @@ class Journal:
         if self.syncing or not self._pending:
             return
         batch, self._pending = self._pending, []
-        # Kept after a failed sync: its entries do not count as synced.
+        # ``_in_flight_low`` is not reset after a failed sync, so the entries of that sync do not count as synced.
         self._in_flight_low = min(self._in_flight_low, self._pending_low)
         self._pending_low = _NO_INDEX
         self.syncing = True
@@ -400,7 +400,7 @@ class Journal:
 
     def _synced(self, lsn: int, done: Callable[[OSError | None], None], result: int | BaseException) -> None:
         self.syncing = False
-        self._idle = False  # or a mark would follow every slow sync, and delay the next one
+        self._idle = False  # otherwise a mark would follow every slow sync, and delay the next one
         if isinstance(result, BaseException):
             self._fail(result)
             done(self.failure)

@@ -1,6 +1,6 @@
 """Offline access to a data directory: creating one from a backup, and reading that of a surviving member.
 
-A restored member is not admitted yet: it bootstraps a new cluster with the other restored members.
+A restored member does not rejoin its old cluster: it bootstraps a new cluster with the other restored members.
 """
 
 from __future__ import annotations

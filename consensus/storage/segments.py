@@ -3,6 +3,9 @@
 A segment gets its final name only after its header is synced. An invalid header is therefore corruption, not a torn
 write, as is an invalid record in any segment but the newest (``recovery``).
 A segment is deleted when the log needs none of its entries.
+
+A *mark* is a record that proves that everything before it was synced. Recovery uses marks to tell corruption from a
+torn write.
 """
 
 from __future__ import annotations
@@ -201,7 +204,7 @@ class SegmentWriter:
         self.state.segments.append(new)
         self._seed = records.checksum_seed(self.state.journal_id, new.number)
         self._file = self._disk.append(segment_name(new.number))
-        self._mark_due = False  # the header has the meaning of a mark
+        self._mark_due = False  # like a mark, the new header proves that all earlier records are synced
 
 
 def _version_for(batch: Sequence[Record]) -> int:

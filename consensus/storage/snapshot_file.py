@@ -2,7 +2,8 @@
 
 Header: magic, format version (u16), length (u32), msgpack fields. Trailer: number of state bytes (u64), SHA-256 of
 everything before it, magic. The length of the state is in the trailer because it is only known at the end. Nodes with
-equal state write equal files. Future versions must keep this framing, by which older ones tell them from damage.
+equal state write equal files. Future versions must keep this framing, so that older versions can tell a newer file from
+a corrupt one.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ class SnapshotHeader:
     previous: LogEntry
     last: LogEntry
     members: Configuration | None = None
-    """The configuration after entry ``index``. None if the log has named no members yet: versions before log format 4
-    read such a header."""
+    """The configuration after entry ``index``. None if the log has no configuration entry yet. The field is then
+    omitted, so versions before log format 4 can read the header."""
 
     def __post_init__(self) -> None:
         if self.last[1:] != (self.index, self.term):

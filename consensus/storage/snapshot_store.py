@@ -74,7 +74,7 @@ class SnapshotStore:
         self.cluster = cluster
         self.size_bytes = total
         """Size of the newest snapshot, or 0."""
-        self._newest_index = latest.index if latest else 0  # on disk; only jobs use it
+        self._newest_index = latest.index if latest else 0  # index of the newest file; used only on the disk thread
         self._readers: dict[str, int] = {}
         self._writer: SnapshotWriter | None = None
         self._receiver: SnapshotReceiver | None = None
@@ -186,7 +186,7 @@ class SnapshotStore:
         if current is not None and not current.finishing:
             current.abandon()
         self._received += 1
-        name = f"snapshot-receive-{self._received}.tmp"  # a new name, because the last one may still be checked
+        name = f"snapshot-receive-{self._received}.tmp"  # the previous file may still be under verification
         self._receiver = SnapshotReceiver(self._disk, index, term, total, queue, name, self._verify_received)
         return self._receiver
 

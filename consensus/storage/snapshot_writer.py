@@ -50,7 +50,7 @@ class _TemporaryFile:
 
     def discard(self) -> None:
         if self._file is not None:
-            with suppress(OSError):  # it only wastes space until the next start
+            with suppress(OSError):  # a leftover file only wastes space until the next start
                 self._file.close()
                 self._disk.remove(self._name)
 
@@ -172,8 +172,8 @@ class SnapshotReceiver:
     def finish(self, done: Callable[[Received | BaseException], None]) -> None:
         """Check the complete snapshot, and make it the newest on disk. Raises ``RuntimeError`` if bytes are missing.
 
-        ``done`` gets (header, state), or ``DataDamaged``; then request the snapshot again from offset 0. One that is
-        not newer than the newest on disk is passed to ``done`` but not kept.
+        ``done`` gets (header, state), or ``DataDamaged``; then request the snapshot again from offset 0. A snapshot
+        that is not newer than the newest on disk is passed to ``done`` but not kept.
         """
         if self.failed or self.finishing or self.next_offset != self.total:
             raise RuntimeError("the snapshot is not complete")

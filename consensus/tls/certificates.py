@@ -123,8 +123,9 @@ class Certificates:
     def _validate(self, candidate: Contexts, policy: TlsPolicy, *, files_changed: bool) -> None:
         before, after = _problems(self.current, self.policy), _problems(candidate, policy)
         for check, problem in after.items():
-            # Behind a proxy, or with a CA that only the clients know, a working certificate fails these two checks
-            # too, and it must remain renewable. An existing problem must not block a change of settings either.
+            # Behind a proxy, or with a CA that only the clients know, a working certificate fails the ``host`` or
+            # ``chain`` check too, and it must remain renewable. An existing problem must not block a change of settings
+            # either.
             tolerated = check == "host" or (check == "chain" and before.get(check) == problem) or not files_changed
             if not (tolerated and check in before):
                 raise InvalidInput("tls_cert_file", problem)
@@ -218,7 +219,7 @@ def _build_contexts(files: TlsFiles, contents: list[bytes], clients: ClientCerti
     not_after = min(
         *(each.not_valid_after_utc.timestamp() for each in chain),
         _issuers_not_after(chain[-1], listener.get_ca_certs(binary_form=True)),
-        max(ca_expiries, default=math.inf),  # the CAs may be only for the certificates of clients
+        max(ca_expiries, default=math.inf),  # covers CAs that sign only client certificates
     )
     return Contexts(server, listener, dialer, not_after, chain[0].public_bytes(Encoding.DER))
 

@@ -69,7 +69,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._client_hello = b""
         self._pending_writes: list[bytes] = []
         self._unsent: deque[memoryview] = deque()
-        """The unencrypted rest of a large response, and later writes. The protocol is paused until it is empty."""
+        """The unencrypted rest of a large response, and later writes. The protocol is paused until this queue is
+        empty."""
         self.schedule_chunk: Callable[[Callable[[], None]], None] = _call_soon
         """Schedules the encryption of a large response's next chunk. A protocol may replace it to throttle that."""
         self._tcp_paused = False
@@ -228,7 +229,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         while len(self._unsent) > 1 and len(part) + len(self._unsent[0]) <= CHUNK_BYTES:
             part += self._unsent.popleft()
         room, last = CHUNK_BYTES - len(part), self._unsent[0]
-        self._send(part + last[:room])  # while ``last`` is still there, so that the protocol is not paused twice
+        # Send before removing ``last`` from ``_unsent``, so that ``pause_writing`` does not pause the protocol again.
+        self._send(part + last[:room])
         self._unsent.popleft()
         if len(last) > room:
             self._unsent.appendleft(last[room:])

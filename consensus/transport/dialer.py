@@ -37,12 +37,12 @@ class PeerDialer:
         """The connection that received a challenge first. It may still be in the handshake, or already closed."""
         self._context = context
         self._progress = asyncio.Event()
-        """Set whenever ``_race`` may have something to do."""
+        """Wakes ``_race`` when a lookup or an attempt ends, a challenge arrives, or an address is learned."""
         self._addresses = PeerAddresses(*address, context.loop.time, self._progress.set)
         self._attempts: dict[str, asyncio.Task[bool]] = {}
         """The attempts of the current round, by IP address."""
         self._unfinished: dict[OutboundConnection, asyncio.Task[bool]] = {}
-        """The attempts of all rounds that were running when the current one began, or have started since."""
+        """The attempts of the current round, and those of earlier rounds that were still running when it began."""
         self._backoff = redial_backoff(context.settings, rng)
         self._redial = asyncio.Event()
         self._secret_refusals = 0
@@ -162,7 +162,7 @@ class PeerDialer:
         winner = await self._race()
         if winner is None:
             return False
-        self._redial.clear()  # set by the claim
+        self._redial.clear()  # ``claim`` has set the event
         for attempt in self._unfinished.values():
             if attempt is not winner:
                 attempt.cancel()

@@ -28,6 +28,8 @@ so once the log defines the members, a node marks its digest (``GROWN``) and acc
 Without a secret the proofs are only checksums. They show that both nodes have the same cluster name and version, and do
 not protect against attackers. Traffic is encrypted only with TLS (``tls.py``), where each end's certificate must name
 its node id.
+
+The *founders* are the members that bootstrapped the cluster. A *foreign* node belongs to another cluster.
 """
 
 from __future__ import annotations

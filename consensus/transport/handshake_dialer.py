@@ -104,7 +104,9 @@ class DialerHandshake:
             self.credentials = unpack_credentials(challenge[1 + NONCE_BYTES :])
             own = pack_credentials(self._identity.credentials(self._listener))
         else:
-            self._check_listener()  # a legacy listener cannot reject this node, and would drop its real member for it
+            # A listener of version 0.2.0 or older cannot tell that this node is from another cluster, and would replace
+            # the connection of its own member with this one.
+            self._check_listener()
         self._transcript = self._hello + challenge + own
         return own + mac(self._secret, b"dialer", self._transcript)
 

@@ -52,7 +52,8 @@ class ListenerHandshake:
     def __init__(
         self, identity: LocalIdentity, nonce: bytes, running: Callable[[str], PeerProcess | None] = lambda _member: None
     ) -> None:
-        """``running`` returns the process that this node is connected to under an id. Any other is refused."""
+        """``running`` returns the process that this node is connected to under an id. A dialer with that id but another
+        process is refused."""
         self.peer: str | None = None
         """The dialer's id after a successful handshake."""
         self.frame_key: bytes | None = None
@@ -111,8 +112,11 @@ class ListenerHandshake:
         return challenge
 
     def _check_dialer(self) -> RefusalReason | None:
-        """Refuse a dialer that is not a member. A reason that may stop the dialer is returned, to be sent with a
-        MAC."""
+        """Raise ``HandshakeRefused`` if the dialer is not a member.
+
+        ``REMOVED`` and ``FOREIGN`` are returned instead. They can make the dialer shut down, so the caller must send
+        them with a MAC.
+        """
         dialer, process = self._hello.dialer, process_of(self._hello.nonce)
         reason = self._identity.check(dialer, self._hello.digest, self.credentials)
         if reason is RefusalReason.FOREIGN and not self._identified:

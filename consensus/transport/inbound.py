@@ -270,7 +270,8 @@ class InboundConnections:
         self._unauthenticated.pop(connection, None)
         older = self.by_peer.get(peer)
         if older is not None:
-            # Its remaining messages are older than those of the new connection. Delivering them would break the order.
+            # The old connection's remaining messages are older than those of the new connection. Delivering them would
+            # break the order.
             self.refused(older, "replaced", f"{peer} opened a newer connection from {connection.address}")
             older.close()
         self.by_peer[peer] = connection

@@ -1,4 +1,8 @@
-"""This node's side of what a handshake compares, and the rules for which dialers belong to its cluster."""
+"""This node's identity in handshakes, and the rules that decide whether a dialer belongs to its cluster.
+
+The *founders* are the members that bootstrapped the cluster. They are the membership until the log has a configuration
+entry; from then on the cluster is called *grown*.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class LocalIdentity:
     def set_peers(self, peer_set: PeerSet) -> None:
         """Update the identity after a membership change."""
         self.members = tuple(sorted(peer_set.founders))
-        # Only ids, because nodes may use different addresses for the same member.
+        # The digest covers only ids, because nodes may use different addresses for the same member.
         self._founders_digest = hashlib.sha256(b"".join(map(pack_name, self.members))).digest()
         self._state = peer_set.state
         self.credentials = peer_set.credentials
@@ -64,7 +68,8 @@ class LocalIdentity:
 
     def accepts(self, digest: bytes) -> bool:
         """Whether a dialer that sends this founders' digest may belong to this cluster."""
-        if self._state == "rejoining":  # it must hear from all members, even one that rejoins with other settings
+        # A rejoining node must hear from all members, even one that is rejoining too and has other settings.
+        if self._state == "rejoining":
             return True
         if digest.endswith(GROWN):
             return self._state == "empty" or digest[: -len(GROWN)] == self._founders_digest[: -len(GROWN)]
@@ -85,7 +90,7 @@ class LocalIdentity:
 
     def rotate_secrets(self, secrets: Sequence[bytes]) -> None:
         """Switch to ``secrets``, but keep using the previous ones with members that lack them."""
-        # The oldest first, because those are the ones that the other members have.
+        # Keep the oldest secrets if there are too many, because the other members still use them.
         previous = dict.fromkeys((*self.retiring, *self.accepted))
         self.set_secrets(secrets)
         self.retiring = tuple(each for each in previous if each is not None and each not in secrets)[:RETIRING_MAX]

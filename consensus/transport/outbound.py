@@ -191,7 +191,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
     # Closing.
 
     def abort(self, reason: str, text: str) -> None:
-        """Close the connection and drop queued messages. Gaps are allowed only between connections."""
+        """Close the connection and drop queued messages. Messages may be lost only when a connection ends."""
         if self._ended:
             return
         self._ended = True

@@ -29,7 +29,7 @@ class TransportSettings:
     first_answer_s: float = 0.5
     """How long a starting node waits for each peer to report whether another process is using its id."""
     handshake_s: float = 3.0
-    """Timeout of each other step of the handshake, on both sides. A step takes one round trip."""
+    """Timeout of each handshake step that ``attempt_s`` does not cover, on both sides. A step takes one round trip."""
     unauthenticated_max: int = 64
     """Maximum inbound connections that are still in the handshake. A new one evicts the oldest."""
     queued_bytes_max: int = 32 * 1024 * 1024
@@ -133,7 +133,7 @@ def set_socket_options(connection: socket.socket, *, dead_after_s: float) -> Non
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # These exist on Linux. Other systems use their own keep-alive times. The probes start early, so that on a slow link
-    # the response to the first arrives within the timeout.
+    # the response to the first probe arrives within the timeout.
     for name, value in (
         ("TCP_KEEPIDLE", max(1, round(dead_after_s) - KEEPALIVE_PROBES)),
         ("TCP_KEEPINTVL", 1),

@@ -169,7 +169,7 @@ class TcpTransport:
             return None
         return None
 
-    # world.PeerTransport
+    # environment.PeerTransport
 
     def start(self, events: environment.TransportEvents) -> None:
         """Connect to the other members. Needs a running loop. No callback comes before this call returns."""
@@ -240,7 +240,7 @@ class TcpTransport:
         if dialer is None:
             return
         if self._identity.retiring and connection.secret == self._identity.secret:
-            dialer.use_current_secret()  # the peer has it now
+            dialer.use_current_secret()  # the peer has just authenticated with the new secret
         if (ip := parse_ip(connection.address.rpartition(":")[0])) is not None:
             dialer.on_dialed_from(ip)
 
