@@ -1,8 +1,8 @@
 """Python client for an Artemis cluster; see ``docs/client.md``.
 
 Each operation is written once, as a coroutine. ``AsyncArtemisClient`` awaits it; ``ArtemisClient`` does blocking IO, so
-its coroutines never suspend and need no event loop. Generated code would keep a second copy in the tree, and an event
-loop in a background thread would cost two thread switches per call and not survive a fork.
+its coroutines never suspend and need no event loop. Generating a blocking implementation would duplicate the code, and
+an event loop in a background thread would cost two thread switches per call and not survive a fork.
 
 A client is composed of these parts (``parts``), each of which uses only those above it:
 

@@ -81,7 +81,7 @@ class _ServiceConnector(aiohttp.TCPConnector):
         self._calls: dict[ClientRequest, ServiceCall] = {}
         """The requests that are in ``send_by_name``."""
         self._last_timeout: ClientTimeout | None = None
-        """Most requests have the session's timeout, so what ``connect`` derives from it is kept."""
+        """The timeout from which ``connect`` computed ``_last_share``. Cached, because most requests use the same."""
         self._last_share: tuple[float | None, ClientTimeout] = (None, ClientTimeout())
 
     async def send_by_name(self, request: ClientRequest, handler: aiohttp.ClientHandlerType) -> ClientResponse:
@@ -166,7 +166,10 @@ class _ServiceConnector(aiohttp.TCPConnector):
 
 
 async def _retry_misdirected(request: ClientRequest, call: ServiceCall) -> None:
-    """Move ``call`` to another instance after another service has refused it, or raise ``ClientConnectorError``."""
+    """Move ``call`` to another instance because the address now belongs to a different service.
+
+    Raises ``ClientConnectorError`` if the call cannot be retried.
+    """
     if not await call.retry(Failure.MISDIRECTED, request.method, can_replay_body=_can_replay_body(request)):
         raise aiohttp.ClientConnectorError(request.connection_key, OSError(None, call.describe_misdirection()))
 
@@ -188,14 +191,15 @@ def _least(*timeouts: float | None) -> float | None:
 
 @lru_cache(maxsize=64)
 def _connect_timeout(connect: float | None, sock_connect: float | None, ceil_threshold: float) -> ClientTimeout:
-    """Cached, because creating one is slow, and most requests have the same."""
+    """Return a ``ClientTimeout``. Cached, because creating one is slow and most requests use the same values."""
     return ClientTimeout(connect=connect, sock_connect=sock_connect, ceil_threshold=ceil_threshold)
 
 
 def _set_location(response: ClientResponse, location: str) -> None:
     """Replace the ``Location`` header that the session follows.
 
-    aiohttp's headers are read-only, so the response moves to a subclass. Using that for all responses would be slower.
+    aiohttp's headers are read-only, so the response moves to a subclass. Using the subclass for all responses would be
+    slower.
     """
     headers = response.headers.copy()
     headers[hdrs.LOCATION] = location
@@ -209,7 +213,11 @@ def _with_writable_headers(base: type[ClientResponse]) -> type[ClientResponse]:
 
 
 def _has_environment_proxy(request: ClientRequest) -> bool:
-    """Whether the proxy is from the environment, whose ``NO_PROXY`` was compared with the name, not the address."""
+    """Whether the request's proxy comes from environment variables.
+
+    Such a proxy is bypassed, because aiohttp has matched ``NO_PROXY`` against the service name, not the instance's
+    address.
+    """
     configured = getproxies().get(request.url.scheme)
     return request.session.trust_env and configured is not None and URL(configured).with_user(None) == request.proxy
 
@@ -220,7 +228,8 @@ def _can_replay_body(request: ClientRequest) -> bool:
 
 def _classify(error: Exception, call: ServiceCall) -> Failure:
     if isinstance(error, aiohttp.ConnectionTimeoutError):
-        # An attempt to connect has only half of the time, so the rest was spent waiting for the pool.
+        # Connecting gets only half of the timeout. If all of it is used up, the request waited for a free connection in
+        # the local pool, which is not the instance's fault.
         return Failure.NOT_SENT if call.remaining_connect_s() > 0 else Failure.LOCAL
     if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerFingerprintMismatch):
         return Failure.NOT_SENT

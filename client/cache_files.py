@@ -23,8 +23,11 @@ class CacheFile:
     """One file of a cache directory. Processes may share it if they use the same registry."""
 
     def __init__(self, directory: str | os.PathLike[str], name: str, *, holds_keys: bool = False) -> None:
-        """Only its owner can read a file that ``holds_keys``. It also survives a power failure, because an
-        application may be unable to start without it."""
+        """``holds_keys``: the file caches entries of the key-value store.
+
+        Such a file is readable only by its owner. It is also fsynced, because an application may be unable to start
+        without it.
+        """
         self._holds_keys = holds_keys
         # Long names are truncated, and a checksum keeps them distinct.
         stem = f"{quote(name, safe='')[:100]}-{zlib.crc32(name.encode()):08x}"

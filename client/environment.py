@@ -28,7 +28,10 @@ _MISSPELLING_RATIO = 0.88
 """Similarity from which a name counts as misspelled: ``SERVER`` and ``CA_CERT`` do, ``SERVER_PORT`` does not."""
 
 clusters_used: set[str] = set()
-"""The values of ``ARTEMIS_SERVERS`` that clients have been created with. The pytest plugin cannot redirect those."""
+"""The values of ``ARTEMIS_SERVERS`` that clients have been created with.
+
+The pytest plugin cannot redirect such clients to its in-memory registry.
+"""
 
 
 def wants_memory(overrides: Mapping[str, Any]) -> bool:
@@ -37,7 +40,7 @@ def wants_memory(overrides: Mapping[str, Any]) -> bool:
 
 
 def client_arguments(overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a client: ``overrides``, and what the environment says about the others.
+    """Return the arguments of a client: ``overrides``, with the remaining arguments taken from the environment.
 
     An empty variable counts as unset. Raises ``InvalidInput``.
     """

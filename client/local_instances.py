@@ -23,7 +23,10 @@ _FIELD_TYPES = {field.name: field.type for field in msgspec.structs.fields(Insta
 
 
 def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, Any]) -> Instance:
-    """Complete ``fields`` to an instance. ``nodes`` are the URLs of the cluster. Raises ``InvalidInput``."""
+    """Build an instance from ``fields`` and defaults.
+
+    ``nodes`` are the URLs of the cluster. Raises ``InvalidInput``.
+    """
     given = _checked({"service_id": service_id, **{name: value for name, value in fields.items() if value is not None}})
     url = given.get("url")
     try:
@@ -57,7 +60,8 @@ def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, A
     instance = Instance(**{**defaults, **given, "ip": ip, "port": port})
     if has_address or "instance_id" in given:
         return instance
-    # No port tells two processes of one machine apart. A pull-out of the host name covers them all.
+    # Without a port, the processes of one machine would share an id, so add the process id. Pulling out (draining) the
+    # instance id ``host_name`` still covers all of them.
     return worker_instance(instance, os.getpid())
 
 
@@ -95,7 +99,7 @@ def local_address(nodes: Sequence[str]) -> str | None:
             with socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect(address)
                 return str(probe.getsockname()[0])
-    # In containers, where the names vanish with the nodes, the host name resolves to the container's address.
+    # In containers, the DNS names of stopped nodes do not resolve, but our own host name gives the container's address.
     with suppress(OSError, ValueError):
         for *_, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_DGRAM):
             found = ip_address(address[0])

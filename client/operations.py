@@ -51,7 +51,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         - ``expected_revision``, ``expected_epoch``: register only if the current registration has these values; 0 means
           that there is none. If a conditional registration expires, it is not registered again.
         - ``shared``: renew whichever registration of this instance exists, at any address, and never unregister it.
-          Workers at one address do not need this.
+          Worker processes that register the same address do not need this option.
         - ``wait``: False returns immediately, even during an outage. The client retries until it succeeds;
           ``registration.wait()`` waits for that.
         - ``on_lease_lost``: called when the registry no longer has this registration. If a process at another address
@@ -319,8 +319,9 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
     async def close(self) -> None:
         """Release all locks, unregister all instances and close the connections. A second call does nothing.
 
-        A lock that a ``with`` statement or another thread or task has acquired only counts as lost. It is freed when
-        its holder releases it, or expires. If that thread has ended, the exit of the program frees it at the latest.
+        A lock that a ``with`` statement or another thread or task has acquired is marked as lost, but not released,
+        because work may still run under it. It is freed when its holder releases it, or expires. If that thread has
+        ended, the exit of the program frees it at the latest.
 
         This takes at most about 2 s, and another second with locks. What could not be given up in that time is logged,
         and expires with its TTL. Entering a ``with`` block opens a closed client again.

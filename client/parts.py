@@ -50,7 +50,7 @@ class ClientParts:
         runtime = self.runtime
         try:
             runtime.check_context()
-        except ClientClosed:  # it is for the parent process or the other event loop to close
+        except ClientClosed:  # only the process or event loop that owns the client may close it
             return
         with runtime.lock:
             if runtime.is_closed:
@@ -62,7 +62,8 @@ class ClientParts:
         try:
             await self.coordinator.close()
             deadline = runtime.clock() + CLOSE_STEP_S
-            # A heartbeat in flight may finish. If it registers, that must not be applied after the unregistration.
+            # Wait for a heartbeat in flight: it may re-register an instance, which must not happen after the
+            # unregistration below.
             await runtime.join_all(CLOSE_STEP_S)
             await self.leases.close(deadline)
         finally:

@@ -22,7 +22,10 @@ _clusters_used_before = sorted(clusters_used)
 
 @pytest.fixture
 def artemis_registry() -> Iterator[MemoryRegistry]:
-    """The application's registry, empty at the start of the test. Its views show each write as soon as that returns."""
+    """The application's registry, empty at the start of the test.
+
+    Followed services and keys show each write as soon as the write returns.
+    """
     if _clusters_used_before:
         pytest.fail(
             f"from_env() has created a client for {_clusters_used_before[0]} before the plugin was loaded; "

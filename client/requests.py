@@ -42,8 +42,10 @@ if not hasattr(HTTPAdapter, "get_connection_with_tls_context") or not hasattr(HT
     raise ImportError("artemis.client.requests requires requests 2.32.2 and urllib3 2, or later versions")
 
 POOLS_MAX = 100
-"""The default number of addresses whose connections are kept. With the 10 of requests, a rotation through 11 instances
-would never reuse one."""
+"""The default number of addresses whose connections are kept.
+
+With the library's default of 10, round robin over 11 instances would never reuse a connection.
+"""
 
 _URL_PARTS = re.compile(r"([^:]*):?/?/?([^/?#]*)/?([^#]*)")
 """Scheme, authority, and the path without its first slash but with the query. ``urlsplit`` would add 2 % to a call."""
@@ -56,7 +58,7 @@ class _Attempt:
     request: requests.PreparedRequest
     """The caller's request, with the service name."""
     path: str
-    """With the instance's base path, and with the query."""
+    """The request path, including the instance's base path and the query."""
     connect_timeout_s: float | None
     target: str | None
     has_failed_to_connect: bool = False
@@ -99,7 +101,10 @@ class ServiceAdapter(HTTPAdapter):
         self._router = ServiceRouter(prefer_zone, strategy, rule, error_statuses)
         self._pid = os.getpid()
         self._inherited_pools: list[object] = []
-        """The parent process's pools. Closing them, even by garbage collection, takes locks that it may have held."""
+        """The parent process's pools.
+
+        Closing them, even by garbage collection, takes locks that may have been held at the fork.
+        """
         super().__init__(pool_connections=pool_connections, pool_maxsize=pool_maxsize, pool_block=pool_block)
         self._pool_arguments = (pool_connections, pool_maxsize, pool_block)
 
@@ -183,7 +188,10 @@ class ServiceAdapter(HTTPAdapter):
         return attempt.path
 
     def build_response(self, req: requests.PreparedRequest, resp: Any) -> requests.Response:
-        """Make a response belong to the service name, which the session uses for cookies, credentials and redirects."""
+        """Build the response with the original URL, which has the service name.
+
+        The session uses that URL for cookies, credentials and redirects.
+        """
         attempt = _current_attempt.get()
         return super().build_response(req if attempt is None else attempt.request, resp)
 
@@ -230,7 +238,7 @@ class _Connection(HTTPConnection):
         self.sock.settimeout(urllib3.Timeout.resolve_default_timeout(send_timeout))
 
     def endheaders(self, *arguments: Any, **options: Any) -> None:
-        """Add the target here, because a copy of the request's headers would add 1 % to a call."""
+        """Add ``TARGET_HEADER`` here, because copying the request's headers to add it would add 1 % to a call."""
         attempt = _current_attempt.get()
         if attempt is not None and attempt.target:
             http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.target)
@@ -247,7 +255,10 @@ class _Connection(HTTPConnection):
 
 
 class _Body(urllib3.HTTPResponse):
-    """A response that tells its call how its body has ended. requests itself reads through ``stream``."""
+    """A response that reports to ``service_call`` whether its body was completed, broken off or abandoned.
+
+    requests itself reads through ``stream``.
+    """
 
     service_call: ServiceCall
     _is_reading = False

@@ -85,7 +85,10 @@ class Service(Provenance):
     """Instances that have stopped renewing and may be gone. Self-preservation keeps them for some minutes, because too
     many stopped at once. Imported instances are held while their link is stale."""
     imports: Mapping[str, ImportStatus] = field(default_factory=dict, hash=False)
-    """By region: the one that the service id names (``orders@eu``), or those to which the service has failed over."""
+    """The status of each imported region that the result depends on.
+
+    That is the region in the service id (``orders@eu``), or the regions to which the service has failed over.
+    """
 
     def is_held(self, instance: Instance) -> bool:
         """Whether ``instance`` is among ``held``."""

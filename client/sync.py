@@ -38,7 +38,10 @@ from artemis.model import Instance, Member
 _Operations = ClientOperations[httpx.BaseTransport, Registration, Lock, Campaign, Keys, Session]
 _clients: weakref.WeakSet[ArtemisClient] = weakref.WeakSet()
 _unreleased: deque[Coordinator] = deque(maxlen=100)
-"""The latest closed clients that had to leave a lock to another thread. That thread may have ended by the exit."""
+"""The coordinators of recently closed clients that left a lock unreleased because another thread held it.
+
+The exit handler releases the lock if that thread has ended by then.
+"""
 
 
 class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign, Keys, Session]):
@@ -132,7 +135,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         - ``expected_revision``, ``expected_epoch``: register only if the current registration has these values; 0 means
           that there is none. If a conditional registration expires, it is not registered again.
         - ``shared``: renew whichever registration of this instance exists, at any address, and never unregister it.
-          Workers at one address do not need this.
+          Worker processes that register the same address do not need this option.
         - ``wait``: False returns immediately, even during an outage. The client retries until it succeeds;
           ``registration.wait()`` waits for that.
         - ``on_lease_lost``: called when the registry no longer has this registration. If a process at another address

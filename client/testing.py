@@ -128,7 +128,8 @@ class MemoryRegistry:
     def lose_lock(self, name: str) -> None:
         """Take a lock from its holders, and give it to the next waiters. Primaries hold the lock ``primary/SERVICE``.
 
-        A holder notices within moments: wait for that with ``wait_lost``. Raises ``InvalidInput`` if there is none.
+        A holder notices shortly afterwards; use ``wait_lost`` to wait for that. Raises ``InvalidInput`` if the lock has
+        no holder.
         """
         with self.client() as client:
             revoked = client.request("/api/locks/revoke", body={"name": name, "force": True}).content["revoked"]
@@ -201,7 +202,7 @@ class _Node:
 
     def __init__(self, *, continues_revisions: bool = False) -> None:
         self.registry = Registry()
-        if continues_revisions:  # as after a restore, they begin above those of any earlier registry
+        if continues_revisions:  # as after a restore, revisions begin above those of any earlier registry
             self.registry.start_new_cluster(self.registry.log_format, saved_at_ms=0)
         self._clock_ms = 1
         self._seq = 0

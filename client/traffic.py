@@ -62,7 +62,10 @@ class CoveredService(msgspec.Struct, frozen=True, rename="camel"):
     in_traffic: int
     """Instances that lookups return afterwards, whatever their status."""
     changed: int | None = None
-    """Instances that leave lookups, or that become available. None from nodes before 0.3.0, like the next two."""
+    """Instances that leave lookups, or that become available.
+
+    None from nodes before 0.3.0, which also lack ``available_before`` and ``available``.
+    """
     available_before: int | None = None
     available: int | None = None
     """Instances that should receive requests afterwards."""
@@ -217,11 +220,14 @@ class MinimumWait:
         self._rng = rng
         self._deadline = clock() + wait_s
         self.is_waiting = False
-        """Whether an attempt was refused. Each further one then starts with a dry run, whose failure is definite."""
+        """Whether an attempt was refused.
+
+        Each further one then starts with a dry run, whose failure cannot leave the outcome of the pull-out unknown.
+        """
 
     def pause_s(self, error: ArtemisError) -> float | None:
         """Return the delay after an attempt that raised ``error``, or None if the pull-out has failed."""
-        # The machines that are being patched may run members too, so an outage does not end a wait that has begun.
+        # A rolling maintenance may also restart registry members, so an outage does not end a wait that has begun.
         is_temporary = isinstance(error, BelowMinimum) or (self.is_waiting and isinstance(error, Unavailable))
         remaining_s = self._deadline - self._clock()
         if not is_temporary or not error.definite or remaining_s <= 0:

@@ -50,7 +50,10 @@ class ServiceTransport(httpx.BaseTransport):
         self._custom_transport = transport
         self._router = ServiceRouter(prefer_zone, strategy, rule, error_statuses)
         self._transports: dict[tuple[int, HttpxLibrary], httpx.BaseTransport] = {}
-        """By process id and library. An inherited one is never closed, because the parent uses its connections."""
+        """The underlying transports, by process id and library.
+
+        A transport inherited through a fork is never closed, because the parent uses its connections.
+        """
 
     def _transport(self, library: HttpxLibrary) -> httpx.BaseTransport:
         """Return the transport of this process. It is created late, because gevent may have yet to patch ``ssl``."""

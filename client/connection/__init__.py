@@ -2,8 +2,8 @@
 
 Without IO:
 
-- ``factory`` builds each ``call``, which retries according to ``policy``, ``nodes`` and ``backpressure``, and asks for
-  ``actions``. ``wire`` and ``responses`` encode requests and parse responses.
+- ``factory`` builds calls. A ``call`` is a retry state machine that uses ``policy``, ``nodes`` and ``backpressure``,
+  and returns ``actions`` for its driver to perform. ``wire`` and ``responses`` encode requests and parse responses.
 - ``cursor`` decides which request a watch makes next.
 - ``failures`` logs the errors of background tasks.
 

@@ -1,8 +1,8 @@
 """How a client adapts to an overloaded cluster. No IO: the caller passes time and randomness.
 
-A client that gives up too early wastes the work that a node has begun, and its retry adds more. So timeouts grow
-while attempts time out, and a node's ``Retry-After`` is honoured across calls. Only a lease that would
-expire meanwhile cuts it short.
+A client that gives up too early wastes the work that a node has begun, and its retry adds more. So timeouts grow while
+attempts time out, and a node's ``Retry-After`` is honoured across calls. That wait is shortened only if a lease would
+expire during it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ GROWTH = 1.5
 """A timeout grows by this factor when it expires, and shrinks by it after a prompt response."""
 STRETCH_MAX = 4.0
 EXPIRED_FRACTION = 0.6
-"""An attempt that fails after this part of a timeout has timed out. Nodes give up before the read timeout."""
+"""An attempt that fails after this fraction of its timeout counts as timed out.
+
+It is below 1 because nodes give up and respond before the client's read timeout.
+"""
 RETRY_AFTER_S_MAX = 30.0
 JITTER_MAX = 1.5
 
@@ -39,7 +42,10 @@ class AdaptiveTimeouts:
         return Timeouts(base.connect_s + part * connect_s, base.read_s + part * read_s)
 
     def fill(self, base: Timeouts, remaining_s: float) -> Timeouts:
-        """Like ``stretch``, but if time is short, the timeout that expires more often takes it from the other."""
+        """Stretch both timeouts, then scale them down together to fit into ``remaining_s``.
+
+        Unlike with ``stretch``, the timeout that expires less often can end up below its base value.
+        """
         connect_s, read_s = base.connect_s * self._connect, base.read_s * self._read
         scale = min(1.0, remaining_s / (connect_s + read_s))
         return Timeouts(scale * connect_s, scale * read_s)

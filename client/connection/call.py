@@ -2,16 +2,16 @@
 
 1. All attempts carry the same request ID. The first may be applied after the second; the registry returns one outcome
    for both.
-2. An error is definite only if every attempt was. If attempt 1 timed out and attempt 2 was rejected, attempt 1 may
-   still be applied.
+2. An error is *definite* (the write was certainly not applied) only if the failure of every attempt was. If attempt 1
+   timed out and attempt 2 was rejected, attempt 1 may still be applied.
 3. No attempt starts or ends after the deadline.
 4. HTTP 401 from one node is not final: that node may not have a new token yet, and each node has its own admin token.
    The next node is tried without backoff, until all have rejected the token or are unreachable.
-5. A call that is repeated in the background makes few, long attempts. A timeout costs the connection, and the TLS
-   handshakes of a fleet that retries in haste keep a cluster overloaded.
+5. A call that is repeated in the background makes few, long attempts. A timeout closes the connection, and the TLS
+   handshakes of many clients that retry quickly keep a cluster overloaded.
 6. If a node rejects the timeout, or the duration of a long poll, as too long, the request is repeated with half of it.
    Later calls keep to the shorter limit.
-7. If the token is refused and its file has another by now, the call continues with that one, once.
+7. If the token is refused and the token file now has a different token, the call switches to the new token, once.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Operation(Generic[T_co]):
 def is_other_cluster(known_id: str | None, seen_id: str | None) -> bool:
     """Whether a response with the cluster id ``seen_id`` comes from a rebuilt or restored cluster.
 
-    None is the id from a node before version 0.5.0, and says nothing. A new cluster has an empty id for a moment.
+    Nodes before version 0.5.0 send no id (None), which proves nothing. A new cluster briefly has an empty id.
     """
     return bool(known_id) and seen_id is not None and seen_id != known_id
 
@@ -136,8 +136,10 @@ class ClientSession:
             logger.warning("the registry does not respond; the client keeps trying: %s", error)
 
     def succeeded(self, what: str, consistency: str | None, now: float) -> None:
-        """Record a successful call. A stale read does not end another call's outage, because nodes serve those without
-        a quorum."""
+        """Record a successful call.
+
+        A stale read does not end another call's outage, because nodes serve stale reads without a quorum.
+        """
         if self.outage_call == what or (self.outage_call is not None and consistency in ("linearizable", None)):
             self.outage_call, self._outage_ended = None, now
             logger.warning("the registry responds again after %.1f s", now - self._outage_began)
@@ -147,7 +149,8 @@ class ClientSession:
         self.outage_call = None
 
     def observe_cluster(self, cluster_id: str | None) -> None:
-        """Start a new session if the cluster was rebuilt or restored, because its revisions are another history."""
+        """Start a new session if the cluster was rebuilt or restored, because its revisions are unrelated to the old
+        ones."""
         if is_other_cluster(self._cluster_id, cluster_id):
             logger.warning("the registry has another cluster id, so it was rebuilt or restored; starting a new session")
             self.revision = 0
@@ -191,7 +194,7 @@ class Call(Generic[T_co]):
         self._token = token
         self._refused_tokens: list[dict[str, str]] = []
         self._invalid_token: dict[str, str] | None = None
-        """The header with the first token, if that got HTTP 401 and the call has changed to another."""
+        """The authorization header of the call's first token, if it got HTTP 401 and the call switched tokens."""
         self._has_used_predecessor = False
         self._operation = operation
         self._policy = policy
@@ -218,8 +221,11 @@ class Call(Generic[T_co]):
         """Start of the first attempt, in seconds of the client's clock."""
         self.attempt_started_at = 0.0
         self.applied_not_before = 0.0
-        """The earliest time at which the acknowledged write can have taken effect. A retry with a request ID may return
-        the outcome of the first attempt that may have been applied. Without one, the last attempt counts."""
+        """The earliest time at which the acknowledged write can have taken effect.
+
+        A retry with a request ID may return the outcome of the first attempt that may have been applied. Without a
+        request ID, the last attempt counts.
+        """
 
     @property
     def definite(self) -> bool:
@@ -330,7 +336,8 @@ class Call(Generic[T_co]):
                 self._session.observe_revision(provenance, revision_at_start=self._revision_at_start, current=current)
                 self._session.succeeded(self._operation.what, provenance.consistency, now)
                 self._session.log_warnings(decode_warnings(response))
-                # A token that only lacks one permission may still be the right one for all other calls.
+                # Switch the client's ongoing work to the new token only after HTTP 401. A token that merely lacks one
+                # permission may still be right for all other calls.
                 if self._token is not None and self._invalid_token is not None:
                     self._token.replace_kept(self._invalid_token, self.token_headers)
                 return Done(result.value)
@@ -375,7 +382,10 @@ class Call(Generic[T_co]):
         return True
 
     def _use_predecessor(self, response: HttpResponse) -> bool:
-        """Change once to the previous JWT, while the node fetches the key of the new one. That one is not refused."""
+        """Fall back once to the previous JWT, while the node fetches the signing key of the new JWT.
+
+        The new JWT is not recorded as refused. Returns False if no fallback is possible.
+        """
         if self._token is None or self._has_used_predecessor or response.headers.get("x-artemis-outcome") == "unknown":
             return False
         previous = self._token.predecessor_of(self.token_headers)

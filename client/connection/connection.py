@@ -46,7 +46,7 @@ class Connection:
             _inherited_pools.append(self._pool)
             self.factory.rng.seed()  # so that the child's jitter differs from the parent's
         self._pool = self._new_pool()
-        self.factory.session.forget_outage()  # no call was running that could have seen its end
+        self.factory.session.forget_outage()  # an outage seen before the reset may have ended unnoticed
 
     @property
     def can_interrupt(self) -> bool:
@@ -65,7 +65,7 @@ class Connection:
     async def call(self, call: Call[T], interrupt: Event | None = None, exchange: Exchange | None = None) -> T:
         """Run ``call`` to completion. Setting ``interrupt`` fails it at its next backoff.
 
-        ``exchange`` makes the attempts, in place of the method of that name.
+        ``exchange`` makes the attempts, in place of ``self.exchange``.
         """
         runtime = self.runtime
         result: AttemptResult | None = None
@@ -129,5 +129,5 @@ class Connection:
         await self._pool.close_of_thread()
 
     async def close(self) -> None:
-        """Close the connections. Those of later calls are closed after each call."""
+        """Close the connections. Later calls still work, but close their connection when they end."""
         await self._pool.close()

@@ -122,7 +122,7 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
         self.last_error = error
         # Once the retry budget is exhausted, refused connections fail immediately, and the watch would spin.
         self.postpone(now, self._factory.pause_s())
-        # Without a cluster id, only a read shows that the revision belongs to a lost history.
+        # Without a cluster id, only reading the state reveals whether the cluster was rebuilt during the failure.
         self._is_verifying = not self._cluster_id
         return True
 
@@ -134,13 +134,14 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
             self._read_reason = "compacted"
             return None
         self._move_to(result.revision, call)
-        if not result.changes:  # nodes may allow a wait of a single millisecond
+        if not result.changes:  # avoid a busy loop if the node limits long polls to as little as 1 ms
             self.postpone(self._requested_at, min(self._wait_s, REQUEST_INTERVAL_S_MIN))
         return self._changes_event(result)
 
     def _on_state(self, call: Call[Any], result: Any) -> EventT | None:
         because = self._read_reason or "rebuilt"
-        # Nodes also call a revision compacted that their cluster has never reached.
+        # Nodes also respond "compacted" to a revision ahead of theirs. A state older than the cursor shows that the
+        # real cause is a rebuilt cluster.
         is_behind = False
         if isinstance(self.revision, int) and not isinstance(result, Compacted):
             is_behind = (result.revision or 0) < self.revision

@@ -46,7 +46,7 @@ class CallFactory:
         self.session = ClientSession()
         self._retries = RetryBudget()
         self.watch_retries = RetryBudget()
-        """Watches never stop trying, and would use up the retry budget of other calls."""
+        """A separate retry budget for watches, which never stop trying and would exhaust the shared one."""
 
     def pause_s(self) -> float:
         """Return a jittered delay in seconds, for loops that retry a failed call indefinitely."""
@@ -79,7 +79,8 @@ class CallFactory:
 
     def poll(self, what: str, path: str, parse: Parser[T], wait_ms: int, headers: Mapping[str, str] = {}) -> Call[T]:
         """Build the long poll of a watch. ``path`` has the placeholder ``call.WAIT`` for its duration."""
-        # Time for two polls of full length. A node that has not reached the revision gets less.
+        # The deadline allows for two polls of full length. ``node_budget_ms`` is shorter, so that a node that lags
+        # behind the requested revision gives up early.
         policy = replace(
             self.policy,
             budget_s=self.policy.budget_s + 2 * wait_ms / 1000,
@@ -142,7 +143,7 @@ class CallFactory:
         if changes and not idempotent and "x-artemis-request-id" not in merged:
             merged["x-artemis-request-id"] = self._new_request_id()
         policy = policy or self.policy.within(budget_s)
-        if background:  # its first attempt may take the whole budget
+        if background:  # a background call's first attempt may take the whole budget
             connect_s = min(self.policy.connect_timeout_s, 0.3 * policy.budget_s)
             read_s = min(self.policy.read_timeout_s, 0.75 * policy.budget_s)
             policy = replace(policy, connect_timeout_s=connect_s, read_timeout_s=read_s)

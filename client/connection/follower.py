@@ -50,7 +50,10 @@ class Follower(Generic[EventT]):
         self._watch: Watch[EventT] | None = None
         self._task: Task | None = None
         self._is_starting = False
-        """Starting a greenlet lets other greenlets run, which the lock does not keep out."""
+        """True while the task is being started.
+
+        Starting a greenlet yields to other greenlets, and the runtime's lock does not exclude them.
+        """
         self._is_behind = False
         """The cache may have missed changes while no task was running."""
         self._first_outcome: Event | None = None
@@ -100,12 +103,12 @@ class Follower(Generic[EventT]):
     async def _wait_for_first_outcome(self) -> None:
         first_outcome = self._first_outcome
         remaining_s = self._catch_up_deadline - self._runtime.clock()
-        # After one cache has waited in vain, the others of this client do not.
+        # Do not wait during a known outage, or each cache of this client would wait for its own timeout.
         if first_outcome is not None and remaining_s > 0 and not self._connection.is_in_outage:
             await self._runtime.wait(first_outcome, remaining_s)
 
     def refresh_request(self, *, may_wait: bool) -> None:
-        """Have the running watch ask its cursor again, because that now covers more.
+        """Make the running watch send a new request, because the cursor now watches more than the pending one.
 
         A long poll cannot be aborted. Unless the caller ``may_wait`` for its end, a new watch supersedes it.
         """
@@ -142,7 +145,7 @@ class Follower(Generic[EventT]):
         except RuntimeError as exc:
             self._task = None
             self._end_catch_up()
-            # Outside an event loop, this is how the views of an asyncio client are read.
+            # For an asyncio client this is normal: its caches may be read outside an event loop.
             level = logging.WARNING if self._runtime.is_blocking else logging.DEBUG
             logger.log(level, "%s cannot start, until the next read tries again: %s", self._what, exc)
         finally:
@@ -157,7 +160,7 @@ class Follower(Generic[EventT]):
                 if error is not None and not watch.has_ended:
                     failures.failed(error)
                     self._end_catch_up()
-                    with runtime.lock:  # the cursor has done this already, unless the error came from elsewhere
+                    with runtime.lock:  # back off here too, in case the cursor has not seen the error
                         self._cursor.postpone(runtime.clock(), self._connection.factory.pause_s())
         finally:
             if not watch.is_superseded:

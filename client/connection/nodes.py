@@ -91,7 +91,7 @@ class NodeSelector:
         order += [node for node in wanted if node not in order]
         health = {node: self._health.get(node) or _NodeHealth() for node in order}
         position = order.index(current)
-        # No call between these, so that another thread cannot fork while they disagree.
+        # Keep these assignments free of function calls, so that no other thread can run and fork between them.
         self._order = order
         self._health = health
         self._current = position

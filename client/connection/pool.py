@@ -132,7 +132,7 @@ class HttpPool(ABC, Generic[HttpT]):
     async def _return_to_pool(self, http: HttpT, *, is_connected: bool) -> None:
         """Keep ``http`` for the next request, or as the last choice if it has lost its connection.
 
-        A node at its limit refuses new connections, but still serves the open ones.
+        Connected clients are preferred because a node at its connection limit still serves the open connections.
         """
         now = time.monotonic()
         surplus: list[HttpT] = []

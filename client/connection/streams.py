@@ -1,7 +1,8 @@
-"""Streamed watches: reading a response that lasts, line by line.
+"""Streamed watches: reading a long-lived response, line by line.
 
 The client asks for a stream with a header on its long poll. A node of version 0.4.0 or later then responds at once, and
-sends a further line for each change. Earlier nodes ignore the header, so every attempt may turn out to be either.
+sends a further line for each change. Earlier nodes ignore the header, so every attempt may turn out to be a stream or a
+plain long poll.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class StreamSuspension:
         self._backoff = ExponentialBackoff(SUSPENSION_S_MIN, SUSPENSION_S_MAX)
 
     def begin(self, now: float) -> None:
-        """Record that a request for a stream has timed out. Each time in a row doubles the suspension."""
+        """Record that a request for a stream has timed out. Each consecutive timeout doubles the suspension."""
         duration_s = self._backoff.next_delay_s()
         logger.debug("a streamed watch did not begin in time; using long polls for %.0f s", duration_s)
         self._ends_at = now + duration_s
@@ -163,8 +164,9 @@ class AsyncLineStream(LineStream):
 
     async def _close(self) -> None:
         await self._http.aclose()
-        # Run into the closed connection. That ends the nested generators of httpx and httpcore, which would otherwise
-        # be left to the garbage collector and to an event loop that may be gone by then.
+        # Keep reading until the closed connection ends the iteration. That ends the nested generators of httpx and
+        # httpcore, which would otherwise be left to the garbage collector and to an event loop that may be gone by
+        # then.
         with suppress(httpx.HTTPError, OSError):
             async for _ in self._chunks:
                 pass

@@ -34,7 +34,10 @@ _sockets = weakref.WeakSet[socket.socket]()
 
 
 def _disconnect_inherited_sockets() -> None:
-    """Point the descriptor of each socket at one that is not connected. Closing it would free its number for reuse."""
+    """Replace each inherited socket with an unconnected one, using ``dup2``.
+
+    Closing the descriptor instead would free its number for reuse while the socket object still refers to it.
+    """
     for inherited in list(_sockets):
         with suppress(OSError):  # already closed
             unconnected = _socket.socket()  # not ``socket.socket``, which gevent cannot create during a fork
@@ -152,7 +155,7 @@ class _ResponseStream(httpx.SyncByteStream):
         if self._is_complete:
             self._connection.idle_since = time.monotonic()
         else:
-            self._response.close()  # the connection has handed its socket over if the peer wants to close it
+            self._response.close()  # after "Connection: close", the response owns the socket
             self._connection.close()
 
 

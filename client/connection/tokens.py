@@ -1,8 +1,9 @@
 """The access token of a client: a fixed one, or the content of a file.
 
-A changed file may hold the successor of this client's token, or the token of another program for which a script has
-reused the file. Only a refusal tells which. So work that is under way keeps its token until the cluster refuses it.
-A JWT says when that will be, and whether the file has its successor, so it is replaced shortly before.
+A changed file may hold this client's rotated token, or another program's token if a script has reused the file. The
+client cannot tell which. So ongoing work, such as heartbeats, uses its original token (the *kept* token) until the
+cluster refuses it. A JWT is the exception: its claims show when it expires and whether the file holds a renewal for the
+same subject (its *successor*), so it is replaced shortly before it expires.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ logger = logging.getLogger("artemis.client")
 FILE_BYTES_MAX = 20 * 1024
 """The largest JWT that a node accepts, with room for white space."""
 JWT_MARGIN_S = 90.0
-"""How long before its expiry a JWT gives way to its successor: a long poll, and some clock skew."""
+"""How long before its expiry a JWT is replaced by its successor. This covers a long poll and some clock skew."""
 NEXT_TOKEN_HEADER = "x-artemis-next-token"
 PEEK_INTERVAL_S = 1.0
 REFUSAL_CODES = ("http-401", "http-403", "no-permission")
@@ -38,7 +39,7 @@ _prefers_file = ContextVar("artemis_prefers_token_file", default=False)
 
 @contextmanager
 def using_file_token() -> Iterator[None]:
-    """Make the calls in this block send the file's current token, to repeat what the kept token was refused."""
+    """Make the calls in this block send the file's current token, to retry after the kept token was refused."""
     previous = _prefers_file.set(True)
     try:
         yield
@@ -57,11 +58,11 @@ class AccessToken:
         self._kept = self._token
         """The token of work that is under way."""
         self._predecessor: str | None = None
-        """The JWT that the one in the file has renewed."""
+        """The file's previous JWT, if the current JWT is its successor."""
         self._peeked: tuple[float, str | None] = (-math.inf, None)
         """When ``next_token_headers`` last read the file, and what it found."""
         self.is_kept_for_all_calls = False
-        """Set by commands, because all their calls continue the work that they were started for."""
+        """Use the kept token for every call. Set by CLI commands, whose calls all belong to one ongoing job."""
         if token_file is None:
             return
         if token is not None:
@@ -113,7 +114,7 @@ class AccessToken:
         return self.predecessor_of(refused) if status == 401 else None
 
     def predecessor_of(self, headers: Mapping[str, str]) -> dict[str, str] | None:
-        """Return the header with the unexpired JWT that the one in ``headers`` has renewed, if there is one.
+        """Return the header with the unexpired JWT that preceded the JWT in ``headers``, if there is one.
 
         A renewed JWT may have a signing key that the cluster has not fetched yet.
         """
@@ -122,9 +123,10 @@ class AccessToken:
         return None
 
     def next_token_headers(self, headers: Mapping[str, str]) -> dict[str, str]:
-        """Return the header that says whether a call has another token to change to, if that in ``headers`` is refused.
+        """Return the header that tells the node whether the token file has a replacement for the token in ``headers``.
 
-        Without it, a node would report every client that keeps a rotated secret although its file has the new one.
+        Without this header, a node would warn about every client that still uses a rotated secret, even if the client's
+        file already has the new secret.
         """
         if not headers:
             return {}
@@ -151,7 +153,10 @@ class AccessToken:
             self._kept = _token_in(headers)
 
     def replace_kept(self, former: Mapping[str, str], headers: Mapping[str, str]) -> None:
-        """Keep the token in ``headers`` if the kept one is that in ``former``. A session may have had its own."""
+        """Make the token in ``headers`` the kept token, but only if ``former`` has the currently kept token.
+
+        ``former`` may instead have the token of a lock session, which keeps its own.
+        """
         if former != headers and self._kept == _token_in(former):
             self.keep(headers)
 

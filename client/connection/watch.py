@@ -1,4 +1,4 @@
-"""The one resumable watch: it makes the requests that a ``Cursor`` asks for."""
+"""The resumable watch of both services and keys. It makes the requests that a ``Cursor`` asks for."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Watch(Generic[EventT]):
         return self.is_superseded or self._runtime.is_closed
 
     async def next_event(self) -> EventT:
-        """Make requests until the cursor has an event. Raises the error of a failed one, or ``ClientClosed``."""
+        """Make requests until the cursor has an event. Raises the error of a failed request, or ``ClientClosed``."""
         while True:
             self._runtime.check_usable()
             if (event := await self.step()) is not None:

@@ -53,7 +53,8 @@ class Lock(LockHandle):
     def release(self) -> None:
         """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat.
 
-        Any thread or task may release the lock, except one whose own ``acquire`` was refused because of this tenure.
+        Any thread or task may release the lock, except one whose own ``acquire`` was refused because the handle was
+        already acquired.
         """
         return run_sync(AsyncLock.release(cast(AsyncLock, self)))
 
@@ -103,7 +104,7 @@ class Keys(KeysHandle):
     ) -> int:
         """Write a key, and return the revision of the write.
 
-        ``flags`` is a number of 64 bits that is stored with it. A key with a ``session`` is deleted when that ends.
+        ``flags`` is a 64-bit number stored with the key. A key with a ``session`` is deleted when the session ends.
         """
         return run_sync(
             AsyncKeys.put(
@@ -169,7 +170,7 @@ class Keys(KeysHandle):
         )
 
     def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
-        """Return the keys that begin with ``prefix`` to a revision, or to a time with a zone, atomically.
+        """Return the keys that begin with ``prefix`` to a revision, or to a timezone-aware time, atomically.
 
         Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
         ``not-retained``), or the keys would not fit (``quota``).

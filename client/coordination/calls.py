@@ -29,7 +29,7 @@ COMPACTED = "compacted"
 
 
 class Claim(Struct):
-    """A session's place at a lock."""
+    """A session's status as the holder of a lock, or as a waiter for it."""
 
     state: str
     """``waiting``, ``held`` or ``revoked``."""
@@ -85,10 +85,10 @@ def get(factory: CallFactory, what: str, path: str, query: Mapping[str, object],
 
 
 def detachment(factory: CallFactory, lock: str, session_id: str, headers: Mapping[str, str]) -> Call[object]:
-    """Build the request that separates a session's tenure from its instance."""
+    """Build the request that separates a held primary lock from its instance, while the session keeps the lock."""
 
     def parse(raw: HttpResponse, node: str) -> ParseResult[object]:
-        if raw.status == 404:  # while this member is old, no other one would accept the request either
+        if raw.status == 404:  # do not try other nodes: all refuse the request until this one is upgraded
             return Refused("http-404", "detaching a lock requires version 0.6.0 on all members")
         return make_plain_parser(object)(raw, node)
 
@@ -114,7 +114,7 @@ def renewal(
         headers=headers,
         idempotent=True,
         budget_s=budget_s,
-        # Its own budget: the retries of other calls during an outage must not cost a lock.
+        # A separate retry budget, so that other calls cannot exhaust it in an outage and make the lock expire.
         retries=RetryBudget(),
         backoff_s_max=backoff_s_max,
     )

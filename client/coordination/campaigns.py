@@ -1,4 +1,7 @@
-"""Campaigns: a registered instance competes, for as long as it runs, to be the primary of its service."""
+"""Campaigns: a registered instance competes, for as long as it runs, to be the primary of its service.
+
+The primary is the holder of the lock ``primary/SERVICE``. A *term* is one period as the primary, not a Raft term.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ class CampaignHandle(Generic[LockT]):
         if registration.state == "closed":
             raise InvalidInput("registration", "is closed")
         instance = registration.instance
-        # Without a region, a node would assume its own for an instance that is not registered at that moment.
+        # Without a region, a node would assume its own region for an instance that is not registered at that moment.
         region_id = instance.region_id or ""
         key = {"service_id": instance.service_id, "instance_id": instance.instance_id, "region_id": region_id}
         fields = {"name": f"primary/{canonical(instance.service_id)}", "instance": key, "standby": standby}
@@ -77,8 +80,8 @@ class CampaignHandle(Generic[LockT]):
     def lock(self) -> LockT:
         """The lock of the current or last term, with its fencing ``token``, its ``deadline`` and its ``lost_reason``.
 
-        Each term has its own, so a worker that keeps one cannot write in a later term. Before the first election, this
-        is the lock of the first term.
+        Each term has its own lock handle, so code that keeps an old handle cannot write in a later term. Before the
+        first election, this is the lock of the first term.
         """
         return self._lock
 
@@ -145,7 +148,8 @@ class CampaignHandle(Generic[LockT]):
         client = self._client
         tenure = self._contender.tenure
         assert tenure is not None
-        # Otherwise closing the client would release the lock while ``on_deposed`` still runs.
+        # Untrack the lock's session. Otherwise closing the client would release the lock while ``on_deposed`` still
+        # runs.
         with client.runtime.lock:
             client.forget(tenure)
             is_wanted = self._lock.held and not client.runtime.is_closed

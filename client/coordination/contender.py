@@ -1,4 +1,8 @@
-"""One contender for a lock: it waits in the queue with a session of its own, and then holds the lock with it."""
+"""One contender for a lock: it waits in the queue with a session of its own, and then holds the lock with it.
+
+A *tenure* is one period of holding the lock, represented by its session. A *job* is an asyncio task, or the function
+that a thread (possibly of a pool) is running.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ class Contender:
         timeout_s: float | None,
         owner: str | None,
     ) -> None:
-        """``fields`` are those of the request that acquires the lock."""
+        """``fields`` are the body fields of the request that acquires the lock."""
         calls.require_text("name", fields["name"])
         checked_ttl("ttl_ms", ttl_ms)
         if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s >= 0):
@@ -64,15 +68,21 @@ class Contender:
         self._refused = WeakSet[object]()
         """Threads or tasks refused during the current acquisition. They may call ``release`` in a ``finally``."""
         self._refusals = WeakSet[BaseException]()
-        """The errors of refused acquisitions. They identify such a ``finally`` clause if another task was refused on
-        its behalf, as with ``asyncio.wait_for``."""
+        """The errors raised by refused acquisitions.
+
+        A ``release`` during the handling of one of them is ignored. This covers an ``acquire`` that ran in a different
+        task than its ``finally`` clause, as with ``asyncio.wait_for``.
+        """
 
     @property
     def name(self) -> str:
         return str(self._fields["name"])
 
     def _state_lock(self) -> AbstractContextManager[object]:
-        """Return the runtime's lock. A forked child needs a new one, since a thread of its parent may hold the old."""
+        """Return the runtime's lock.
+
+        A forked child needs a new one, since a thread of its parent may have held the old lock at the fork.
+        """
         with suppress(ClientClosed):  # a child may still leave a ``with`` statement
             self._client.runtime.check_context()
         return self._client.runtime.lock
@@ -124,11 +134,15 @@ class Contender:
         if is_in_block:
             self._open_blocks += 1
             _enclosing_blocks.set((*enclosing, self))
-        elif self._open_blocks and (runtime.is_blocking or self in enclosing):  # the threads of a pool inherit nothing
+        # Pool threads do not inherit ``_enclosing_blocks``, so any thread may be a helper.
+        elif self._open_blocks and (runtime.is_blocking or self in enclosing):
             self._helpers[holder] = runtime.watch_job()
 
     def _forget_ended_helpers(self) -> list[object]:
-        """Return the helpers whose jobs have ended. They are no rivals, so a later job of theirs may release."""
+        """Remove and return the helpers whose jobs have ended.
+
+        They no longer count as competing callers, so a later job on the same thread may release the lock.
+        """
         ended = [helper for helper, has_ended in self._helpers.items() if has_ended()]
         for helper in ended:
             del self._helpers[helper]
@@ -139,7 +153,7 @@ class Contender:
         """Wait with a new session until it holds the lock or ends. Return False after a timeout."""
         client = self._client
         self._keeper = keeper = await SessionKeeper.create(client, self._owner or process_name(), self._ttl_ms)
-        if self._is_abandoned:  # during the request, when there was no session to end yet
+        if self._is_abandoned:  # ``abandon`` ran while the session was being created, so it could not end it
             return False
         try:
             if not await keeper.claim({**self._fields, "queue": self.timeout_s > 0}):
@@ -179,7 +193,8 @@ class Contender:
             if self.is_campaign:
                 tenure.end(RELEASED)
                 return
-            # A ``with`` statement releases its lock anyway, so then no other contender needs to be trusted.
+            # Ignore a release by a caller whose own ``acquire`` was refused. If a ``with`` statement holds the lock,
+            # also ignore any other caller of ``acquire``: the statement releases the lock anyway.
             is_rival = was_refused or (tenure.is_in_block and caller in self._callers)
             if caller is not tenure.holder and (is_rival or sys.exception() in self._refusals):
                 logger.warning("the lock %r was not released: another thread or task holds it", self.name)
@@ -191,8 +206,8 @@ class Contender:
     async def leave_block(self) -> None:
         """End a ``with`` statement. If its body has released the lock, another thread or task may hold it by now.
 
-        A job that acquired the lock and ended, as with ``asyncio.wait_for`` or a pool, did so for the body. One that is
-        still running may be working under the lock, and keeps it.
+        If a job acquired the lock and has ended, as with ``asyncio.wait_for`` or a pool, it acted for the body, so the
+        lock is released here. A job that is still running may be working under the lock, and keeps it.
         """
         runtime = self._client.runtime
         with self._state_lock():

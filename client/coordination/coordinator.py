@@ -15,7 +15,7 @@ class OwnedResource(Protocol):
     """A session or a campaign, which the client gives up when it closes."""
 
     instance_key: InstanceKey | None
-    """The instance whose unregistration ends it too."""
+    """The instance whose unregistration also ends this resource."""
 
     async def give_up(self, budget_s: float) -> None:
         """Give the resource up within ``budget_s`` seconds, or tell the application's code that uses it to stop."""
@@ -25,7 +25,7 @@ class OwnedResource(Protocol):
 
 
 class Coordinator:
-    """The client as the handles of this package see it."""
+    """Gives sessions, locks, campaigns and key views their connection, and tracks what to release on close."""
 
     def __init__(self, connection: Connection, cache_dir: str | os.PathLike[str] | None = None) -> None:
         self.cache_dir = cache_dir
@@ -38,7 +38,7 @@ class Coordinator:
         self.runtime.on_reset(self._reset)
 
     def _reset(self, *, is_fork: bool) -> None:
-        # They belong to the parent process, or have ended with their event loop.
+        # The tracked resources belong to the parent process, or have ended with their event loop.
         self._owned = set()
 
     def track(self, resource: OwnedResource) -> None:
@@ -48,12 +48,15 @@ class Coordinator:
             self._owned.add(resource)
 
     def forget(self, resource: OwnedResource) -> None:
-        """Leave it to the caller to give ``resource`` up."""
+        """Stop tracking ``resource``. The caller becomes responsible for releasing it."""
         with self.runtime.lock:
             self._owned.discard(resource)
 
     async def end_campaigns(self, instance: InstanceKey) -> None:
-        """End the campaigns of an instance. They could be elected on behalf of whoever registers it next."""
+        """End the campaigns of an instance.
+
+        Otherwise they could win an election on behalf of the next process that registers the same instance.
+        """
         with self.runtime.lock:
             campaigns = [each for each in self._owned if each.instance_key == instance]
         await self._give_up(campaigns)
@@ -64,7 +67,7 @@ class Coordinator:
 
     @property
     def resources(self) -> tuple[OwnedResource, ...]:
-        """The open sessions and campaigns. After ``close``, those that were left to their holders."""
+        """The open sessions and campaigns. After ``close``, only those that the application was still using."""
         with self.runtime.lock:
             return tuple(self._owned)
 

@@ -1,8 +1,9 @@
 """Keeps one session alive, and knows without the network until when it is safe to rely on it.
 
 The cluster ends a session no earlier than one TTL after the client *sent* its last acknowledged renewal. So that time,
-on a clock that counts suspend, is a deadline before which nobody else can hold the session's lock. Only a renewal
-whose response still lists the claim extends it: once a lock is revoked, renewals no longer delay the successor.
+on a clock that counts suspend, is a deadline before which nobody else can hold the session's lock. Only a renewal whose
+response still lists the session's *claim* (its hold on the lock, or its place in the queue) extends the deadline: once
+a lock is revoked, renewals no longer delay the successor.
 
 Each lock has a session of its own. Closing the session then cancels an acquisition whatever its outcome was, and a
 session whose close fails expires, because nothing renews it.
@@ -30,10 +31,16 @@ DEFAULT_TTL_MS = 10_000
 RENEW_AFTER = 1 / 3
 """Part of the TTL after which a session is renewed."""
 MARGIN = 1 / 10
-"""Part of the TTL by which a loss is reported before the deadline: time to stop, and for clocks of different rates."""
+"""Fraction of the TTL by which a loss is reported before the deadline.
+
+It gives the holder time to stop, and allows for clock drift.
+"""
 STOP_S_MAX = 2.0
-"""Upper bound of the time to stop once the cluster may have given the lock away. After a restore, it grants no lock for
-``RESTORE_GRACE_MS_MIN``, which has to cover this and the time to reconnect."""
+"""The longest time that a holder gets to stop its work once the cluster may have given the lock away.
+
+After a restore, the cluster grants no lock for ``RESTORE_GRACE_MS_MIN``, which has to cover this and the time to
+reconnect.
+"""
 POLL_S_MAX = 30.0
 CANCEL_S = 1.0
 """How long an operation that gives up tries to close its session."""
@@ -81,7 +88,10 @@ class SessionKeeper:
         """What the log calls the session."""
         self._has_claim = False
         self._is_waiting = False
-        """A waiter relies on nothing yet, so it outlasts its deadline and keeps its place through an outage."""
+        """The session is queued for its lock.
+
+        No work depends on it yet, so it does not end at its deadline, and keeps its place through an outage.
+        """
         self._is_closing = False
         self._closed = client.runtime.new_event()
         self.id = session.id
@@ -276,7 +286,10 @@ class SessionKeeper:
         await self._watch_while_stopping()
 
     async def _watch_while_stopping(self) -> None:
-        """A holder that has lost its lock may stop until the deadline. Shorten that if the cluster ends the tenure."""
+        """Keep watching a lost lock while its holder stops its work.
+
+        The holder has until the deadline, which is brought forward if the cluster frees the lock earlier.
+        """
         client = self._client
         runtime = client.runtime
         while self.holder is not None and self.deadline > runtime.clock() + STOP_S_MAX:
@@ -295,7 +308,7 @@ class SessionKeeper:
             await runtime.wait(self._closed, RETRY_S)
 
     def _log_loss(self, reason: object) -> None:
-        if not self._is_waiting:  # a waiter joins the queue again, or raises the error of that
+        if not self._is_waiting:  # a waiter has lost nothing: it queues again, and raises if that fails
             logger.warning("lost %s: %s", self._subject, reason)
 
     @property
@@ -342,7 +355,7 @@ class SessionKeeper:
             slack_s=min(self._ttl_s / 8, client.factory.policy.read_timeout_s),
         )
         self._observe((await client.connection.call(call, self.ended)).session)
-        # Nodes may allow a wait of a single millisecond.
+        # Avoid a busy loop if the node limits long polls to as little as 1 ms.
         pause_s = min(began + REQUEST_INTERVAL_S_MIN - client.runtime.clock(), self._until_renewal_s)
         if pause_s > 0 and self._revision == revision:
             await client.runtime.wait(self.ended, pause_s)
@@ -374,7 +387,8 @@ class SessionKeeper:
         if claim.state == "revoked":
             self.end(_REVOCATIONS.get(claim.reason or "", "it was revoked"))
         elif claim.state == "held" and self._is_waiting and self.remaining_s > RENEW_AFTER * self._ttl_s:
-            # With less time left a renewal is due, and its response reports the grant again.
+            # Accept the grant only with enough of the TTL left. Otherwise a renewal is due, whose response reports the
+            # grant again.
             self._is_waiting = False
             self.token = claim.token
             self.settled.set()

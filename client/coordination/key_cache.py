@@ -19,7 +19,10 @@ FILE_BYTES_MAX = DIRECTORY_BYTES_MAX // 4
 
 
 class _Content(msgspec.Struct):
-    """It has no revision of the registry, so that all processes that see the same keys write the same bytes."""
+    """The content of a cache file.
+
+    It omits the registry's revision, so that all processes that see the same keys write the same bytes.
+    """
 
     prefix: str
     entries: list[KeyEntry]

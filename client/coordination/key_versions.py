@@ -76,13 +76,15 @@ class RestoreResult(Struct, frozen=True):
     restored: int
     """Keys that got their earlier value back."""
     deleted: int
-    """Keys that did not exist then."""
+    """Keys that did not exist at ``to_revision``."""
     skipped: int
-    """Keys that a session holds, or held then. They stay as they are."""
+    """Keys that a session holds, or held at ``to_revision``. They stay as they are."""
     session_keys: tuple[str, ...]
     """The first 100 of the skipped keys."""
     undoable: str
-    """Whether an undo can revert ``all`` of the restore, only ``some`` keys, or ``none``. The values that
-    ``artemis apply`` takes from variables have no versions."""
+    """Whether an undo can revert ``all`` of the restore, only ``some`` keys, or ``none``.
+
+    The values that ``artemis apply`` takes from variables are not retained, so an undo cannot bring them back.
+    """
     steps: tuple[UndoStep, ...] = ()
     """For a dry run, up to 1,000 of the keys, the skipped ones first."""

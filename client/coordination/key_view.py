@@ -83,7 +83,7 @@ class KeyView(Mapping[str, KeyEntry]):
     def __init__(
         self, client: Coordinator, prefix: str, state: KeyState, cursor: KeyCursor | None = None, age_s: float = 0.0
     ) -> None:
-        """``cursor`` is the one that has read ``state``, or has failed to if ``state`` is from disk."""
+        """``cursor`` continues the watch. It has read ``state``, unless its read failed and ``state`` is from disk."""
         self.prefix = prefix
         """The prefix of the followed keys."""
         self._runtime = client.runtime

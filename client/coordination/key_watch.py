@@ -86,7 +86,7 @@ def _parse_changes(raw: HttpResponse, node: str) -> ParseResult[KeyChanges | Com
 class _Snapshot:
     """The read of all keys with a prefix, while it is in progress.
 
-    Its pages have different revisions. Replaying what happened since the first one brings them all to the same.
+    Its pages have different revisions. Replaying what happened since the first page brings them all to one revision.
     """
 
     def __init__(self, attempt: int = 1) -> None:
@@ -137,7 +137,7 @@ class KeyCursor(RevisionCursor[KeyState | KeyChanges]):
     def _read_call(self) -> Call[Any]:
         snapshot = self._snapshot
         what = f"read of the keys {self._prefix!r}"
-        # The first read is made for a caller who waits, and repeated ones by a watch that never gives up.
+        # The first read uses the normal retry budget. After a failure, use the budget of watches, which retry for ever.
         retries = None if self.last_error is None else self._factory.watch_retries
         if snapshot.has_all_pages:
             url = calls.url("/keys/watch", {"prefix": self._prefix, "since": snapshot.revision, "wait_ms": 0})

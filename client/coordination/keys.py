@@ -27,7 +27,7 @@ Value = bytes | bytearray | memoryview | str
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """A step of a transaction that writes a key. A key with a ``session`` is deleted when that ends."""
+    """A step of a transaction that writes a key. A key with a ``session`` is deleted when the session ends."""
 
     key: str
     value: Value = field(repr=False)
@@ -70,9 +70,9 @@ class _Purged(Struct):
 class KeysHandle:
     """The keys of the cluster.
 
-    Writes take ``expected_revision`` (0: the key must not exist), and raise ``ConditionFailed`` if the key has another.
-    With ``lock``, they apply only if that lock is still held when they commit, and raise ``LockLost`` otherwise. All
-    methods may raise ``InvalidInput``, ``Refused`` or ``Unavailable``.
+    Writes take ``expected_revision`` (0: the key must not exist), and raise ``ConditionFailed`` if the key has a
+    different revision. With ``lock``, they apply only if that lock is still held when they commit, and raise
+    ``LockLost`` otherwise. All methods may raise ``InvalidInput``, ``Refused`` or ``Unavailable``.
     """
 
     def __init__(self, client: Coordinator) -> None:
@@ -146,7 +146,7 @@ class AsyncKeys(KeysHandle):
     ) -> int:
         """Write a key, and return the revision of the write.
 
-        ``flags`` is a number of 64 bits that is stored with it. A key with a ``session`` is deleted when that ends.
+        ``flags`` is a 64-bit number stored with the key. A key with a ``session`` is deleted when the session ends.
         """
         calls.require_text("key", key)
         return (await self._transact([Put(key, value, flags, session)], {key: expected_revision}, lock)).revision
@@ -210,7 +210,7 @@ class AsyncKeys(KeysHandle):
         return await self._write(what, "/keys/undo", fields, UndoResult)
 
     async def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
-        """Return the keys that begin with ``prefix`` to a revision, or to a time with a zone, atomically.
+        """Return the keys that begin with ``prefix`` to a revision, or to a timezone-aware time, atomically.
 
         Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
         ``not-retained``), or the keys would not fit (``quota``).

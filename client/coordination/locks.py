@@ -54,8 +54,8 @@ class AsyncSession(SessionHandle):
 class LockHandle:
     """One contender for a lock. It is not reentrant, and threads or tasks each need their own.
 
-    The handle that a ``with`` statement yields belongs to that tenure. It stays lost if the lock is acquired again,
-    unless that is done through this very handle.
+    The handle that a ``with`` statement yields is tied to that one acquisition (its *tenure*). Once the tenure ends,
+    the handle's ``held`` stays False, unless the lock is acquired again through this same handle.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class LockHandle:
         timeout_s: float | None,
         owner: str | None,
     ) -> None:
-        """``fields`` are those of the request that acquires the lock."""
+        """``fields`` are the body fields of the request that acquires the lock."""
         self._contender = Contender(client, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner)
         self._pinned: SessionKeeper | None = None
 
@@ -154,7 +154,8 @@ class AsyncLock(LockHandle):
     async def release(self) -> None:
         """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat.
 
-        Any thread or task may release the lock, except one whose own ``acquire`` was refused because of this tenure.
+        Any thread or task may release the lock, except one whose own ``acquire`` was refused because the handle was
+        already acquired.
         """
         await self._contender.release(self._tenure)
 
@@ -164,7 +165,8 @@ class AsyncLock(LockHandle):
 
     async def __aenter__(self) -> Self:
         handle = await self._enter()
-        # A timeout without a deadline: it cancels the body when rescheduled, and tells that from other cancellations.
+        # A timeout without a deadline: it cancels the body when rescheduled, and distinguishes this cancellation from
+        # other cancellations.
         self._body = asyncio.timeout(None)
         await self._body.__aenter__()
         self._canceller = asyncio.create_task(self._cancel_body_when_lost(handle._granted()))

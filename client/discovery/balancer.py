@@ -92,13 +92,14 @@ class Balancer:
         self._rotations = {}
 
     def is_failover(self, instance: Instance) -> bool:
-        """Whether an instance stands in from another region, such as ``db-1@eu`` in the service ``orders``."""
+        """Whether an instance is listed by a failover to another region, such as ``db-1@eu`` in the service
+        ``orders``."""
         return bool(self.failover_regions) and suffix_of(canonical(instance.instance_id)) in self.failover_regions
 
     def _zone_of(self, instance: Instance) -> str:
         """Return the zone in which ``prefer_zone`` finds an instance.
 
-        One that stands in from another region has none: a zone of the same name there is not near the caller.
+        A failover instance has no zone here, because a zone of the same name in another region is not near the caller.
         """
         return "" if self.is_failover(instance) else canonical(instance.zone_id)
 
@@ -196,7 +197,8 @@ class RouteBalancer:
     def peers_of(self, address: Address) -> frozenset[Address]:
         """Return the addresses in the group of ``address``, and in the groups whose share is at least as large.
 
-        A small canary may look healthy only because it is rarely called, and must not get the stable group's calls.
+        Outlier detection compares ``address`` with these peers. Smaller groups are left out: a small canary may look
+        healthy only because it is rarely called, and must not get the stable group's calls.
         """
         rotation = self._rotation(False)
         groups = [(group.addresses(), share) for group, share in zip(rotation.items, rotation.weights, strict=True)]

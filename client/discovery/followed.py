@@ -54,7 +54,8 @@ class FollowedServices:
             with runtime.lock:
                 now = runtime.clock()
                 if is_first and self._connection.can_stream:
-                    # Applications follow several services in a row. Wait for those, or each would cost a connection.
+                    # Applications follow several services in a row. Delay the stream, because each added service would
+                    # have to reopen it.
                     self._cache.postpone(now, REQUEST_INTERVAL_S_MIN)
                 self._follower.refresh_request(may_wait=self._cache.poll_deadline <= now + FIRST_WAIT_S)
         await self._follower.catch_up()
@@ -74,7 +75,8 @@ class FollowedServices:
     async def _recheck(self, cached: CachedService) -> None:
         """Read a service again, unless the cache is fresh or a read has recently been tried.
 
-        A watch notices a frozen node only after ``WAIT_S``, which is time enough to replace every instance.
+        A watch notices a frozen node only after ``WAIT_S``, and all cached instances may have been replaced in that
+        time.
         """
         with self._runtime.lock:
             now = self._runtime.clock()

@@ -39,7 +39,10 @@ Address = str | tuple[str, int] | InstanceKey
 
 
 def address_of(instance: Instance) -> Address:
-    """Return what a failure of ``instance`` counts for. The workers of one server are instances with one address."""
+    """Return the key under which failures of ``instance`` are tracked.
+
+    The worker processes of one server are separate instances, but share this key.
+    """
     if instance.url:
         return address_of_url(instance.url)
     if instance.ip:
@@ -80,7 +83,10 @@ class FailureTracker:
         """Moving average of the duration of successful calls."""
 
     def report(self, instance: Instance, now: float, took_s: float = 0.0) -> None:
-        """Eject an address for an application's own call. No trial follows, because its successes are not reported."""
+        """Eject an address after a failure that the application has reported itself.
+
+        No trial call follows, because the application does not report successes.
+        """
         self._eject(self.by_address[address_of(instance)], now, took_s)
 
     def _eject(self, health: AddressHealth, now: float, took_s: float) -> None:

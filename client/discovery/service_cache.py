@@ -7,7 +7,8 @@ new, after an outage, and when the missed changes have been compacted.
 Another cluster id, or a revision below the cached one, means that the registry was rebuilt or restored. Cached
 instances are then kept for a grace period, in which their owners register again.
 
-A service that the token may not read is left out of the shared requests, which it would fail, and is retried alone.
+A service that the token may not read is left out of the shared requests, because it would make them fail, and is
+retried alone.
 """
 
 from __future__ import annotations
@@ -54,17 +55,20 @@ class CachedService:
         """The balancer of each route rule. Replaced atomically."""
         self.routes: Mapping[str, tuple[RoutedGroup, ...]] = {}
         self.failover_regions = frozenset[str]()
-        """The regions whose instances the service has listed in a failover. Local ids cannot end in their names."""
+        """The regions whose instances the service has listed in a failover.
+
+        An instance id that ends in ``@`` and one of these regions is never that of a local instance.
+        """
         self.revision: int | None = None
         """Revision of the cached instances; None until something is known."""
         self.cluster_id: str | None = None
-        """The cluster that ``revision`` belongs to, if a node has told it."""
+        """The cluster that ``revision`` belongs to, if a node has reported its id."""
         self.confirmed_at = -math.inf
         """When a node last confirmed the instances."""
         self.read_at = -math.inf
         """When the next full read is due."""
         self.rechecked_at = -math.inf
-        """When it was last read because calls to all its instances had failed."""
+        """When the service was last read because calls to all its instances had failed."""
         self.denial: str | None = None
         """Why the token may not read the service, until a read succeeds."""
         self.failures = FailureTracker()
@@ -80,7 +84,7 @@ class CachedService:
         """Prepare the entry for its first use in a forked child."""
         self._is_inherited = True
         self.failures.on_fork()
-        # At the parent's position, all short-lived workers would pick the same instance.
+        # Restart round robin at a random position. Otherwise all short-lived workers would pick the same instance.
         self.balancer.reset_rotations()
         self._build_rules()
 
@@ -99,8 +103,8 @@ class CachedService:
             self.cluster_id = cluster_id
 
     def add_failover_regions(self, regions: Iterable[str | None]) -> None:
-        """Note the regions of imported instances, before ``replace_instances`` gets those."""
-        # The instances of ``orders@eu`` are its own.
+        """Note the regions of imported instances, before ``replace_instances`` gets the instances."""
+        # In the imported service ``orders@eu``, instances from ``eu`` are not failover instances.
         self.failover_regions |= {each for each in regions if each and each != suffix_of(self.name)}
 
     def set_routes(self, routes: Mapping[str, tuple[RoutedGroup, ...]]) -> None:
@@ -124,7 +128,8 @@ class CachedService:
         if revision < (self.revision or 0) or is_other_cluster(self.cluster_id, cluster_id):
             if self.revision != requested_revision:
                 return  # a later read has already been applied
-            # An idle child's cache and the rebuild may both be days old, so its instances are only a last resort.
+            # A cache inherited through a fork may be days old, and so may the rebuild. Such a cache gets a grace period
+            # only if the registry has no instances.
             if not self._is_inherited or not found:
                 self._grace_ends_at = now + REBUILD_GRACE_S
         self.denial = None
@@ -162,8 +167,11 @@ class CachedService:
         self.replace_instances(found, revision, now)
 
     def _may_outdate_routes(self, former: Instance | None, instance: Instance) -> bool:
-        """Whether a member of a group has changed its own group. A node lists a failover instance as a member of the
-        heaviest group only for as long as the rule does not cover the group that it names."""
+        """Whether a route rule lists ``instance`` by id, and the instance is new or has changed its ``group_id``.
+
+        The rules must then be read again: a node lists a failover instance in the group with the highest weight only
+        while the rule does not cover the instance's own group.
+        """
         if former is not None and former.group_id == instance.group_id:
             return False
         return any(instance.instance_id in group.instance_ids for groups in self.routes.values() for group in groups)
@@ -190,7 +198,7 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         self._last_read_was_stale = False
         """During an outage, stale reads alternate with linearizable ones."""
         self._poll_refusal: Exception | None = None
-        """Why the latest poll was refused, until a read shows whether only polls are."""
+        """Why the latest poll was refused, until a read shows whether reads are refused too."""
         self._is_reading_instead = False
         """Polls are refused but reads work, and that has been logged."""
 
@@ -312,7 +320,8 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
                 cached.replace_instances(_by_key(service.instances), result.revision or 0, now - age_s)
 
     def _pause_if_polls_are_refused(self, now: float) -> None:
-        """Read at intervals behind a proxy that blocks watches, and from a Java or Rust server, which has none."""
+        """Read at intervals behind a proxy that blocks watches, and from a Java or Rust server, which has no watch
+        API."""
         if self._poll_refusal is None:
             return
         if not self._is_reading_instead:

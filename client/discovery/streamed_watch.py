@@ -21,7 +21,7 @@ from artemis.client.discovery.service_cache import CachedService, CacheRequest, 
 
 
 class StreamedWatch(Watch[Sequence[CachedService]]):
-    """While it has a stream, each step applies one line."""
+    """A watch that applies one line per step while a stream is open, and otherwise makes a request."""
 
     def __init__(self, connection: Connection, services: ServiceCache, suspension: StreamSuspension) -> None:
         super().__init__(connection, services)
@@ -66,7 +66,7 @@ class StreamedWatch(Watch[Sequence[CachedService]]):
 
     async def _ask_for_stream(self, send: SendRequest) -> AttemptResult:
         """Make one attempt of a long poll, and keep the stream if a node grants one."""
-        await self.close()  # the first line of the previous attempt was unreadable
+        await self.close()  # a stream is still open if the previous attempt's first line was unreadable
         if self._suspension.is_active:
             return await self._connection.exchange(send)
         clock = self._runtime.clock

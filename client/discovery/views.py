@@ -39,7 +39,10 @@ class ServiceView:
         """For the adapters: updates the view from a node, after all known instances have failed."""
         self._any_status = any_status
         self.failures = service.failures
-        """For the adapters, which record the outcome of each call there, with times from ``clock``."""
+        """The health of the service's addresses.
+
+        The HTTP adapters record each call in it, with times from ``clock``.
+        """
         self.clock = clock
 
     @property
@@ -115,7 +118,7 @@ class ServiceView:
         self._follower.before_read()
         service = self._service
         if strategy == "round-robin" and not (prefer_zone or tried or service.rules or service.failures.has_ejected):
-            return service.balancer.next_instance(self._any_status)  # the usual case, and part of each call by name
+            return service.balancer.next_instance(self._any_status)  # fast path: runs for most HTTP calls
         balancer = (service.rules.get(canonical(rule)) if rule else None) or service.balancer
         return balancer.pick(
             strategy, prefer_zone, service.failures, self.clock(), any_status=self._any_status, tried=tried

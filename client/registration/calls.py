@@ -39,7 +39,7 @@ class RegistrationCalls:
     def __init__(self, factory: CallFactory, default_ttl_ms: int) -> None:
         self._factory = factory
         self._default_ttl_ms = checked_ttl("default_ttl_ms", default_ttl_ms)
-        # Heartbeats have their own budget: lookups that retry during an outage must not cost a lease.
+        # A separate retry budget, so that lookups cannot exhaust it in an outage and make a lease expire.
         self._retries = RetryBudget()
 
     def new_lease(
@@ -84,7 +84,7 @@ class RegistrationCalls:
     ) -> Call[BatchResult]:
         """Build a registration. ``budget_s`` is given for background work, which has its own retry budget.
 
-        ``leases`` are those that depend on it.
+        ``leases`` are the leases being registered. Their TTLs limit the backoff.
         """
         return self._factory.new_call(
             what,
@@ -181,7 +181,10 @@ class RegistrationCalls:
 
 
 def _backoff_limit(leases: Sequence[Lease]) -> Callable[[float], float]:
-    """The ``Operation.backoff_s_max`` of a request for ``leases``. A first registration has nothing to lose yet."""
+    """The ``Operation.backoff_s_max`` of a request for ``leases``.
+
+    A lease that was never registered cannot expire, so it does not limit the backoff.
+    """
     owned = [lease for lease in leases if lease.state in ("active", "lost") and lease.ttl_ms]
     return lambda now: min([lease.backoff_s_max(now) for lease in owned], default=math.inf)
 

@@ -76,7 +76,11 @@ class LeaseKeeper:
 
     @contextmanager
     def _with_current_token(self) -> Iterator[None]:
-        """Register with the token of a new call. One heartbeat renews all leases, so they share it after a success."""
+        """Use the current access token, which a token file may have changed, for the registration in this block.
+
+        After a success, all heartbeats use that token, because one request renews all leases. After a failure, they
+        keep the previous token.
+        """
         token = self._connection.factory.token
         former = token.headers(is_ongoing=True)
         token.keep(token.headers())
@@ -167,7 +171,8 @@ class LeaseKeeper:
         self._is_idle.clear()
         self._wake.set()
         if runtime.forks_without_the_gil:
-            # The fork follows the import that registers, so let the heartbeat thread finish its first work before.
+            # uWSGI forks right after importing the application, and a worker deadlocks if another thread holds the GIL
+            # at that moment. So wait until the heartbeat thread is idle.
             await runtime.wait(self._is_idle, IDLE_WAIT_S)
             await runtime.wait(runtime.stopping, 0.05)  # the thread sets the event just before it blocks
 
@@ -185,7 +190,8 @@ class LeaseKeeper:
     async def _run_heartbeats(self) -> None:
         runtime = self._runtime
         try:
-            # A registration that outlasts ``close`` leaves an orphan, which only this loop unregisters.
+            # A registration that outlasts ``close`` leaves an instance without an owner (an orphan), which only this
+            # loop unregisters.
             while not runtime.stopping.is_set() or self._scheduler.has_orphans:
                 if (error := await runtime.attempt(self._next_heartbeat())) is not None:
                     self._failures.failed(error)
@@ -223,7 +229,7 @@ class LeaseKeeper:
             error = outcome
             with self._runtime.lock:
                 events = self._scheduler.fail(batch, error, self.clock())
-            # A refusal is an event of the leases concerned, because other leases may be renewed meanwhile.
+            # A refusal is logged per lease, not as a failure of the loop, because other leases may still be renewed.
             if not isinstance(error, Refused | InvalidInput):
                 self._failures.failed(error)
         for lease in batch.leases:

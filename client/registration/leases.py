@@ -9,7 +9,7 @@ The schedule of one lease, in fractions of its TTL::
 An attempt therefore starts at least every third of the TTL. An outage shorter than 1/24 of the TTL, including its
 failed attempts, delays the next renewal to half of the TTL at most.
 
-Nothing keeps an owner from trying again in time. Every backoff shrinks as the lease nears its end
+A failed renewal is always retried before the lease expires. Every backoff shrinks as the lease nears its end
 (``Lease.backoff_s_max``), and no other request of the heartbeat loop delays a renewal by more than a sixth of its TTL
 (``HeartbeatScheduler.slack_s``).
 
@@ -70,13 +70,13 @@ class Lease:
     replaces: Lease | None = None
     """With ``wait=False``, this client's earlier lease of the instance, until the registry has accepted this one."""
     was_registered: bool = False
-    """The registry has accepted it at least once."""
+    """The registry has accepted this registration at least once."""
     registration_done: Event | None = None
     """With ``wait=False``, an event that is set when the first registration succeeds or is abandoned."""
     is_abandoned: bool = False
     """Permanently lost: a successor replaced it, or its precondition no longer holds."""
     is_refused: bool = False
-    """The registry has refused it since it last accepted it, and that was reported."""
+    """The registry is refusing this lease, and a ``refused`` event has been emitted. The next success resets this."""
     was_logged: bool = False
     """The last loss was logged, so the recovery is logged too."""
 
@@ -172,7 +172,8 @@ class HeartbeatScheduler:
         for lease in leases:
             lease.must_register = True
             lease.due_at = now
-            # Otherwise the client would take its own registration for another worker's, and not unregister it.
+            # Remember the replaced lease. Otherwise the client would mistake its own registration for another worker's,
+            # and not unregister it.
             if (former := self._leases.get(lease.key)) is not None and former.state != "lost":
                 lease.replaces = former.replaces or former
             self._put(lease)

@@ -22,7 +22,12 @@ logger = logging.getLogger("artemis.client")
 
 
 class Registrar:
-    """Writes registrations, and tells workers from successors."""
+    """Writes registrations, and resolves conflicts with other processes that register the same instance.
+
+    A process at the same address is a *worker*, and shares the registration. A process at another address is a
+    *successor*, and replaces it. A worker that exits *releases* a shared registration: it halves the TTL, so that the
+    instance expires unless another worker renews it.
+    """
 
     def __init__(self, connection: Connection, calls: RegistrationCalls, scheduler: HeartbeatScheduler) -> None:
         self._connection = connection
@@ -31,15 +36,16 @@ class Registrar:
         self._calls = calls
         self._scheduler = scheduler
         self._nodes_report_renewals = False
-        """Whether the response to the last heartbeat that asked for the times of its renewals had them."""
+        """Whether nodes report renewal times in heartbeat responses, judging by the last heartbeat that asked."""
 
     async def write_registrations(
         self, leases: Sequence[Lease], expected: Precondition = UNCONDITIONAL, budget_s: float | None = None
     ) -> tuple[Sequence[FailedInstance], float]:
-        """Register ``leases``. Return the rejected instances and the start time of the request that counts.
+        """Register ``leases``. Return the rejected instances and the earliest time at which the write can have applied.
 
         An unconditional registration is first sent with the condition that no other process has the instance. Only a
-        conflict reveals that it is about to replace one, also when two workers start at the same moment.
+        conflict reveals that it is about to replace another process's registration, also when two workers start at the
+        same moment.
         """
         deadline = self._clock() + (budget_s or self._connection.factory.policy.budget_s)
         interrupt = None if budget_s is None else self._runtime.stopping
@@ -72,7 +78,7 @@ class Registrar:
                 lease.workers = WorkerDetector()
             elif lease.was_registered:
                 superseded[lease] = occupied[lease]
-        # Those that succeeded are sent again too: the response to a partly rejected request has no versions.
+        # Accepted leases are sent again too: the response to a partly rejected request has no versions.
         rest = [lease for lease in leases if lease not in superseded]
         if not rest:
             return failed, started_at
@@ -142,7 +148,7 @@ class Registrar:
         stored: dict[Lease, StoredRegistration] = {}
         try:
             await self._read_stored(conflicts, self._clock() + batch.budget_s, stored)
-        except Refused:  # a node without the listing: assume a successor
+        except Refused:  # a node that refuses to list instances: assume a successor
             return failed, {}
         except Unavailable as exc:
             for lease in set(conflicts) - stored.keys():
@@ -188,8 +194,8 @@ class Registrar:
                 lease.version = stored.version
                 last.append(lease)
             elif lease.workers is not None and short_ttl_ms < stored.lease_ttl_ms == lease.ttl_ms:
-                # A longer TTL is not ours to shorten: it may come from ``artemis register``.
-                # With the stored data, not ours: after a rolling restart that is the newer one.
+                # A longer TTL is not ours to shorten: it may come from ``artemis register``. Send the stored instance
+                # data, which after a rolling restart is newer than ours.
                 releases.append((from_wire(stored), short_ttl_ms, Precondition(epoch=stored.lease_epoch), lease.checks))
         await self.remove(last, deadline)
         if releases:

@@ -2,10 +2,11 @@
 
 The registry stores one registration per instance and does not count its owners, so workers infer each other:
 
-- A worker whose registration or renewal conflicts reads the registration that it met. If the address is its own, it
-  shares that registration. Any other address belongs to a successor or predecessor.
-- Workers renew the same lease. One that finds the lease renewed between two of its own heartbeats is not alone.
-  Nodes tell it in their response to the heartbeat. Before 0.4.0 they did not, and it takes a read before and after.
+- A worker whose registration or renewal conflicts reads the registration that it conflicts with. If the address is its
+  own, it shares that registration. Any other address belongs to a successor or predecessor.
+- Workers renew the same lease. One that finds the lease renewed between two of its own heartbeats is not alone. Nodes
+  report the renewal times in the heartbeat response. With nodes before 0.4.0, the worker reads the lease before and
+  after each heartbeat instead.
 - A worker that exits and may not be alone *releases* the instance instead of unregistering it: it registers it with
   half the TTL. Heartbeats are at most a third of the TTL apart, so a remaining worker sees the short TTL in time and
   restores the full one. Without a remaining worker the instance expires.
@@ -30,7 +31,7 @@ PAGE_SIZE = 1_000
 RELEASE_TTL_MS_MIN = 1_000
 """The shortest TTL that nodes accept by default."""
 RENEWALS_HEADER = "x-artemis-renewals"
-"""Asks a node for the times of each lease's previous and current renewal, and has them in the response."""
+"""Asks a node for the times of each lease's previous and current renewal. The response uses the same header."""
 _RENEWAL = re.compile(r"([0-9]{1,20}):([1-9][0-9]{0,19}):(-?[0-9]{1,20}):(-?[0-9]{1,20})")
 
 
@@ -45,7 +46,7 @@ class StoredRegistration(wire.WireInstance, rename="camel"):
     permanent: bool = False
 
     def __post_init__(self) -> None:
-        if self.permanent:  # it outlasts any lease, so no worker may take it for a released one
+        if self.permanent:  # use the longest TTL, so that no worker mistakes the registration for a released one
             self.lease_ttl_ms = 2**63 - 1
 
     @property
@@ -69,7 +70,7 @@ parse_instance_page = make_parser(InstancePage, lambda page, *_: page)
 def decode_renewals(raw: HttpResponse, count: int) -> list[tuple[StoredRegistration, StoredRegistration] | None] | None:
     """Return each of the ``count`` leases of a heartbeat as it was before and after, or None if it was not renewed.
 
-    Returns None if the node does not tell.
+    Returns None if the node does not report renewal times.
     """
     text = raw.headers.get(RENEWALS_HEADER)
     if text is None or text.count(",") != count - 1:

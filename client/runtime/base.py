@@ -99,7 +99,7 @@ class Runtime(ABC):
 
     @abstractmethod
     def check_context(self) -> None:
-        """Detect a new context. Raises ``ClientClosed`` if the client cannot be used in the caller's."""
+        """Detect a new context. Raises ``ClientClosed`` if the client cannot be used in the caller's context."""
 
     def check_usable(self) -> None:
         """Raise ``ClientClosed`` unless an operation may begin."""
@@ -122,14 +122,18 @@ class Runtime(ABC):
 
     @abstractmethod
     def stop_if_inherited(self) -> None:
-        """Never return to a background task that has survived a fork. Call this after everything that blocks."""
+        """Block for ever if the caller is a background task that has survived a fork, as a greenlet does.
+
+        Call this after every blocking operation.
+        """
 
     @abstractmethod
     def start(self, name: str, work: Work, *, is_joined: bool = True, needs_os_thread: bool = False) -> Task:
         """Run ``work`` in the background. Raises ``RuntimeError`` if no thread or task can be started now.
 
         ``is_joined``: ``join_all`` waits for it. That is pointless if it blocks in a request that cannot be aborted.
-        ``needs_os_thread``: it has to run even in a process that has patched ``threading``, but never yields to gevent.
+        ``needs_os_thread``: the task has to run even if gevent has patched ``threading`` and the application never
+        yields to gevent.
         """
 
     @abstractmethod
@@ -156,7 +160,8 @@ class Runtime(ABC):
 
     @abstractmethod
     def may_be_working(self, task: object) -> bool:
-        """Whether the work that ``task``, a result of ``current_task``, has begun may be running beside the caller."""
+        """Whether the work that ``task``, a result of ``current_task``, has begun may be running concurrently with the
+        caller."""
 
     @abstractmethod
     async def run_file_io(self, work: Callable[[], T]) -> T:
@@ -165,7 +170,8 @@ class Runtime(ABC):
     async def attempt(self, work: Awaitable[T]) -> T | BaseException:
         """Run one step of a background task. Return its result or its exception, unless that must end the task.
 
-        The application's transport and callbacks may raise anything, and no lease, lock or view may be lost for it.
+        The application's transport and callbacks may raise anything, and no lease, lock or view may be lost as a
+        result.
         """
         try:
             return await work

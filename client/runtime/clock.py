@@ -10,7 +10,10 @@ import time
 from collections.abc import Callable
 
 CLOCK_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-"""On macOS, ``CLOCK_MONOTONIC`` counts suspend. Windows has neither, and its ``time.monotonic()`` counts it."""
+"""The id of a clock that counts suspended time.
+
+On macOS, ``CLOCK_MONOTONIC`` does. Windows has neither constant, but its ``time.monotonic()`` counts suspended time.
+"""
 
 WAKE_CHECK_S = 0.25
 """Timers stop during a suspend too. A wait that must not miss a deadline reads the clock at this interval."""

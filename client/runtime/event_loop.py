@@ -39,7 +39,7 @@ class EventLoopRuntime(Runtime):
     def _begin_context(self) -> None:
         super()._begin_context()
         self._tasks = set[asyncio.Future[object]]()
-        """The event loop holds only weak references to tasks."""
+        """Strong references to the running tasks, because the event loop holds only weak ones."""
 
     @property
     def was_used(self) -> bool:
@@ -48,7 +48,8 @@ class EventLoopRuntime(Runtime):
 
     @property
     def is_frozen_copy(self) -> bool:
-        # A worker of ``multiprocessing`` may read a view. A child with an event loop can have a client of its own.
+        # A forked child without an event loop, such as a ``multiprocessing`` worker, may read the parent's cached data.
+        # A child with an event loop has to create its own client.
         try:
             asyncio.get_running_loop()
         except RuntimeError:
@@ -58,7 +59,7 @@ class EventLoopRuntime(Runtime):
     def check_context(self) -> None:
         pid = os.getpid()
         if pid != self.pid and self._loop is not None:
-            # Views could not be brought up to date before they are read, because reading them is not a coroutine.
+            # The inherited caches cannot be refreshed before their first read, because reading is synchronous.
             raise ClientClosed("the client belongs to the parent process; create a new one after the fork")
         try:
             loop = asyncio.get_running_loop()
@@ -119,7 +120,7 @@ class EventLoopRuntime(Runtime):
         return lambda: task is not None and task.done()
 
     def may_be_working(self, task: object) -> bool:
-        # ``asyncio.wait_for`` and ``gather`` run a coroutine in a task that ends with it.
+        # A finished task counts as idle: ``asyncio.wait_for`` and ``gather`` run a coroutine in a short-lived task.
         return isinstance(task, asyncio.Task) and not task.done() and task is not asyncio.current_task()
 
     async def run_file_io(self, work: Callable[[], T]) -> T:

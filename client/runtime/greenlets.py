@@ -1,8 +1,9 @@
 """What the blocking client needs when gevent has patched the standard library.
 
 Its background tasks are then greenlets, which run only while their thread yields to gevent. The master process of
-Gunicorn or uWSGI may never do. So the heartbeats get an OS thread, and the events and the lock that they share with the
-greenlets have to work across OS threads. gevent's own ones may rely on the event loop that is not running.
+Gunicorn or uWSGI may never yield. So the heartbeats get an OS thread, and the events and the lock that they share with
+the greenlets have to work across OS threads. gevent's own events and locks may rely on an event loop that is not
+running.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from artemis.client.runtime.signal_safe_event import SignalSafeEvent
 
 POLL_S = 0.05
 EXIT_WAIT_S = 10.0
-"""Twice the longest request of the default policy."""
+"""How long the exit waits for a thread or greenlet: twice the longest request of the default retry policy."""
 
 _os_threads: dict[GeventEvent, int] = {}
-"""The end of each running OS thread, and its process."""
+"""For each running OS thread: the event that is set when it ends, and the id of the process that started it."""
 
 _is_deferred_handler = ContextVar("artemis_is_deferred_handler", default=False)
 
@@ -41,7 +42,7 @@ def _gevent(module: str = "") -> Any:
 
 
 class GeventEvent:
-    """An event for greenlets in any OS thread. It wakes each through its own event loop."""
+    """An event for greenlets in any OS thread. It wakes each waiter through that waiter's own event loop."""
 
     def __init__(self) -> None:
         self._is_set = False

@@ -33,7 +33,8 @@ class ThreadJob:
         if self._frame.f_code.co_flags & _RESUMABLE:
             return False  # a coroutine or generator may only be suspended, and clearing its frame would close it
         try:
-            self._frame.clear()  # the one documented way to ask, and it works for the frames of any thread or greenlet
+            # ``clear`` raises if the frame is running: the only documented test, valid for any thread or greenlet.
+            self._frame.clear()
         except RuntimeError:
             return False
         return True

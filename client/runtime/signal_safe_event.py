@@ -36,5 +36,5 @@ class SignalSafeEvent:
             self._wake_one()  # the next thread that waits
 
     def _wake_one(self) -> None:
-        with suppress(RuntimeError):  # it is free already
+        with suppress(RuntimeError):  # the lock is already released
             self._wakeup.release()

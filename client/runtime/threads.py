@@ -32,15 +32,18 @@ _task_pid = ContextVar[int | None]("artemis_task_pid", default=None)
 _task = ContextVar[object]("artemis_task", default=None)
 """The running background task."""
 _start_greenlet = ContextVar[Callable[[Callable[[], None]], None] | None]("artemis_start_greenlet", default=None)
-"""In an OS thread among greenlets: starts a greenlet in the application's thread."""
+"""Set in an OS thread under gevent: a function that starts a greenlet in the application's thread."""
 _blocked_tasks: list[threading.Event] = []
-"""What inherited tasks wait for. A greenlet that nothing refers to is unwound, which would run its cleanup."""
+"""The events on which tasks inherited through a fork block.
+
+They keep the greenlets referenced. A greenlet that nothing refers to is unwound, which would run its cleanup.
+"""
 _context_locks: dict[int, _thread.RLock] = {}
 """Serializes the first use in each process. A lock of the parent may be held by a thread that the child lacks."""
 
 
 class _ThreadTask:
-    """A thread as ``threading`` makes it, which may be a greenlet, or else a thread of the OS."""
+    """A background task on a ``threading.Thread``, which gevent may make a greenlet, or on a real OS thread."""
 
     def __init__(self, work: Work, on_end: Callable[[_ThreadTask], object]) -> None:
         self.is_running = True
@@ -96,7 +99,8 @@ class ThreadRuntime(Runtime):
     def _begin_context(self) -> None:
         super()._begin_context()
         if socket_patcher() == "gevent":
-            # Between OS threads only. Greenlets take turns only when they block, which a holder does not do for long.
+            # A native lock, which excludes only other OS threads. Greenlets of one thread switch only when they block,
+            # and code that holds this lock does not block for long.
             self.lock = _thread.RLock()
         self._tasks: dict[_ThreadTask, bool] = {}
         """The running tasks, and whether ``join_all`` waits for each."""
@@ -109,7 +113,8 @@ class ThreadRuntime(Runtime):
             if pid != self.pid:
                 self._reset()
             elif socket.socket is not self._socket_type and socket_patcher() and not self._tasks:
-                # The old events would block all greenlets. Threads that are already running still need them.
+                # Events from before the monkey-patching would block all greenlets, so replace them. That is possible
+                # only while no running task uses them.
                 self._reset()
             # Last, so that other threads wait for the reset.
             self._socket_type = socket.socket
@@ -170,7 +175,8 @@ class ThreadRuntime(Runtime):
             return True
         if self.is_exiting:
             return False
-        # A thread that has ended may have handed its work to any other of the application. Greenlets are not listed.
+        # A thread that has ended may have handed its work to any other application thread. Greenlets cannot be
+        # enumerated, so assume that one is working.
         return socket_patcher() is not None or any(map(_may_run_application, threads - {caller}))
 
     async def run_file_io(self, work: Callable[[], T]) -> T:
@@ -208,7 +214,10 @@ class ThreadRuntime(Runtime):
 
 
 def _may_run_application(thread: threading.Thread) -> bool:
-    """Whether work under a lock may run on ``thread``. Of the client's own threads, a campaign's runs such work."""
+    """Whether work under a lock may run on ``thread``.
+
+    Of the client's own threads, only a campaign's thread does, because it runs the application's election callbacks.
+    """
     return not thread.name.startswith(_OWN_THREADS) or thread.name == "artemis-client-campaign"
 
 

@@ -17,7 +17,7 @@ from artemis.ownership import ObjectRef
 
 
 async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Make the cluster match the definitions of a set, or report every problem with them."""
+    """Make the cluster match the named set of definitions in the request, or report every problem with them."""
     options = deps.options.write(request)
     if options.expected_revision is not None:
         raise bad_request("If-Match, If-None-Match: must not be sent; an apply has no conditions")
@@ -31,7 +31,7 @@ async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 async def definitions(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """List the objects of one section of a file as definitions."""
+    """List the cluster's objects of one kind, as definitions for that section of an ``artemis apply`` file."""
     given = read_parameters(request.query, ("section", "prefix", "after", "hidden", *READ_PARAMETERS))
     section = SECTIONS.get(given.get("section", ""))
     if section is None:
@@ -57,5 +57,5 @@ async def definitions(deps: Dependencies, request: DialectRequest) -> ApiRespons
 
 
 def _verbatim(value: object) -> orjson.Fragment:
-    """Definitions contain the names of metadata and headers, which a dialect must not respell."""
+    """Encode ``value`` in advance, so that metadata keys and header names are not converted to camel or snake case."""
     return orjson.Fragment(msgspec.json.encode(value))

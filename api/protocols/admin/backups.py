@@ -37,7 +37,7 @@ class BackupRoute:
         except Unavailable as exc:
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from exc
         if self._streams.total():
-            # Each backup pins a copy of everything that changes while it is sent.
+            # Only one backup at a time: each keeps the old version of all state that changes while it is sent.
             text = "this node is sending a backup to another client; try again later, or ask another node"
             raise LimitReached(text, by_client=False)
         label = label_of(node, self._cluster, self._deps.layer.clock.now_ms())

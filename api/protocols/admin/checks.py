@@ -32,7 +32,7 @@ from artemis.health.commands import TtlVerdict
 from artemis.model import CheckStatus, Verdict, canonical, identity
 
 PROBE_SECONDS = 120.0
-"""Longer than the timeout of any check."""
+"""Timeout of a probe that is delegated to the consensus process. It exceeds the timeout of any check."""
 _VERDICTS: tuple[Verdict, ...] = get_args(Verdict)
 
 
@@ -125,7 +125,7 @@ class CheckRoutes:
         body = await parse_body(request, deps.settings, RunChecks, _CAMEL_RUN)
         request.audit_fields = lambda: asdict(body)
         deps.layer.authorizer.require_service(request.principal, body.service_id)
-        # Stale by default: a member that is cut off from the others is the one whose view an operator wants.
+        # Read stale by default, so that an operator can also probe from a member that has lost its quorum.
         read = await deps.layer.consistency.wait(deps.options.read(request, default="stale"))
         view, instance_id = deps.layer.catalog.whole_service(body.service_id), canonical(body.instance_id)
         records = [] if view is None else [each for each in view.all_records if each.instance_id == instance_id]

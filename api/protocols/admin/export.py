@@ -1,8 +1,8 @@
-"""``GET …/api/export``: what the cluster of another region reads to keep its copy.
+"""``GET …/api/export``: the feed from which another region's cluster replicates the exported instances.
 
 With ``cursor``, the response has the changes after it, and waits up to ``wait`` milliseconds for the first one. Without
-a cursor it is the whole export. With ``marks``, it lists the instances that are held or have a warning. Other
-parameters are ignored, because regions upgrade separately.
+a cursor it is the whole export. With ``marks``, it lists the instances that are held (kept by self-preservation) or
+have a check that warns. Other parameters are ignored, because regions upgrade separately.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ WAIT_MS_MAX = 30_000
 
 
 async def get_export(deps: Dependencies, request: ApiRequest) -> ApiResponse:
-    """Raises ``HTTPException``. Unlike in the dialects, every failure is an HTTP status."""
+    """Serve one request of an importing cluster.
+
+    Raises ``HTTPException``: unlike in the Java- and Rust-compatible APIs, every failure is an HTTP error status.
+    """
     token, given = None if request.principal is None else request.principal.token, dict(request.query)
     assert token is not None, "the permission is always enforced"
     wait_ms = read_number(given, "wait", WAIT_MS, range(WAIT_MS_MAX + 1), " milliseconds")
@@ -40,7 +43,7 @@ async def get_export(deps: Dependencies, request: ApiRequest) -> ApiResponse:
             page = await exports.marks(token, read_number(given, "marks", 0, range(2**63), ""))
             return ApiResponse(_marks(page), "success", deps.node.status(), deps.layer.catalog.revision)
         if "cursor" in given:
-            if given["cursor"] != NOW:  # which only tests a secret that the importer has not stored yet
+            if given["cursor"] != NOW:  # with ``NOW``, the importer only tests a secret that it has not stored yet
                 await deps.layer.regions.finish_rotation(token)
             found = await exports.changes(token, given["cursor"], wait_ms, deadline)
         else:
@@ -71,7 +74,7 @@ def _whole_response(deps: Dependencies, export: WholeExport) -> ApiResponse:
 
 
 def _lines(export: WholeExport) -> Iterator[bytes]:
-    """An empty piece sends nothing, and lets the event loop run."""
+    """Yield the whole export as NDJSON lines. An empty item sends nothing, but lets the event loop run."""
     yield _head(export.position, [], more=False) + b"\n"
     count = 0
     for chunk in export.chunks():

@@ -1,4 +1,4 @@
-"""``…/api/issuers``: add, list and remove the issuers of JWTs. No response contains the bearer token of one."""
+"""``…/api/issuers``: add, list and remove the issuers of JWTs. No response contains an issuer's bearer token."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""``…/api/lost-services``: list and dismiss the services with the finding ``service-lost``."""
+"""``…/api/lost-services``: list and dismiss the services with the finding ``service-lost``.
+
+A service is lost when its last instance has expired or a check has removed it, or when the TTL checks of all its
+instances have expired.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class Dismissal(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """List the lost services whose id contains ``text``, the most established first."""
+    """List the lost services whose id contains ``text``, the longest-lived first."""
     given = read_parameters(request.query, ("text", "after", "limit", *READ_PARAMETERS))
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
     after = decode_cursor(given.get("after", "[]"))
@@ -39,7 +43,7 @@ async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiRespo
 
 
 async def dismiss(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Dismiss losses, and respond with the services that had one."""
+    """Stop reporting the given services as lost, and respond with the ids of the ones that were reported."""
     body = await parse_body(request, deps.settings, Dismissal)
     call = call_context(request, deps.options.write(request))
     dismissed = await deps.layer.losses.dismiss(call, body.service_ids)

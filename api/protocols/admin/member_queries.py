@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class QueryRouter:
-    """Encodes the queries of this node, and passes those of other members to the handler for their type."""
+    """Encodes the queries of this node, and passes incoming queries to the handler for their type."""
 
     def __init__(self, node: ReplicatedRegistry, queries: MemberQueries | None) -> None:
         """``queries`` is None outside the consensus process."""
@@ -36,7 +36,10 @@ class QueryRouter:
     async def ask_peers(
         self, query: msgspec.Struct, reply_type: type[T], timeout_s: float = TIMEOUT_SECONDS
     ) -> tuple[dict[str, T], list[str]]:
-        """Return the replies by member, and the members without one. Raises ``Unavailable`` if this node is busy."""
+        """Return the replies by member, and the members that did not reply.
+
+        Raises ``Unavailable`` if this node is busy.
+        """
         peers = sorted(peer.node_id for peer in self._node.status().peers)
         replies: dict[str, T] = {}
         if peers and self._queries is not None:

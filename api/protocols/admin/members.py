@@ -1,6 +1,6 @@
-"""``POST …/api/members/change``: who belongs to the cluster. ``/api/status/report`` lists the members.
+"""``POST …/api/members/change``: membership changes. ``/api/status/report`` lists the members.
 
-Each change is a state: asking for it again changes nothing more. So a request whose outcome is unknown can be repeated.
+Every change is idempotent, so a request whose outcome is unknown can be repeated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""``…/api/mirror``: the routes of the bridge and the Kubernetes sync. They are not meant for applications."""
+"""``…/api/mirror``: the routes with which ``artemis bridge`` and the Kubernetes sync copy instances.
+
+They are not meant for applications.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ class WriteBody(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """List instances with their native registrations, and whether they get traffic."""
+    """List instances, each with its protocol-specific (native) registration and whether it gets traffic."""
     wanted = inventory_query(deps, request, (), "service")
 
     async def query() -> Fields:
@@ -76,7 +79,7 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 async def write(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Register and remove instances, each under its own condition, and all only while ``fence`` is held."""
+    """Register and remove instances, each under its own condition, and all only while the lock ``fence`` is held."""
     options = deps.options.write(request)
     if options.expected_revision is not None:
         raise bad_request("If-Match: is not supported here; set expected_epoch in each change")

@@ -118,8 +118,8 @@ class _BatchedCollector(Collector):
 def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildState] = ()) -> bool:
     """Whether the node can serve requests, or will be able to before they time out.
 
-    The faults come from ``consensus/readiness.py``. Without a leader, the age of the state shows how long ago there was
-    one.
+    ``status.reasons`` comes from ``consensus/readiness.py``. While there is no leader, ``apply_lag_ms`` tells how long
+    ago the node last heard from a leader.
     """
     if any(child.required and child.problem for child in children):
         return False
@@ -131,7 +131,8 @@ def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[Chi
 def serves_stale_reads(status: NodeStatus, children: Sequence[ChildState] = ()) -> bool:
     """Whether the node has joined its cluster since it started, and still serves stale reads.
 
-    A rolling restart that waits for this keeps its quorum, and the last member stays in its load balancer without one.
+    A rolling restart that waits for this probe keeps the quorum. If the quorum is lost, the surviving members still
+    pass the probe, and so stay in their load balancer.
     """
     return status.joined and status.ready and not any(child.required and child.problem for child in children)
 

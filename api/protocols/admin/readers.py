@@ -67,7 +67,8 @@ class ReaderList:
         service_ids = [canonical(value) for name, value in request.query if name == "service"]
         others = [(name, value) for name, value in request.query if name != "service"]
         given = read_parameters(others, ("service", "limit", "wait", "consistency"))
-        service_ids = list(filter(None, [*service_ids, canonical(given.get("service"))]))  # in another spelling
+        # ``given`` has the parameter if its name was not in lower case.
+        service_ids = list(filter(None, [*service_ids, canonical(given.get("service"))]))
         limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
         wait_ms = read_number(given, "wait", WAIT_MS_MAX, range(1, WAIT_MS_MAX + 1), " milliseconds")
         scope = self._deps.layer.discovery.read_scope(request.principal, *service_ids)
@@ -104,7 +105,8 @@ class ReaderList:
 
 
 async def _merged(tables: Sequence[ReaderTable], limit: int) -> ReaderTable:
-    """Combine the reads of each reader, and keep the ``limit`` readers that matter most for a drain."""
+    """Combine the reads of each reader, and keep the ``limit`` readers that are slowest to notice a drained
+    instance."""
     ages: dict[ReaderIdentity, list[int]] = {}
     for table in tables:
         async for some in slices(table.samples):

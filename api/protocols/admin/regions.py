@@ -1,6 +1,7 @@
 """``…/api/regions``: create, list and remove links. The docstrings of the structs appear in the OpenAPI document.
 
-The secret of a link is in the response that creates the export and in the request that imports it, and nowhere else.
+A link replicates instances from an exporting region to an importing one. Its secret is in the response that creates the
+export and in the request that imports it, and nowhere else.
 """
 
 from __future__ import annotations
@@ -158,7 +159,8 @@ class RegionRoutes:
             node = self._deps.node
             imports = [self._listed(each, failures) for each in self._regions.imports()]
             if self._deps.layer.discovery.read_scope(request.principal) is not None:
-                # The state of a link concerns every reader. Sizes, errors and exports tell of other services.
+                # A caller limited to some services sees only the state of each link, because sizes, errors and exports
+                # would reveal other services.
                 imports = [replace(each, instances=0, bytes=0, errors=[]) for each in imports]
                 return to_fields(Regions(node.status().node_id, self._regions.own_name, imports, []))
             exports = [
@@ -215,7 +217,7 @@ class RegionRoutes:
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.name), existed)))
 
     async def import_region(self, request: DialectRequest) -> ApiResponse:
-        """Test an invitation, and start or change the link."""
+        """Test the exporter's URLs and secret (the invitation), and create or update the import."""
         body = await parse_body(request, self._deps.settings, NewImport)
         if not body.urls:
             return await self._import_secret(request, body)

@@ -113,7 +113,7 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Explain the state of a ``service``, of one ``instance`` of it, or of the instances at an ``ip``.
 
-    ``region`` and ``zone`` are those of the client that does not find it.
+    ``region`` and ``zone`` are the location of the client whose lookups miss the instance.
     """
     given = read_parameters(request.query, ("service", "instance", "ip", "region", "zone", *READ_PARAMETERS))
     service, instance, ip = (
@@ -150,7 +150,7 @@ def inventory_query(
     if len(repeated) > REPEATS_MAX:
         raise bad_request(f"{', '.join(REPEATED)}: must be given at most {REPEATS_MAX} times")
     given = read_parameters((each for each in request.query if each not in repeated), (*names, *READ_PARAMETERS))
-    repeated += [(name, given[name]) for name in REPEATED if name in given]  # in another case
+    repeated += [(name, given[name]) for name in REPEATED if name in given]  # names that were not in lower case
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
     after = decode_cursor(given.get("after", "[]"))
     text, service_id, instance_id = (canonical(given.get(name)) for name in ("text", "service", "instance"))
@@ -172,7 +172,7 @@ def _instance_filter(given: Mapping[str, str], repeated: Sequence[tuple[str, str
     health = canonical(given.get("health")) or None
     if health not in (None, *get_args(Health)):
         raise bad_request(f"health: must be one of {', '.join(get_args(Health))}, not {shown(health)}")
-    # The other views take key:value, and people type key=value. A key alone matches any value.
+    # Accept both key:value, as the other discovery endpoints do, and key=value. A key alone matches any value.
     pairs = [value.split("=" if "=" in value else ":", 1) for name, value in repeated if name == "metadata" and value]
     return InstanceFilter(
         region_id=canonical(given.get("region")) or None,

@@ -1,7 +1,8 @@
 """``…/api/pull-out``, ``…/bring-back`` and ``…/traffic``.
 
-The management routes of the Java server work on the same state: ``bring-back`` also ends operations that were begun
-there. The docstrings of the request structs appear in the OpenAPI document.
+A pull-out drains its target, and a bring-back undrains it. The Java-compatible management routes work on the same state
+and call a pull-out an operation, so ``bring-back`` also ends their operations. The docstrings of the request structs
+appear in the OpenAPI document.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ Name = Annotated[str, Meta(pattern=r"\S", description="Case-insensitive.")]
 Reason = Annotated[str, Meta(pattern=r"\S", max_length=1_000)]
 By = Annotated[str, Meta(pattern=r"\S", max_length=200, description="The person or program that makes the change.")]
 DryRun = Annotated[bool, Meta(description="Report the effect, but change nothing.")]
-# Unset by default, so that requests without it keep their fingerprint (``idempotency_key``).
+# Unset by default, so that this field does not change the ``idempotency_key`` of requests that omit it.
 Strict = Annotated[bool, Meta(description="Fail instead of warning if a name matches nothing.")] | UnsetType
 MinAvailable = (
     Annotated[
@@ -93,7 +94,10 @@ class ServiceGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TrafficChange(Protocol):
-    """The fields that every change of traffic has. Not a base class: the order of fields is part of fingerprints."""
+    """The fields that every change of traffic has.
+
+    This is not a base class, because inheriting would reorder the fields and so change each request's idempotency key.
+    """
 
     @property
     def reason(self) -> str: ...
@@ -212,7 +216,10 @@ class TrafficRoutes:
         return respond(self._deps.node, request, to_fields(effect), "linearizable")
 
     def _below_minimum_response(self, request: DialectRequest, error: BelowMinimum) -> ApiResponse:
-        """An HTTP error in every dialect: a script that checks only the status must not go on to stop the instances."""
+        """Respond with HTTP 409, even in the API dialects that report errors with status 200.
+
+        Otherwise a script that checks only the status would go on to stop the instances.
+        """
         layer = self._deps.layer
         status = HTTPStatus.CONFLICT
         fault = schemas.BelowMinimumFault(
@@ -270,7 +277,7 @@ class TrafficRoutes:
 def intent_of(
     deps: Dependencies, request: DialectRequest, body: TrafficChange, action: str, label: str
 ) -> tuple[CallContext, Intent]:
-    """The call and the intent of a change. ``label`` is its name in the operation log."""
+    """Build the call context and the options of a traffic change. ``label`` names it in the operation log."""
     request.audit_fields = lambda: msgspec.to_builtins(body)
     options = deps.options.write(request)
     if options.expected_revision is not None:

@@ -28,7 +28,8 @@ from artemis.api.protocols.dialects.java import JAVA
 from artemis.api.protocols.dialects.snake import SNAKE
 from artemis.api.service import operations
 
-# No client of the Rust server calls these routes, so without a prefix they ignore the setting snake_default.
+# The setting snake_default exists for clients of the Rust server, which never call these routes. So paths without a
+# prefix use a fixed choice of JSON dialects.
 route = partial(RouteSpec, root_dialects=DialectPolicy(SNAKE, JAVA))
 
 

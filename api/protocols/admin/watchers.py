@@ -110,7 +110,10 @@ class WatcherList:
 
 
 def _address(client: Client) -> str | None:
-    """An IPv4 address or an IPv6 network. None for clients behind an exempt balancer or proxy."""
+    """Format a client as an IPv4 address or IPv6 /64 network.
+
+    None if it is behind a load balancer or proxy that is exempt from per-client limits.
+    """
     if client is None:
         return None
     if len(client) == 4:

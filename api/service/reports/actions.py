@@ -1,4 +1,9 @@
-"""Groups the rows of the operation log into the actions of operators, for a history with one event for each."""
+"""Groups the rows of the operation log into the actions of operators, for a history with one event for each.
+
+The operation log is the audit trail of pull-outs (drains) and route rules. One request may write many rows to it. A
+target is what a pull-out covers: an instance, machine, zone or group. A weight is first staged, and takes effect when
+it is released.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +23,14 @@ from artemis.weights import CANARY, WeightedGroup, is_hundred_percent, weights_b
 RuleEventName = Literal["rule-changed", "rule-staged", "rule-released", "rule-rolled-back", "rule-deleted"]
 
 ROWS_MAX = 20_000
-"""The newest rows of the operation log that are searched first."""
+"""How many of the newest rows of the operation log are searched before falling back to the whole log."""
 EFFECT_WINDOW_MS = 30_000
-"""How far apart an action and its changes may be: they are timed by different nodes, and a sweep takes a while."""
+"""The longest time between an action and an instance change that is attributed to it.
+
+Their timestamps come from different nodes, and a large pull-out is applied over several Raft entries.
+"""
 CANDIDATES_MAX = 20
-"""The newest actions on one target that a change is compared with."""
+"""How many of the newest actions on a target are considered as the cause of an instance change."""
 
 _RULE_EVENTS: dict[str, RuleEventName] = {
     "stage": "rule-staged",
@@ -30,7 +38,7 @@ _RULE_EVENTS: dict[str, RuleEventName] = {
     "rollback": "rule-rolled-back",
     "delete": "rule-deleted",
 }
-"""By the label in the operation log."""
+"""The event name for each label in the operation log."""
 _WHOLE_RULE = ("reweight", "stage", "rollback")
 """The labels of actions that write the weight of every group in their rule."""
 
@@ -44,19 +52,19 @@ class Action:
     index: int
     """The index of the action's first row in the operation log."""
     weights: dict[tuple[str, int], int] = field(default_factory=dict)
-    """The weights that it wrote, by group name and id."""
+    """The weights that the action wrote, by group name and id."""
     released: set[int] = field(default_factory=set)
-    """The ids of the groups whose weights it released."""
+    """The ids of the groups whose weights the action released."""
     instances: int = 0
-    """Instances that left or entered lookups because of it."""
+    """Instances that left or entered lookups because of the action."""
 
     @property
     def rule_event(self) -> RuleEventName:
         return _RULE_EVENTS.get(self.rows[0].by.operation, "rule-changed")
 
     def weights_text(self) -> str:
-        """What it wrote, summed over zones: shares such as "stable 90%, next 10%", or else weights."""
-        # Removing a group from a rule is logged with its weight too, but is not followed by its release.
+        """The written weights, summed over zones: shares such as "stable 90%, next 10%", or else weights."""
+        # Leave out groups that were removed from the rule: a removal also logs a weight, but no release.
         written = self.weights.items()
         if self.released and self.rule_event != "rule-staged":
             written = {key: weight for key, weight in written if key[1] in self.released}.items()
@@ -115,12 +123,13 @@ async def collect_actions(
 ) -> Actions:
     """The actions on targets and route rules in ``log[start:]`` that are in or near a period.
 
-    With a canonical ``service_id``, those on other services are left out.
+    With a canonical ``service_id``, actions on other services are left out.
     """
     routing, actions = registry.management.routing, Actions(registry)
     rules = {rule.id: rule async for chunk in slices(list(routing.rules.values())) for rule in chunk}
     names = {each.id: each.key.name async for chunk in slices(list(routing.groups.values())) for each in chunk}
-    # An action competes for a change with the actions on the other side of that change.
+    # A change is attributed to the nearest action. It may be one window away from an action in the period, and a nearer
+    # action may be another window beyond it, so the margin is two windows.
     period = range(since_ms - 2 * EFFECT_WINDOW_MS, until_ms + 2 * EFFECT_WINDOW_MS + 1)
     async for rows in slices(log[start:], MEDIUM_BATCH_SIZE):
         for index, row in enumerate(rows, start):

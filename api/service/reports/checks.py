@@ -1,4 +1,4 @@
-"""The list of health checks, as operators search it. The caller has waited for the consistency that it needs."""
+"""Searches and paginates health checks in the local state. The caller must first wait for its read consistency."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ class CheckQuery(NamedTuple):
 class CheckPage(NamedTuple):
     views: list[CheckView]
     counts: dict[Verdict, int]
-    """The checks that match the query except for its verdict, on all pages."""
+    """The number of matching checks with each verdict, over all pages and ignoring the query's ``verdict``."""
     following: Cursor | None
     """The cursor of the next page, if there is one."""
 
 
 async def list_checks(registry: Registry, query: CheckQuery) -> CheckPage:
-    """One page of the matching checks. Visits every check, in slices."""
+    """One page of the matching checks. Visits every check, yielding to the event loop between batches."""
     matching: list[Check] = []
     counts = Counter[Verdict]()
     batch_size = HEAVY_BATCH_SIZE if query.text else MEDIUM_BATCH_SIZE
@@ -67,7 +67,7 @@ async def list_checks(registry: Registry, query: CheckQuery) -> CheckPage:
         view_of(check, instance, probers)
         async for chunk in slices(rows[: query.limit], MEDIUM_BATCH_SIZE)
         for _, check in chunk
-        if (instance := registry.subject_of(check)) is not None  # it may have ended meanwhile
+        if (instance := registry.subject_of(check)) is not None  # the instance may be gone by now
     ]
     following = rows[query.limit - 1][0] if len(rows) > query.limit else None
     return CheckPage(views, {verdict: counts[verdict] for verdict in VERDICTS_WORST_FIRST}, following)

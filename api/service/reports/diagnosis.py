@@ -1,4 +1,8 @@
-"""Explains why an instance is missing from lookups, or is not as expected."""
+"""Explains why an instance is missing from lookups, or is not as expected.
+
+A pull-out is an operator's drain. An instance is held while self-preservation keeps it listed despite an overdue lease
+or a failing check.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ from artemis.worker_ids import configured_id, worker_prefix
 
 FINDINGS_MAX = 100
 OMISSIONS_MAX = 5
-"""How many omitted instances of a service are named. All may have host names, which must not hide other findings."""
+"""How many instances are named that some discovery protocols omit.
+
+All instances of a service may be omitted for having host names, and must not crowd out the other findings.
+"""
 
 
 FindingCode = Literal[
@@ -72,7 +79,7 @@ class Finding(NamedTuple):
 
 
 class Diagnosis:
-    """One search of the applied state. The caller has waited for the consistency that it needs.
+    """One search of the applied state. The caller must first wait for its read consistency.
 
     The search stops soon after ``FINDINGS_MAX`` findings, so a longer result is incomplete.
     """
@@ -86,7 +93,7 @@ class Diagnosis:
         zone_id: str | None,
         scope: ServiceScope | None,
     ) -> None:
-        """``region_id`` and ``zone_id``: where the client looks, if that is known. ``scope``: what to search."""
+        """``region_id`` and ``zone_id``: the client's location, if known. ``scope``: the services to search."""
         self._scope = scope
         self._registry = registry
         self._router = router
@@ -200,7 +207,7 @@ class Diagnosis:
         omitted: list[Finding] = []
         for key in chunk:
             table = await self._table(key.service_id)
-            if (record := self._registry.find_any(key)) is not None:  # it may have ended meanwhile
+            if (record := self._registry.find_any(key)) is not None:  # the instance may be gone by now
                 findings += self._of_record(record, table, moves)
                 omitted += _omission(record, table)
         return findings + omitted
@@ -413,7 +420,7 @@ def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[Fi
 
 
 def _omission(record: Record, table: RoutingTable) -> Iterator[Finding]:
-    """Yield a finding if an instance gets traffic, but not through every view."""
+    """Yield a finding if an instance gets traffic, but some discovery protocols omit it."""
     instance = record.instance
     if not table.state(record, instance).is_serving or table.excludes(record):
         return
@@ -423,7 +430,7 @@ def _omission(record: Record, table: RoutingTable) -> Iterator[Finding]:
 
 
 async def _workers_of(instance_id: str, records: Sequence[Record]) -> list[InstanceKey]:
-    """The keys of the workers that were configured with a canonical id."""
+    """The keys of the worker processes that derive their own ids from the canonical ``instance_id``."""
     prefix = worker_prefix(instance_id)
     return [
         record.key

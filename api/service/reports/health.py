@@ -1,7 +1,7 @@
 """The findings from which ``artemis status``, the console's overview and the metric ``artemis_finding`` are made.
 
-Those here follow from a node's status and state, and are computed on demand. Background jobs add what has to be
-measured over time. ``Deployment.findings`` returns the whole list.
+The findings in this module follow from a node's status and state, and are computed on demand. Background jobs add what
+has to be measured over time. ``Deployment.findings`` returns the whole list.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ from artemis.upgrade_hold import capped_format, release_of, too_late
 SYNC_MS_MAX = 2_000
 """A quorum that depends on a slower disk may fail to elect a leader or to commit in time."""
 ROUND_TRIP_MS_MAX = 2_200
-"""Staleness is proven by two round trips, so members with slower links are at risk of exceeding ``BEHIND_SECONDS``."""
+"""The slowest acceptable round trip between members.
+
+A member needs two round trips to bound its staleness, so on a slower link it may exceed ``BEHIND_SECONDS`` and count as
+lagging.
+"""
 CERTIFICATE_WARNING_S = 14 * 86_400
 
 Severity = Literal["critical", "error", "warning"]
@@ -102,19 +106,24 @@ def _peer_findings(status: NodeStatus, voters: set[str]) -> Iterator[HealthFindi
             if peer.refuses_clients:
                 text = "it reports that it cannot serve clients: it is not ready, or its certificate has expired"
                 yield HealthFinding("not-ready", "critical", text, name)
-            # Followers need their link only for the next election, so nothing else shows that it is broken.
+            # Two followers use the connection between them only in an election, so its failure has no other symptom.
             for other in sorted(heard.intersection(peer.unheard)):
                 text = f"it hears nothing from {other}, which is running: their link is broken"
                 yield HealthFinding("link-broken", _severity(voters, name, other), text, name)
 
 
 def upgrade_findings(status: NodeStatus) -> Iterator[HealthFinding]:
-    """Yield the rollback that the members' upgrade holds allow, and each hold that came too late."""
+    """Yield the findings about the setting ``upgrade_hold``, which keeps the data readable by an earlier release.
+
+    They name the release to which a rollback is possible, and each member whose hold was set after the data format had
+    already advanced.
+    """
     holds = status.upgrade_holds
     for member, hold in sorted(holds.items()):
         if warning := too_late(hold, status.stored_format):
             yield HealthFinding("upgrade-hold-late", "warning", warning, member)
-    # A hold that is too late for its own release still keeps the format of a later one.
+    # If the data is already too new for the release that a hold names, the hold still prevents further upgrades of the
+    # format.
     held_format = capped_format(min(holds.values(), default=None), status.stored_format)
     # A node that is cut off or catching up may not know that the others have finalized the upgrade.
     if held_format == LOG_FORMAT or status.reasons:
@@ -136,7 +145,7 @@ def clock_findings(status: NodeStatus) -> Iterator[HealthFinding]:
     """Yield the members whose wall clocks differ from others by more than the verification of JWTs tolerates."""
     offsets = {peer.node_id: peer.clock_offset for peer in status.peers if peer.clock_offset is not None}
     offsets[status.node_id] = ClockOffset(0, 0)
-    # For each member, how far its clock is certainly ahead of each one from which it differs.
+    # ahead_ms[a][b]: the least by which a's clock is ahead of b's (negative: behind). Only pairs beyond the tolerance.
     ahead_ms: dict[str, dict[str, int]] = {name: {} for name in sorted(offsets)}
     for one, other in permutations(ahead_ms, 2):
         difference_ms = offsets[one].least_ms - offsets[other].most_ms

@@ -1,4 +1,4 @@
-"""The history of instances and pull-outs, newest first.
+"""The history of instances and pull-outs (drains), newest first.
 
 It merges three sources with different retention:
 
@@ -53,7 +53,8 @@ EventName = Literal["registered", "changed", "removed", "pull-out", "bring-back"
 R = TypeVar("R")
 
 POSITION_LENGTH = 3
-# The second number of a position. Within one millisecond, an action is older than its effects.
+# A position is (time, source, number). These are the sources, ordered so that within one millisecond an operator's
+# action precedes its effects.
 _LOG_ROW, _OLD_TOMBSTONE, _REVISION = range(3)
 
 
@@ -112,7 +113,10 @@ class OperatorEvent(NamedTuple):
     reason: str | None
     address: str | None
     instances: int | UnsetType = UNSET
-    """How many instances left or entered lookups. Only in a collapsed history, while it has their changes."""
+    """How many instances left or entered lookups.
+
+    Set only with ``collapse``, and only while the change log still has those changes.
+    """
     actor: ActorInfo | UnsetType = UNSET
 
 
@@ -132,7 +136,7 @@ class RuleEvent(NamedTuple):
 
 
 class PolicyEvent(NamedTuple):
-    """A change of a failover policy. Only in a collapsed history. That of all services has no ``service_id``."""
+    """A change of a failover policy. Only in a collapsed history. The policy for all services has no ``service_id``."""
 
     at: int
     event: EventName
@@ -164,7 +168,7 @@ class _Places(NamedTuple):
     machines: set[str]
     zones: set[str]
     configured_ids: set[str | None]
-    """The ids that they are workers of."""
+    """For instances that are worker processes, the configured ids from which their own ids derive."""
 
     def add(self, instance: Instance) -> None:
         self.machines.add(machine_of(instance))
@@ -173,7 +177,7 @@ class _Places(NamedTuple):
 
 
 class _Page:
-    """The newest events that were offered to it: one more than the limit, to tell whether there are others."""
+    """Collects the newest matching events: one more than the limit, to tell whether there is a next page."""
 
     def __init__(self, query: HistoryQuery) -> None:
         self._query = query
@@ -191,7 +195,10 @@ class _Page:
         identify: Callable[[int, R], tuple[int, int, Actor | None]],
         event_of: Callable[[R], Event | None],
     ) -> None:
-        """Offer the events of ``rows``. ``identify`` maps an index and its row to source, number and actor."""
+        """Add the events of ``rows`` that belong on the page.
+
+        ``identify`` maps an index and its row to source, number and actor.
+        """
         slicer = Slicer(MEDIUM_BATCH_SIZE)
         # The newest first, so that the page soon is full and the remaining chunks are skipped by their times.
         for start in reversed(range(0, len(rows), MEDIUM_BATCH_SIZE)):
@@ -221,7 +228,7 @@ class _Page:
 
 
 async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery) -> History:
-    """Search the applied state. The caller has waited for the consistency that it needs."""
+    """Search the applied state. The caller must first wait for its read consistency."""
     sources = LOCAL if registry.reserved.region_of(query.service_id) is None else IMPORTED
     changes, offset_ms = registry.history(sources), clock.offset_ms()
     complete_since_ms = 0
@@ -235,7 +242,7 @@ async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery
 
 
 class _Search:
-    """One query. It works on copies of the sources, because the registry changes between slices."""
+    """One query. It works on copies of the sources, because the registry changes whenever the search yields."""
 
     def __init__(self, registry: Registry, query: HistoryQuery, offset_ms: int) -> None:
         self._registry = registry
@@ -276,7 +283,7 @@ class _Search:
             deleted.update(each.key for each in selected if each.type == "delete")
             self._changes += selected
         async for rows in slices(tombstones):
-            # While the change log has a removal, it is shown from there.
+            # Skip a tombstone whose removal is still in the change log, so that the event appears once.
             self._tombstones += [row for row in rows if query.selects(row.key) and row.key not in deleted]
 
         if not query.service_id or not self._log:
@@ -345,7 +352,11 @@ class _Search:
 
 
 def _identify_tombstone(row: Tombstone) -> tuple[int, int, Actor | None]:
-    """A tombstone takes the position of its change, which may leave the change log between two pages."""
+    """Return the source, number and actor of a tombstone.
+
+    It gets the position of its ``delete`` change, so that paging stays stable if the change log drops that change
+    between two pages.
+    """
     if row.revision:
         return _REVISION, row.revision, row.actor
     # Before log format 9, only their keys tell the tombstones of one millisecond apart.

@@ -1,6 +1,7 @@
 """What is registered, as operators see it: including pulled-out and unavailable instances, and their leases.
 
-The lists are paginated. The caller has waited for the consistency that it needs (``ReadConsistency``).
+The lists are paginated. The caller must first wait for its read consistency (``ReadConsistency``). A pulled-out
+instance is one that an operator has drained. Protection is self-preservation: it holds instances with overdue leases.
 """
 
 from __future__ import annotations
@@ -114,7 +115,7 @@ class InventoryQuery(NamedTuple):
     with_warnings: bool = False
     """``unhealthy_only`` also selects what has only a warning."""
     scope: ServiceScope | None = None
-    """The services that the caller may read. It has been permitted to read ``service_id``."""
+    """The services that the caller may read. Access to ``service_id`` has already been checked."""
 
 
 class ServiceCounts(Struct, frozen=True):
@@ -128,7 +129,7 @@ class ServiceCounts(Struct, frozen=True):
     failing: int | UnsetType = UNSET
     """Instances that only their checks keep out of traffic. Unset if there are none."""
     held: int | UnsetType = UNSET
-    """Instances that clients still get although they may be gone: protection keeps them, or their link is stale."""
+    """Instances that clients still get although they may be gone: protection holds them, or their import is stale."""
     warning: Annotated[int, Meta(description="Instances that are up although a check warns.")] | UnsetType = UNSET
     canary: Annotated[bool, Meta(description="The rule `canary` gives several groups a weight.")] | UnsetType = UNSET
     failover: Annotated[list[str], Meta(description="The other regions that it uses now.")] | UnsetType = UNSET
@@ -159,7 +160,10 @@ class InstanceState(NamedTuple):
     state: str
     """``pulled-out``; the verdict ``starting``, ``failing`` or ``held``; ``silent``; ``stale``; or the status."""
     routing_state: str
-    """Its ``State`` in the routing table. Unlike ``state``, it shows a warning, and is never a registered status."""
+    """The instance's ``State`` in the routing table.
+
+    Unlike ``state``, it can show a check's warning, and it never repeats the ``status`` text of the registration.
+    """
     imported_from: str | UnsetType = UNSET
     """The region of an imported or failover instance. It has no lease here, so all its times are 0."""
 
@@ -217,7 +221,7 @@ class InventoryService:
         return [(record.instance, state) for record in page if (state := self._state_of(record))], following
 
     async def records(self, query: InventoryQuery) -> tuple[list[Record], Cursor | None]:
-        """The records of ``instances``."""
+        """The same page as the method ``instances`` returns, as stored records."""
 
         def cursor_of(record: Record) -> Cursor | None:
             key = record.key
@@ -472,6 +476,6 @@ async def paginate_sorted(
 
 async def _cut(selected: Sequence[tuple[Cursor, T]], limit: int) -> tuple[list[T], Cursor | None]:
     """The leading rows that fit into one page, and the cursor of the next page if any row is left."""
-    await asyncio.sleep(0)  # describing and encoding the page fills a slice of its own
+    await asyncio.sleep(0)  # yield first, because describing and encoding the page is slow too
     page = list(next(chunks([row for _, row in selected[:limit]], ROWS_MAX), ()))
     return page, selected[len(page) - 1][0] if len(selected) > len(page) else None

@@ -1,4 +1,7 @@
-"""The finding ``service-lost``: which losses a status shows, the complete list, and dismissing them."""
+"""The finding ``service-lost``: which losses a status shows, the complete list, and dismissing them.
+
+A service is lost when it has no listed instance left for one of the causes in ``_DESCRIPTIONS``.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from artemis.outcomes import Reported
 from artemis.registry import Registry
 
 LOST_SERVICES_MAX = 50
-"""A status shows this many of the most established services, and as many of the latest others."""
+"""The status report shows this many of the longest-lived lost services, plus as many of the most recently lost."""
 
 _SAFE_IN_SHELL = re.compile(r"\w[\w.:/-]{0,99}", re.ASCII)
 _DESCRIPTIONS: dict[LossCause, str] = {
@@ -49,7 +52,7 @@ class LostService(Struct):
 
 
 def featured(losses: Sequence[ServiceLoss]) -> list[ServiceLoss]:
-    """Choose the losses that a status shows, from all of them in order of time."""
+    """Choose the losses that the status report shows. ``losses`` has all of them, the oldest first."""
     established = nsmallest(LOST_SERVICES_MAX, losses, key=ServiceLoss.rank)
     chosen = {loss.key for loss in established}
     latest = [loss for loss in reversed(losses[-2 * LOST_SERVICES_MAX :]) if loss.key not in chosen]
@@ -57,7 +60,7 @@ def featured(losses: Sequence[ServiceLoss]) -> list[ServiceLoss]:
 
 
 def service_findings(registry: Registry, now_ms: int, scope: ServiceScope | None = None) -> Iterator[HealthFinding]:
-    """Yield a finding for each of the ``featured`` losses, and others that say what is missing."""
+    """Yield a finding for each of the ``featured`` losses, and findings about losses that are omitted or dropped."""
     losses = registry.losses.current(now_ms, registry)
     if scope is not None:
         losses = [loss for loss in losses if scope.covers(loss.key.service_id)]
@@ -93,7 +96,7 @@ class LossService:
     async def page(
         self, text: str, after: Cursor, limit: int, scope: ServiceScope | None
     ) -> tuple[list[LostService], Cursor | None]:
-        """One page of the lost services whose id contains ``text``, by rank, and the cursor of the next."""
+        """One page of the lost services whose id contains ``text``, longest-lived first, and the next cursor."""
 
         def cursor_of(loss: ServiceLoss) -> Cursor | None:
             if text not in loss.key.service_id or not may_read(scope, loss.key.service_id):
@@ -106,7 +109,7 @@ class LossService:
         return [_row(loss) for _, loss in found[:limit]], following
 
     async def dismiss(self, call: CallContext, service_ids: Sequence[str]) -> list[str]:
-        """Dismiss the losses of services, and return the ids of those that had one. Raises ``ArtemisError``."""
+        """Dismiss the losses of services, and return the ids of those that were lost. Raises ``ArtemisError``."""
         command = DismissLosses(tuple(map(canonical, service_ids)))
         call.describe = lambda: {"services": list(command.service_ids)}
         for service_id in command.service_ids:

@@ -45,8 +45,8 @@ class MachineCounts(Struct):
 async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
     """One page of the machines whose address or name contains ``query.text``, and the cursor of the next page.
 
-    A machine without instances is listed while it is pulled out, except for a caller with a read limit.
-    The caller has waited for its consistency.
+    A machine without instances is listed while it is pulled out, except for a client that may read only some services.
+    The caller must first wait for its read consistency.
     """
 
     def cursor_of(row: MachineCounts) -> Cursor | None:
@@ -67,7 +67,8 @@ async def _count_machines(registry: Registry, scope: ServiceScope | None) -> lis
                 _row_of(machines, registry, target.name, target.region_id)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     for frozen in filter(has_instances, await readable(scope, registry.frozen_services())):
-        view = (registry.whole_service(frozen.service_id) or frozen).frozen()  # with its held leases
+        # Only ``whole_service`` knows which leases self-preservation holds.
+        view = (registry.whole_service(frozen.service_id) or frozen).frozen()
         for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
             for record in chunk:
                 if record.source == "own" and (ip := machine_of(record.instance)):

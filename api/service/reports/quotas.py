@@ -1,7 +1,7 @@
 """Says what fills a quota: the largest services or key prefixes.
 
-That takes a pass over all instances or keys, and not every caller may see the names. So only the status report has
-them, and not ``/readyz`` or the metrics.
+Ranking them takes a pass over all instances or keys, and not every caller may see the names. So only the status report
+includes the ranking; ``/readyz`` and the metrics do not.
 """
 
 from __future__ import annotations
@@ -96,7 +96,8 @@ async def _largest_prefixes(registry: Registry, *, by_bytes: bool) -> Ranking:
     limit = registry.sessions.quota.key_bytes if by_bytes else registry.sessions.quota.keys
     largest = []
     for folder, amount in await _largest_folders(registry, "", by_bytes=by_bytes):
-        # Teams often share a folder such as config/. A subfolder that has most of it says more.
+        # Teams often share a folder such as config/. If one subfolder accounts for over half of it, name that
+        # subfolder.
         inner = await _largest_folders(registry, folder, by_bytes=by_bytes) if folder else []
         is_dominated = inner and inner[0][0] != folder and inner[0][1] > amount / 2
         largest.append(inner[0] if is_dominated else (folder, amount))
@@ -104,15 +105,16 @@ async def _largest_prefixes(registry: Registry, *, by_bytes: bool) -> Ranking:
 
 
 async def _largest_folders(registry: Registry, parent: str, *, by_bytes: bool) -> list[tuple[str, int]]:
-    """The largest folders directly below ``parent``, which itself stands for the keys that are in none of them."""
+    """The largest folders directly below ``parent``. Keys outside any subfolder are counted under ``parent``."""
     amounts = Counter[str]()
     folder = parent
     async for names in slices(registry.keys.names.with_prefix(parent)):
         for name in names:
-            if (entry := registry.keys.by_name.get(name)) is not None:  # it may be gone since an earlier slice
+            if (entry := registry.keys.by_name.get(name)) is not None:  # the key may be deleted by now
                 folder = name[: name.find("/", len(parent)) + 1] or parent
                 amounts[folder] += entry.size if by_bytes else 1
-        # The names are sorted, so only two sums can still grow. Dropping the small ones bounds every slice.
+        # The names are sorted, so only the sums of ``parent`` and the current folder can still grow. Dropping the other
+        # small sums bounds the work per batch.
         kept = [*dict(amounts.most_common(NAMES_MAX)), parent, folder]
         amounts = Counter({name: amounts[name] for name in kept if name in amounts})
     return amounts.most_common(NAMES_MAX)

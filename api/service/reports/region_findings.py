@@ -1,4 +1,4 @@
-"""What ``why`` says about other regions: the failover of a service, and the links that its instances come from."""
+"""The findings of ``artemis why`` about other regions: a service's failover, and the state of the imports it uses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from artemis.regions.failover import FAILBACK_AFTER_MS, Policy
 
 
 def region_findings(node: ReplicatedRegistry, service: str, now_ms: int) -> Iterator[Finding]:
-    """The findings for a local or imported service. None in a cluster without imports."""
+    """The findings for a local or imported service. There are none in a cluster without imports."""
     registry, service_id = node.registry, canonical(service)
     imports, policy = registry.imports.by_name, registry.failover.policy_of(service_id)
     named = registry.reserved.region_of(service_id)

@@ -1,4 +1,4 @@
-"""The reports that search the applied state. The caller has waited for the consistency that it needs."""
+"""The reports that search the applied state. The caller must first wait for its read consistency."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class StateSummary(NamedTuple):
     quota_warnings: list[str]
     """One for each quota that is at least 80 % used."""
     protection: ProtectedScope | None
-    """The widest scope in which protection holds leases or checks."""
+    """Whether self-preservation is active for the whole registry or only for some services. None if it is inactive."""
     protects_leases: bool
     protection_enabled: bool
     stale_imports: list[str] | None
@@ -96,7 +96,8 @@ class ReportService:
     async def status_within(self, scope: ServiceScope) -> tuple[StateSummary, list[HealthFinding]]:
         """The summary and the findings for a caller that may read only some services.
 
-        It gets the findings about members and about those services. The text of any other may name a service.
+        The caller gets only the findings about members, regions and the services in ``scope``. Other findings are left
+        out, because their text may name any service.
         """
         registry = self._node.registry
         service_count = instance_count = 0
@@ -124,8 +125,9 @@ class ReportService:
     ) -> AsyncIterator[tuple[str, Instance, LeaseTerm]]:
         """Yield the leases of ``service_ids``, or of all services if there are none, each with its service id.
 
-        ``legacy``: those with the ``java_registry`` mark, else the others. Leases that end meanwhile are left out, as
-        are pulled-out and permanent instances. The lease of an instance that a check hides is listed.
+        ``legacy``: if true, only instances with the metadata key ``java_registry``; if false, only those without it.
+        Leases that end meanwhile are left out, as are pulled-out and permanent instances. The lease of an instance that
+        a check hides is listed.
         """
         registry, slicer = self._node.registry, Slicer(MEDIUM_BATCH_SIZE)
         views = [registry.whole_service(service_id) for service_id in service_ids]
@@ -150,9 +152,9 @@ class ReportService:
     def diagnosis(
         self, region_id: str | None = None, zone_id: str | None = None, scope: ServiceScope | None = None
     ) -> Diagnosis:
-        """Start one search of ``scope``. The ids tell where the client looks, if that is known."""
+        """Create a diagnosis of the services in ``scope``. The ids are the client's location, if known."""
         return Diagnosis(self._node.registry, self._router, self._clock, region_id, zone_id, scope)
 
     def region_findings(self, service: str) -> list[Finding]:
-        """What the failover of a service and the links to other regions explain."""
+        """The findings about a service's failover, and about the links to the regions it imports from."""
         return list(region_findings(self._node, service, self._clock.now_ms()))

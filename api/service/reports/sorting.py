@@ -38,10 +38,10 @@ class Sort(NamedTuple):
 
 
 def health_rank(up: int, expected: int, registered: int, warning: int) -> str:
-    """A sort value that puts the worst first: the share of ``expected`` instances that are up, then of all of them.
+    """A sort value that puts the least healthy row first: by ``up / expected``, then by ``up / registered``.
 
-    ``expected`` excludes the instances that are pulled out, unless that leaves none. Among equals, the
-    one with more instances that have a ``warning`` comes first.
+    ``expected`` excludes pulled-out (drained) instances; if it is 0, ``registered`` is used. In a tie, the row with
+    more instances that have a ``warning`` comes first.
     """
     if not registered:
         return ""
@@ -59,7 +59,7 @@ async def first_rows(
 ) -> list[tuple[Cursor, T]]:
     """The first ``count`` rows that follow ``after``, with their cursors. Rows without a cursor are skipped.
 
-    Visits every row, but keeps only ``count`` of them and works in slices.
+    Visits every row, but keeps only ``count`` of them and yields to the event loop between batches.
     """
     best: list[tuple[Cursor, T]] = []
     slicer = Slicer(MEDIUM_BATCH_SIZE)

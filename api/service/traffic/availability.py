@@ -1,4 +1,9 @@
-"""Which instances of a service are available to clients, before and after an operator's change, and why not."""
+"""Which instances of a service are available to clients, before and after an operator's change, and why not.
+
+A target is an instance, machine, zone or group that an operator can pull out (drain). A logical instance is a static
+entry without a lease, added by an operator. An instance is held while self-preservation keeps it listed. A failover
+record is another region's instance, listed in a local service.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +92,7 @@ def describe(target: Target) -> str:
 async def availability_of(
     registry: Registry, filters: DiscoveryFilters | None, service_id: str, assumed: Assumed, *, may_refuse: bool
 ) -> list[Availability]:
-    """The registered instances of a service, with those of a failover, then its logical ones, under one assumption.
+    """The availability of a service's registered, failover and logical instances, with ``assumed`` applied.
 
     ``may_refuse``: raise ``LimitReached`` if memory is short. False once the request has proposed its write.
     """
@@ -118,7 +123,8 @@ async def availability_batches(
     )
     records, held = ((), frozenset[int]()) if view is None else (view.all_records, view.held)
     if not with_failover:
-        records = tuple([record for record in records if record.source != "failover"])  # those follow their import
+        # Pull-outs apply to the imported service, not to its failover records.
+        records = tuple([record for record in records if record.source != "failover"])
     logical = [
         row.instance.replace(status="up") for row in management.routing.logical.of_service(canonical(service_id))
     ]
@@ -159,7 +165,7 @@ async def _unfiltered(
 
 
 def _assuming(assumed: Assumed, targets: tuple[Target, ...], actual: list[Target]) -> tuple[Target, ...]:
-    """Which of ``targets`` are pulled out under an assumption, if ``actual`` are in the applied state."""
+    """Which of ``targets`` are pulled out under an assumption, given the ``actual`` pull-outs of the applied state."""
     if not actual and not any(assumed.values()):
         return ()
     return tuple([target for target in targets if assumed.get(target, target in actual)])
@@ -180,7 +186,10 @@ def _filtered(instances: list[Availability], hidden: set[int]) -> list[Availabil
 
 
 class AvailableCount:
-    """Counts the instances of one service. Most clients ignore logical ones, so those count only without others."""
+    """Counts the instances of one service.
+
+    Most clients ignore logical instances, so these count as available only if the service has no registered instance.
+    """
 
     def __init__(self) -> None:
         self.instances = self._registered = self._registered_available = self._all_available = 0

@@ -3,8 +3,11 @@
 Each edit rewrites its whole row and logs a copy of the author and the reason, so a small request could make every node
 write gigabytes without yielding: a thousand operations on one zone, with a long reason. The routes of each affected
 service are rebuilt too, with a copy of a group for each rule that uses it. A later pull-out of a machine rebuilds the
-routes of all services with a logical instance on it. That must never be rejected, so its cost is charged whenever one
-of those services changes.
+routes of all services with a logical instance on it. A pull-out must never be rejected, so that cost is charged in
+advance, whenever one of those services changes.
+
+A pull-out, also called an operation, drains instances. A logical instance is a static entry without a lease. A link is
+the membership of a group in a route rule.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The effect of a pull-out or bring-back on clients. The command line, the console and the client all show this."""
+"""The effect of a pull-out (drain) or bring-back (undrain) on clients, as the CLI, console and client show it."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class _ServiceTally:
         self.unchanged: list[TrafficWarning] = []
         """Warnings for the first covered instances that were out anyway, or that stay out."""
         self.one_worker: list[TrafficWarning] = []
-        """A warning if the target names a worker by its own id."""
+        """A warning if the target is a single worker process, whose id changes when it restarts."""
 
     def add(self, before: list[Availability], after: list[Availability]) -> None:
         covered = [(old, new) for old, new in zip(before, after, strict=True) if self._target in new.targets]
@@ -208,7 +208,10 @@ async def measure(
 
 
 def none_available(registry: Registry, service_id: str, pulled_out: Target | None = None) -> TrafficWarning:
-    """The warning for a service that is left without an available instance, as by the pull-out of a target."""
+    """The warning for a service that is left without an available instance.
+
+    ``pulled_out`` is the target whose pull-out causes this, if there is one.
+    """
     text = f"This leaves {service_id} without an available instance"
     if pulled_out is not None and (successor := _next_primary(registry, canonical(service_id), pulled_out)):
         return TrafficWarning("none-available", f"{text} until {shown(successor)} has started as its primary.")

@@ -1,7 +1,8 @@
-"""Forecasts whether a pull-out would leave its minimum of available instances.
+"""Predicts whether a pull-out (drain) would leave each service at least ``min_available`` available instances.
 
-The log makes the decision (``artemis.management.minimum``). The forecast runs the same count in slices. It serves dry
-runs, and keeps the attempts of waiting clients out of the log.
+The state machine decides when it applies the command (``artemis.management.minimum``). The prediction runs the same
+count, yielding to the event loop between batches. It serves dry runs, and keeps the repeated attempts of waiting
+clients out of the Raft log.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Turns what an operator wants of a route rule into weights.
 
-Operators name groups, but a rule links each group once per zone. The weight of a name is therefore divided among its
-zones by their numbers of instances, so that "10%" holds for the whole service. In the canary rule only the sum over the
-zones counts (``artemis.weights``).
+Operators name groups, but a rule has a separate weight for each zone of a group. The weight of a name is therefore
+divided among its zones by their numbers of instances, so that "10%" holds for the whole service. In the canary rule
+only the sum over the zones counts (``artemis.weights``).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from artemis.model import canonical
 from artemis.weights import CANARY, WeightedGroup, weights_by_name
 
 Weights = dict[GroupKey, int]
-"""By canonical group."""
+"""The weight of each group, by its canonical key."""
 Place = tuple[str, str]
 """A canonical region and zone."""
 
@@ -49,7 +49,7 @@ class Planner:
     """Computes weights for one rule from the instances of its service."""
 
     def __init__(self, service_id: str, region_id: str, name: str, rule: RouteRule | None) -> None:
-        """``region_id``: for the groups of a service without instances."""
+        """``region_id`` is the region given to new groups if the service has no instances to take it from."""
         self._service_id, self._region_id = canonical(service_id), canonical(region_id)
         self._by_name = canonical(name) == CANARY
         links = () if rule is None or rule.deleted else rule.links
@@ -71,7 +71,8 @@ class Planner:
     def groups_named(self, name: str) -> list[GroupKey]:
         """The groups with this name that have instances or are in the rule.
 
-        Callers ignore white space around the name of a group, so without an exact match it is ignored here too.
+        Client-side load balancers ignore white space around the name of a group, so without an exact match it is
+        ignored here too.
         """
         keys, name = {**self.current, **self.registered}, canonical(name)
         exact = [key for key in keys if key.name == name]
@@ -129,14 +130,18 @@ class Planner:
         return by_name
 
     def _divide(self, name: str, weight: float, zone_id: str | None = None) -> dict[GroupKey, float]:
-        """Divide a weight among the zones of a group, so that those that callers count add up to it."""
+        """Divide a weight among the zones of a group, in proportion to their instances.
+
+        The parts of the zones with available instances add up to ``weight``, because clients skip the other zones. In
+        the canary rule, the parts of all zones do.
+        """
 
         def in_zone(key: GroupKey) -> bool:
             return zone_id is None or key.zone_id == canonical(zone_id)
 
         keys = list(filter(in_zone, self.groups_named(name)))
         if not any(self.registered[key] for key in keys):
-            # Its instances have not started yet. Expect them wherever the service runs.
+            # The group's instances have not started yet. Expect them wherever the service runs.
             places = {(key.region_id, key.zone_id): None for key in (*keys, *self.registered) if in_zone(key)}
             keys = [GroupKey(self._service_id, *place, canonical(name)) for place in places or [self._place(zone_id)]]
         # A zone that is empty or drained keeps a weight, so that it gets requests again when it returns.
@@ -162,7 +167,7 @@ def _whole_numbers(exact: Mapping[GroupKey, float]) -> Weights:
 
 
 async def previous_weights(rule: RouteRule, log: Sequence[LogRow], group_ids: Mapping[int, GroupKey]) -> Weights | None:
-    """The released weights of a rule before its last change, from the operation log. None if the log has none."""
+    """The active weights of a rule before its last change, from the operation log. None if the log has none."""
     staged: Weights = {}
     released: Weights = {}
     current = {link.group: weight for link in rule.links if (weight := fixed_weight(link.weight))}
@@ -174,7 +179,8 @@ async def previous_weights(rule: RouteRule, log: Sequence[LogRow], group_ids: Ma
             if not isinstance(change, LinkChange) or change.rule_id != rule.id or change.group_id not in group_ids:
                 continue
             if releasing is not None and (change.weight is not None or row.by != releasing):
-                # A release has ended, so callers have seen these weights.
+                # All rows of one release (activation of staged weights) are read, so ``released`` is a state that
+                # clients have seen.
                 releasing, state = None, {key: weight for key, weight in released.items() if weight}
                 previous = state if state and state != current else previous
             key = group_ids[change.group_id]

@@ -1,4 +1,8 @@
-"""Creates, reweights, releases, rolls back and deletes route rules. Each change is one command, and so atomic."""
+"""Creates, reweights, releases, rolls back and deletes route rules. Each change is one command, and so atomic.
+
+A route rule divides the requests of a service's callers among groups of instances, by weight. A new weight is staged
+until it is released. A pull-out drains instances.
+"""
 
 from __future__ import annotations
 
@@ -179,7 +183,7 @@ class RuleService:
     async def _on_current_rules(
         self, call: CallContext, service_id: str, intent: Intent, attempt: Callable[[RoutesAre], Awaitable[RuleEffect]]
     ) -> RuleEffect:
-        """Run a change, and plan it again if another one changes the routes of its service first.
+        """Run a change, and plan it again if another request changes the routes of its service first.
 
         Otherwise two concurrent changes would be merged: each sets to 0 only the groups that it knows.
         """
@@ -196,14 +200,14 @@ class RuleService:
         if old is None or old.deleted or not is_active(old.status):
             description, strategy = (None, WEIGHTED) if old is None else (old.description, old.strategy)
             yield PutRule(service_id, name, description, ACTIVE, strategy)
-        if old is not None and old.deleted:  # it would come back with its former groups
+        if old is not None and old.deleted:  # recreating a deleted rule would restore its former groups
             yield from (DeleteLink(name, link.group) for link in links if link.group not in weights)
         else:
             weights = {link.group: 0 for link in links} | weights
         for key in weights:
             if key not in routing.groups or routing.groups[key].deleted:
                 yield PutGroup(key, "", None, ACTIVE, create_only=True)
-        # Callers give a group that was never released a default weight.
+        # Release new groups with weight 0 first, because callers use a default for a weight that was never released.
         new = [key for key in weights if key not in {link.group for link in links}] if stage else []
         yield from (PutLink(name, key, 0) for key in new)
         yield from (ReleaseLink(name, key) for key in new)
@@ -213,7 +217,7 @@ class RuleService:
             yield from self._end_rollbacks(key for key, weight in weights.items() if weight)
 
     def _end_rollbacks(self, groups: Iterable[GroupKey]) -> Iterator[Edit]:
-        """A group that gets a weight again is a new attempt, so the pull-out of its rollback ends."""
+        """The edits that end the rollback pull-outs of ``groups``, which get a weight again and so need traffic."""
         return (End(key.target, ROLLBACK) for key in groups if self._is_rolled_back(key))
 
     def rolled_back(self, service_id: str) -> set[str]:
@@ -279,7 +283,7 @@ class RuleService:
         )
 
     async def _planner(self, call: CallContext, service_id: str, name: str, rule: RouteRule | None) -> Planner:
-        """Plan as if no group had been rolled back: a new weight ends that pull-out."""
+        """Create a planner that counts rolled-back groups as in traffic, because a new weight ends their pull-out."""
         ended: Iterable[Edit] = ()
         if rule is not None:
             ended = self._end_rollbacks(link.group for link in rule.links)
@@ -287,7 +291,7 @@ class RuleService:
         instances = await self._instances(service_id, self._simulate(ended, Routing(OperationLog(), {})))
         await planner.count(instances)
         if not planner.registered and rule is None:
-            # Groups belong to zones, which only instances reveal.
+            # A rule needs the zones of its groups, and these are known only from local instances.
             if instances:
                 text = "has only instances of other regions now, and a new rule needs one of its own"
                 raise Rejected(f"service_id: {shown(service_id)} {text}")
@@ -326,7 +330,7 @@ class RuleService:
 
 
 def _pooled_zones(wanted: Sequence[GroupWeight]) -> Iterator[TrafficWarning]:
-    """The canary rule cannot give the zones of one group different weights."""
+    """Warn about each group with weights for several zones, because the canary rule uses only their sum."""
     zones = Counter(canonical(each.group_id) for each in wanted if each.weight)
     for name in [name for name, count in zones.items() if count > 1][:WARNINGS_MAX]:
         text = f"This rule adds up the weights of group {shown(name)}, and divides the sum among all of its instances."
@@ -367,7 +371,7 @@ def _summary(old: RuleShares | None, new: RuleShares) -> str:
 async def _rule_warnings(
     rule: RuleShares, route: Route | None, instances: Sequence[Availability], *, quiet: bool
 ) -> list[TrafficWarning]:
-    """Where the shares that callers get differ from the weights. ``quiet``: unknown groups were reported already."""
+    """Warn where the effective shares differ from the weights. ``quiet``: unknown groups were reported already."""
     warnings: list[TrafficWarning] = []
     wanted, effective = _by_name(rule, "share"), _by_name(rule, "effective_share")
     for name in wanted:

@@ -1,6 +1,6 @@
 """Traffic management: pull-outs, and edits of the management plane.
 
-A pull-out names a target: an instance, a machine, a zone, or a group of a service. It also covers instances that
+A pull-out drains a target: an instance, a machine, a zone, or a group of a service. It also covers instances that
 register later, and it does not affect leases. Each call is one command, so all of its edits take effect or none does.
 
 ``request`` arguments are the decoded request. They tell a retry from a different request with the same request id.
@@ -152,7 +152,7 @@ class TrafficService:
         keeps_maintenance = not out and bool(names & _MAINTENANCE) and (is_retry or bool(names - _MAINTENANCE))
 
         async def effect() -> Effect:
-            state = self._node.registry  # a snapshot may have replaced it
+            state = self._node.registry  # a snapshot may have replaced the registry
             if keeps_maintenance:
                 measured = await measure(state, self._filters, target, self.read_scope(call), was_out=True, is_out=True)
                 text = f"The {describe(target)} is still out: it is in Consul's maintenance mode."
@@ -196,14 +196,18 @@ class TrafficService:
             self.authorize(call, target.service_id)
 
     def _authorize_edits(self, call: CallContext, edits: Sequence[Edit]) -> None:
-        """Check the edits and not the request: the Java API names rows by number, or selects them in all services."""
+        """Authorize every service and target that ``edits`` change.
+
+        The request alone does not tell them: the Java API names rows by numeric id, or selects them across all
+        services.
+        """
         for edit in edits:
             if isinstance(edit, Begin | End):
                 self._authorize_target(call, edit.target)
         for service_id in services_of(edits, self._node.registry.management):
             self.authorize(call, service_id)
         for instance in (edit.instance for edit in edits if isinstance(edit, PutLogical)):
-            # Its metadata can claim the Eureka address of another service.
+            # A logical instance's metadata can claim the Eureka address of another service.
             if denial := self._validator.denial(call.principal, instance.service_id, instance.metadata):
                 raise PermissionDenied(denial)
 
@@ -244,7 +248,8 @@ class TrafficService:
     ) -> int:
         """Apply the edits that ``plan`` computes from the groups and rules, and return the revision.
 
-        ``reads_rows``: whether it looks at them at all. Its edits then apply only if their services are unchanged.
+        ``reads_rows``: whether ``plan`` depends on the current groups and rules. If so, the edits commit only if the
+        routes of their services have not changed since ``plan`` ran.
         """
         if reads_rows:
             await self.catch_up(call)
@@ -305,7 +310,10 @@ class TrafficService:
         return await self._commit(call, command, request, expected)
 
     async def pull_outs(self, service_id: str, scope: ServiceScope | None) -> list[Operations]:
-        """Targets out of traffic, oldest first. A canonical ``service_id`` selects those that can affect it."""
+        """Targets out of traffic, oldest first.
+
+        A canonical ``service_id`` selects the targets that can affect that service.
+        """
         registry = self._node.registry
         policy = registry.failover.policy_of(service_id)
         wanted = {"", service_id}
@@ -329,7 +337,7 @@ class TrafficService:
         return self._authorizer.read_scope(call.principal)
 
     def home_regions(self) -> tuple[str, ...]:
-        """The regions that a missing region matches."""
+        """The regions of the cluster's members. An instance or target without a region counts as being in them."""
         return self._node.registry.management.home_regions
 
     def imported_from(self, service_id: str) -> str | None:
@@ -337,14 +345,18 @@ class TrafficService:
         return self._node.registry.reserved.region_of(canonical(service_id))
 
     def _reject_failover_target(self, target: Target) -> None:
-        """Raise ``InvalidInput`` for the pull-out of a failover record, which would have no effect."""
+        """Raise ``InvalidInput`` for the pull-out of an instance that a failover lists.
+
+        Such a pull-out would have no effect: it has to name the imported service.
+        """
         region_of = self._node.registry.reserved.region_of
         if target.kind == "instance" and (region := region_of(target.name)) and not region_of(target.service_id):
             source = shown(f"{target.service_id}@{region}")
             raise InvalidInput("instance", f"{shown(target.name)} is imported; pull it out of the service {source}")
 
     async def _commit_with_minimum(self, call: CallContext, command: ManageWithMinimum, request: object) -> None:
-        # The count for a zone of all services is costly, so the lock keeps a burst of them out of one log entry.
+        # Checking the minimum for a whole zone is costly, so the lock keeps several such commands from being batched
+        # into one log entry.
         async with self._editing_lock(call) if command.target.is_whole_zone else nullcontext():
             await commit(self._node, call, command, Managed, idempotency_key(call.request_id, request))
         await wait_for_sweep(self._node, call.deadline)
@@ -369,14 +381,14 @@ class TrafficService:
 def _pull_out_command(target: Target, by: Author, operation: str, duration_ms: int | None) -> Manage:
     edits: list[Edit] = [Begin(target, operation, duration_ms)]
     if target.kind == "group":
-        # Operations apply only to groups that exist.
+        # A group can be pulled out only if it exists, so create it if necessary.
         key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)
         edits.insert(0, PutGroup(key, "", None, ACTIVE, create_only=True))
     return Manage(tuple(edits), by)
 
 
 def _time_limit_warnings(standing: Iterable[Operations], duration_ms: int | None) -> Iterator[TrafficWarning]:
-    """A pull-out replaces an earlier one of its target, and can thus end it sooner or later than its author meant."""
+    """Warn if the new pull-out replaces an earlier one on the same target, and so changes when that one expires."""
     for earlier in (operation for row in standing for operation in row.operations):
         if earlier.name == PULL_OUT and (earlier.until_ms, duration_ms) != (None, None):
             had = "no time limit" if earlier.until_ms is None else "a time limit"

@@ -44,7 +44,7 @@ class RuleShares(Struct, frozen=True):
 
 
 def routed_links(rule: RouteRule, routing: Routing) -> list[tuple[Link, Group, int]]:
-    """The groups of a rule with the weights that callers get. Those of inactive rules and groups are 0."""
+    """The groups of a rule with the weights that callers get. An inactive rule or group has weight 0."""
     in_use = is_active(rule.status) and not rule.deleted
     return [
         (link, group, fixed_weight(link.weight) if in_use and is_active(group.status) else 0)
@@ -54,13 +54,14 @@ def routed_links(rule: RouteRule, routing: Routing) -> list[tuple[Link, Group, i
 
 
 def group_of(instance: Availability) -> Target:
-    """The canonical target of the group that an instance names, in the region that it names."""
-    targets = instance.targets or targets_of(instance.instance, instance.instance.key)  # a failover record has none
+    """The group of an instance as a canonical ``Target``, with the region from the instance's own registration."""
+    # ``targets`` is empty for an instance that a failover lists from another region.
+    targets = instance.targets or targets_of(instance.instance, instance.instance.key)
     return next(target for target in targets if target.kind == "group")
 
 
 class GroupCounter:
-    """Counts the available instances of some groups, including their static members."""
+    """Counts the available instances of some groups, including members that a group lists by instance id."""
 
     def __init__(self, groups: Iterable[Group]) -> None:
         self._static_ids = {member.instance_id for group in groups for member in group.members}
@@ -81,12 +82,13 @@ class GroupCounter:
 
 
 async def shares_of(rule: RouteRule, routing: Routing, instances: Sequence[Availability]) -> RuleShares:
-    """How a rule divides requests among its groups, given the instances of its service, with those of a failover."""
+    """How a rule divides requests among its groups, given its service's local and failover instances."""
     links = {link.group: (link, group, weight) for link, group, weight in routed_links(rule, routing)}
     route = next(iter(routes_of([rule], routing.groups, ()).rules), Route(rule.name, rule.strategy, ()))
     zones, available = ZoneShares(route), Counter[GroupKey]()
     is_canary = canonical(rule.name) == CANARY
-    # Only the Java SDK calls logical instances. Most callers of a canary do not know them.
+    # Only the Java SDK calls logical instances (static entries without a record). The canary rule serves all clients,
+    # so its shares ignore them if the service has registered instances.
     skip_logical = is_canary and bool(instances) and instances[0].record is not None
     inactive = GroupCounter(group for _, group, _ in links.values())
     async for chunk in slices(instances if links else (), HEAVY_BATCH_SIZE):
@@ -101,7 +103,7 @@ async def shares_of(rule: RouteRule, routing: Routing, instances: Sequence[Avail
     configured = zones.configured() if is_canary else {key: weight / total for key, (_, _, weight) in links.items()}
     effective = zones.shares()
     groups = []
-    # A canary also has a row for each zone that its groups have gained since it was set.
+    # The canary rule also gets a row for each zone in which its groups have started instances since it was set.
     for key in {**links, **effective}:
         link, group, _ = links.get(key, (None, None, 0))
         spelled = key if group is None else group.key

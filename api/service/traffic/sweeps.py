@@ -1,4 +1,7 @@
-"""Waits for a pull-out, or a change of a Consul node, that reaches its instances over several log entries."""
+"""Waits for a sweep: a change that the state machine applies to many instances over several log entries.
+
+Pull-outs (drains) and changes of a Consul node are applied in this way.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ POLL_S = 0.005
 
 
 class Sweep(Protocol):
-    """A queue of work that the state does over several entries."""
+    """A queue of work that the state machine does over several log entries."""
 
     @property
     def queued(self) -> int: ...
@@ -30,7 +33,7 @@ async def wait_for_sweep(
 ) -> int:
     """Return the revision once lookups on this node show the changes that a sweep has queued.
 
-    Raises ``Unavailable`` at the deadline. The error is never definite, because the change is stored.
+    Raises ``Unavailable`` at the deadline. It has ``definite=False``, because the change is already committed.
     """
     queued = sweep_of(node.registry).queued
     deadline = deadline.started()

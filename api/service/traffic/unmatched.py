@@ -71,7 +71,11 @@ async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
 
 
 def _would_cover(wanted: Target, record: Record) -> bool:
-    """Whether a canonical target names a failover record, in any region. Pull-outs do not apply to those."""
+    """Whether a canonical target matches ``record``, ignoring the region.
+
+    ``record`` is another region's instance that a failover lists in a local service. Pull-outs do not apply to such
+    records.
+    """
     if wanted.kind == "server":
         return machine_of(record.instance) == wanted.name
     own = next(each for each in targets_of(record.instance, record.key) if each.kind == wanted.kind)
@@ -79,7 +83,10 @@ def _would_cover(wanted: Target, record: Record) -> bool:
 
 
 def _is_known_as(instance: Instance, machine: str, name: str) -> bool:
-    """Whether an operator may mean the ``machine`` of an instance by ``name``, which a pull-out does not match."""
+    """Whether ``name`` is an alias of the address ``machine``: the instance's machine name, URL, host or host:port.
+
+    A pull-out matches only the address itself.
+    """
     url = canonical(instance.url)
     if name in (canonical(instance.machine_name), url) or name.rpartition(":")[0] == machine:
         return True
