@@ -18,7 +18,7 @@ ENTRY_OVERHEAD_BYTES = 400
 
 
 def deep_size(value: object) -> int:
-    """The memory of a key or version, including that of the tuples, sets and structs in it."""
+    """The size of ``value`` in bytes, including the contents of nested tuples, frozensets and structs."""
     size, pending = 0, [value]
     while pending:
         each = pending.pop()

@@ -1,4 +1,7 @@
-"""Converts between the lease clock and the wall clock."""
+"""Converts between the lease clock and the wall clock.
+
+The lease clock is the replicated time on which leases expire. It advances only with log entries.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 
 class WallClock:
-    """The wall clock of a node. It dates what people read; no lease depends on it."""
+    """The wall clock of a node. It is used for displayed timestamps; no lease depends on it."""
 
     def __init__(self, node: ReplicatedRegistry, now_ms: Callable[[], int]) -> None:
         self._node = node
@@ -17,8 +20,8 @@ class WallClock:
     def offset_ms(self) -> int:
         """Milliseconds to add to a lease clock time to get a wall clock time.
 
-        The leader reads both clocks for each entry. The pair of the last applied entry gives a result that is the same
-        on every node, and that does not drift until the next entry.
+        The leader stamps each log entry with both clocks. Using the stamps of the last applied entry gives the same
+        offset on every node, and keeps it constant until the next entry.
         """
         registry = self._node.registry
         if not registry.at_ms:  # snapshots and entries of the oldest format have no wall clock time

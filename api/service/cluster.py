@@ -41,7 +41,7 @@ def health_of(status: NodeStatus) -> dict[str, MemberHealth]:
         status.ready and status.known_leader,
         status.ready,
     )
-    # Peers are compared with this node. If it is partitioned, those on its side would look current.
+    # A peer's lag is measured against this node. If this node is partitioned, equally stale peers would look current.
     can_tell = status.known_leader or status.apply_lag_ms <= LAG_MS_MAX
     peers = {peer.node_id: _REPORTED[peer.serves] if peer.connected and can_tell else UNKNOWN for peer in status.peers}
     return {status.node_id: own, **peers}

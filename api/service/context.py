@@ -18,9 +18,9 @@ from artemis.transactions import Transaction
 class Deadline(Struct, frozen=True, gc=False):
     """A timeout that counts from the arrival of a request, so that time spent in queues counts too.
 
-    A default timeout is extended by the allowance that the cluster measures while its disks or links are slow. The
-    allowance is read at each check and never stored. So it covers the request during which the cluster becomes slow,
-    and a cached deadline cannot be outdated.
+    While disks or connections are slow, the cluster measures an *allowance*: extra time that is added to default
+    timeouts. The allowance is read at each check and never stored. So it also helps a request that is already running
+    when the cluster becomes slow, and a cached deadline cannot be outdated.
     """
 
     timeout_ms: int
@@ -28,7 +28,7 @@ class Deadline(Struct, frozen=True, gc=False):
     elapsed: Callable[[], float] | None = None
     """Returns the age of the request in seconds. None if that is unknown: each step then gets the whole timeout."""
     extension_ms_max: int = 0
-    """How much of the allowance applies. 0 for a request that names its timeout."""
+    """The most that the allowance may add to the timeout. 0 if the client has set the timeout."""
 
     @classmethod
     def default(cls, timeout_ms: int, timeout_ms_max: int, elapsed: Callable[[], float] | None = None) -> Deadline:
@@ -87,9 +87,10 @@ class CallContext(Struct):
     request_id: str | None = None
     """Makes a retry return the result of the first attempt instead of writing again."""
     idle_s: float = 0.0
-    """How long the client's connection was idle before this call. A client that sends rarely can wait a little."""
+    """How long the client's connection was idle before this call. The longer, the more a heartbeat may be delayed for
+    batching."""
     may_repeat: bool = False
-    """The client's connection would recognize the same request again."""
+    """Whether the connection can cache this heartbeat, and serve identical requests without running the handler."""
     describe: Callable[[], Mapping[str, object]] = dict
     """Returns the details of the call for the audit log. Batch writes set it before they propose, so it is also
     available when they raise."""

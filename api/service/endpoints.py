@@ -20,7 +20,7 @@ _SCHEMES: dict[str, Scheme] = {"http": "http", "https": "https"}
 _URL = re.compile(
     r"([a-z][a-z0-9+.-]*)://(?:[^/?#]*@)?(?:\[([^]/?#@]*)\]|([^]\[:/?#@]*))(?::([0-9]{0,5}))?(?:[/?#].*)?", re.I | re.S
 )
-"""The host excludes ``@``. Otherwise a URL with n of them that does not match would take n² steps."""
+"""Matches a URL. The host excludes ``@``: otherwise rejecting a URL with n such characters would take n² steps."""
 _LABEL = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
 _NAME = re.compile(rf"(?=.{{1,253}}\Z)(?:{_LABEL}\.)*(?![0-9]+\Z){_LABEL}", re.I | re.A)
 """A host name. One that ends in a number would be read as a broken IPv4 address."""

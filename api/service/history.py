@@ -43,7 +43,10 @@ class EventFilter(NamedTuple):
 
 
 def format_position(position: Position | None) -> str | UnsetType:
-    """The field ``older`` of a response. It is not called ``next``, which released commands follow to the last page."""
+    """Format a page cursor for the response field ``older``.
+
+    The field is not called ``next``, because released CLI versions automatically follow ``next`` to the last page.
+    """
     return UNSET if position is None else "-".join(map(str, position))
 
 
@@ -58,7 +61,7 @@ def parse_position(text: str, length: int) -> Position | None:
 
 
 def actor_suffix(actor: Actor | None) -> str:
-    """What a sentence adds after the name or address of an author, such as `` (ann@corp.example, token shop)``."""
+    """The text that follows an author's name or address in a message, such as `` (ann@corp.example, token shop)``."""
     if actor is None:
         return ""
     return f" ({actor.subject}, token {actor.token})" if actor.subject else f" (token {actor.token})"

@@ -17,7 +17,7 @@ import msgspec
 DEPTH_MAX = 1_000
 """Levels of arrays and objects, or of XML elements. It covers everything that earlier versions accepted on 3.11."""
 PART_BYTES = 64 * 1024
-"""Scanned together."""
+"""The size of the parts in which a text is scanned."""
 
 _NO_BACKSLASH = re.compile(rb"[^\\]")
 _ALL_BUT_BRACKETS_AND_QUOTES = bytes(set(range(256)) - set(b'[]{}"'))
@@ -49,7 +49,7 @@ def decode_json(decode: Callable[[Any], T], content: bytes | memoryview) -> T:
 
 def _is_too_deep(content: bytes | memoryview) -> bool:
     if isinstance(content, bytes) and content.count(b"[") + content.count(b"{") <= DEPTH_MAX:
-        return False  # as in most requests: the strings need not be found
+        return False  # the usual case: too few brackets, even counting those in strings
     depth = 0
     for brackets in outside_strings(content, _ALL_BUT_BRACKETS_AND_QUOTES):
         depths = list(accumulate(memoryview(brackets.translate(_STEPS)).cast("b"), initial=depth))
@@ -69,7 +69,7 @@ def outside_strings(content: bytes | memoryview, ignored: bytes) -> Iterator[byt
     start = 0
     quote = b""  # opens the string in which a part begins
     while start < len(content):
-        # No escape is cut in two.
+        # End the part after a byte other than a backslash, so that no escape sequence is split.
         after = _NO_BACKSLASH.search(content, start + PART_BYTES)
         end = len(content) if after is None else after.end()
         part, start = bytes(content[start:end]), end

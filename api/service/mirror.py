@@ -1,7 +1,8 @@
-"""Reads and writes for programs that mirror another system, such as the bridge and the Kubernetes sync.
+"""Reads and writes for programs that mirror another registry, such as ``artemis bridge`` and the Kubernetes sync.
 
-They need three things that applications do not: native registrations in both directions, writes that never touch an
-instance of somebody else, and writes that fail once another replica has taken over their lock.
+They need three things that applications do not: reading and writing native registrations (the Eureka or Consul data of
+an instance), conditional writes that never touch another client's instance, and writes that fail once another replica
+of the program has taken over their lock.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Change(Struct, frozen=True):
 
     instance: Instance
     expected_epoch: int | None
-    """0: the instance must not exist. None: no condition."""
+    """The lease epoch that the stored instance must have. 0: the instance must not exist. None: no condition."""
     ttl_ms: int | None = None
     native: NativeRegistration | None = None
 
@@ -127,7 +128,7 @@ class MirrorService:
             await slicer.spend(1 + (change.native.size // INSTANCE_BYTES if change.native else 0))
 
         async def attempt() -> tuple[list[ChangeResult] | None, int]:
-            # A conflict proposes nothing that the state could verify, so it must come from a current state.
+            # Conflicts are reported from the local state without going through the log, so that state must be current.
             await read_barrier(self._node, call.deadline)
             registry = self._node.registry
             if fence is not None and registry.failed_condition(Transaction((fence,), ())) is not None:
@@ -186,7 +187,7 @@ class MirrorService:
         spec = InstanceSpec(**asdict(instance), lease_ttl_ms=change.ttl_ms)
         is_removal = change.ttl_ms is None
         policy = NATIVE_POLICY if is_removal or (native and native.protocol != COPY_PROTOCOL) else POLICY
-        # Here, because the state would refuse the whole command for one instance that is too large.
+        # Check the size here, because the state machine would refuse the whole command for one oversized instance.
         most = validator.instance_bytes_max
         if not is_removal and max(len(encode_instance(instance)), native.size if native else 0) > most:
             return f"instance: must not exceed quota_instance_bytes = {most}"

@@ -26,14 +26,14 @@ class Operation(Struct, frozen=True, kw_only=True):
     permission: TokenPermission | PrefixPermission | None
     """What the caller needs. None makes the operation public."""
     alternative: TokenPermission | PrefixPermission | None = None
-    """A permission that admits the caller too. The service then decides what it may do."""
+    """A second permission that also admits the caller. The service layer then checks what the caller may do."""
     per_service: bool = False
-    """For ``operate``: whether the service layer confines a token that is limited to services. If not, the guard
-    refuses such a token, so that a new operation cannot reach past its prefixes by omission."""
+    """For ``operate``: whether the service layer enforces a token's limit to certain services. If False, the guard
+    refuses such tokens, so that a new operation is safe by default."""
     read_limit: Literal["refused", "applied", "unaffected"] = "refused"
-    """How it treats a token that may read only some services. ``applied``: it denies or leaves out the others, also in
-    its errors and warnings. ``unaffected``: it says nothing of services. By default the guard refuses such a token, so
-    that a new operation cannot reveal a service by omission."""
+    """How the operation treats a token that may read only some services. ``applied``: other services are denied or
+    omitted, also in errors and warnings. ``unaffected``: the response has no service data. ``refused``: the guard
+    rejects the token, so that a new operation is safe by default."""
     writes: bool = False
     """Whether it changes something. Every failure then says whether the change may still happen."""
     is_heartbeat: bool = False
@@ -290,7 +290,7 @@ UPDATE_TOKEN = Operation(
 ROTATE_TOKEN = Operation(
     name="rotate-token", permission="admin", writes=True, audit_subject=("rotated",), openapi="rotateToken"
 )
-# Public, because it tells a caller without any permission why that is so.
+# Public, so that a caller without any permission can find out why it has none.
 WHOAMI = Operation(name="whoami", permission=None, openapi="whoAmI")
 LIST_ISSUERS = Operation(name="issuers", permission="admin", openapi="listIssuers")
 ADD_ISSUER = Operation(
@@ -463,7 +463,8 @@ CONSUL_MAINTENANCE = Operation(
     audit_subject=_INSTANCES_OR_NODE,
 )
 CONSUL_READ = Operation(name="consul", permission="read", read_limit="applied", waits=True)
-# Readers without a prefix have always been told that a key does not exist, and applications start on that.
+# ``read`` is enough to be told that a key does not exist. Applications without a key prefix rely on that response to
+# start.
 CONSUL_READ_KEYS = Operation(
     name="consul-kv", permission="read", read_limit="unaffected", alternative="read-keys", waits=True
 )

@@ -3,17 +3,18 @@
 A commit costs far more than the renewal in it, and a fleet sends too few heartbeats per second to share commits by
 chance. So each heartbeat has a *patience*, the longest time for which it may be delayed, and the rule is:
 
-    A heartbeat is proposed when its patience has passed since the node's last proposal of heartbeats, and takes all
-    waiting heartbeats along.
+    A heartbeat is due once the time since the node's last proposal of heartbeats reaches its patience. All waiting
+    heartbeats are then proposed with it.
 
 A heartbeat at a quiet node is therefore proposed at once. The response always follows the commit. The results of TTL
 checks and the renewals of sessions are heartbeats too.
 
 Clients that send back to back have no patience, so they share commits by group commit instead: a heartbeat that is due
-waits briefly for the commit in flight, and then for the clients of that commit to return. Without the second wait,
-they would form two groups that take turns.
+waits briefly for the commit in flight, and then for the clients of that commit to return with their next heartbeats.
+Without the second wait, the clients would form two groups with alternating commits.
 
-A heartbeat waits in its handler, or without one if it repeats an earlier request (``http/repeats.py``).
+A heartbeat normally waits in its request handler. One that repeats an earlier request takes a fast path without a
+handler (``http/repeats.py``, ``Pacer.defer``).
 """
 
 from __future__ import annotations
@@ -27,15 +28,17 @@ PATIENCE_S_MAX = 0.4
 EXPIRY_MARGIN_MS = 1_000
 """Covers the lag of the applied lease clock. A heartbeat this close to its expiry is never delayed."""
 COMMIT_WAIT_S_MAX = 0.2
-"""On a node that is short of CPU, commits take this long. More of them in flight would make them slower still."""
+"""Longest wait for the commit in flight. Commits take this long on a CPU-starved node, where overlapping them would
+make them slower still."""
 RETURN_WAIT_S_MAX = 0.01
 RETURNING_CLIENTS_MIN = 8
 RETURNING_CLIENTS_MAX = 64
-"""How many clients are waited for. Fewer save little, and with more the node would idle during their commit."""
+"""Bounds on the number of returning clients to wait for. Waiting for fewer saves little. With more in one commit, the
+node would be idle during that commit."""
 
 
 def patience_s(idle_s: float, timeout_ms: int, expires_in_ms: int) -> float:
-    """How long a heartbeat may be delayed. ``expires_in_ms``: the time that is left of what it renews.
+    """How long a heartbeat may be delayed. ``expires_in_ms``: the time until its lease or TTL check expires.
 
     It is at most a tenth of ``idle_s``, the time for which its connection was idle. So a client that sends one request
     after the other, such as an agent with thousands of instances, is not slowed down.
@@ -54,15 +57,15 @@ class Pacer:
         self._count = 0
         """The number of waiting heartbeats."""
         self._patience = inf
-        """The least patience among them."""
+        """The smallest patience among the waiting heartbeats."""
         self._hold_until = inf
-        """When they stop waiting for a commit and its clients."""
+        """The latest time until which heartbeats wait for the commit in flight and for its clients to return."""
         self._due_at = inf
         """When the next proposal is made."""
         self._timer: asyncio.TimerHandle | None = None
         self._proposed_at = self._committed_at = -inf
         self._expected_count = 0
-        """The clients that sent back to back during the last commit."""
+        """The number of clients that sent back to back during the last commit, and are expected to send again."""
         self._in_flight: set[asyncio.Task[None]] = set()
 
     def schedule(self, patience: float, timeout_ms: int, loop: asyncio.AbstractEventLoop) -> None:
@@ -73,7 +76,10 @@ class Pacer:
         self._set_timer(loop)
 
     def defer(self, join: Callable[[], None], patience: float, loop: asyncio.AbstractEventLoop) -> None:
-        """Record that a heartbeat waits without a handler. ``join`` adds all of those just before the proposal."""
+        """Record that a heartbeat waits without a handler.
+
+        ``join`` is called just before the proposal, to add all such heartbeats to the batch.
+        """
         self._join_deferred = join
         if patience < self._patience:
             self._patience = patience

@@ -2,7 +2,8 @@
 
 Work is counted, not timed, which keeps simulated runs deterministic. The unit is one row of ordinary size (``weight``).
 The batch size says how many units fit into a slice of a few milliseconds. Other work runs between slices, so the rows
-must be a copy or a frozen view. A read may end between two slices (``work``).
+must be a copy or a frozen view. Between slices, a read is aborted if it has timed out or its client has left
+(``work.py``).
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ HEAVY_BATCH_SIZE = 100
 """For rows that take about 40 µs each: translating an instance for another system, fuzzy matching."""
 
 BATCH_BYTES = 256 * 1024
-"""For rows whose encoding can be much larger than they are: the size at which a batch ends."""
+"""The encoded size at which a batch ends, for rows whose encoding can be much larger than their weight suggests."""
 
 JOINED_BYTES_MAX = 8 * 1024 * 1024
-"""More is copied in a thread: fresh memory costs up to 3 ms per megabyte in page faults."""
+"""Larger results are joined in a thread, because fresh memory costs up to 3 ms per megabyte in page faults."""
 
 INSTANCE_BYTES = 256
 """Size of an ordinary instance. One with 5,000 metadata entries costs as much as hundreds."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 
 CAPACITY_WARNING = "capacity: "
-"""Begins the warnings about limits. They concern the whole cluster, so every member reports them."""
+"""The prefix of warnings about capacity limits. They concern the whole cluster, so every member reports them."""
 QUOTED_CHARACTERS_MAX = 60
 _LITERALS = {None: "null", True: "true", False: "false"}
 

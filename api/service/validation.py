@@ -100,7 +100,7 @@ class Extras(Struct, frozen=True):
     checks: Sequence[CheckDefinition] = ()
     native: NativeRegistration | None = None
     keep_listed: bool = True
-    """See ``CheckedRegistration``."""
+    """If the instance is already listed at the same address, its new checks start as ``passing``."""
 
 
 WriteItem = InstanceSpec | InstanceRef
@@ -154,7 +154,7 @@ class WriteValidator:
     ) -> tuple[list[Item], list[ItemFailure]]:
         """Split ``items`` into those that may be written and those that may not.
 
-        ``renewal``: accept the ids of imports. Like any id without a lease, they are not found.
+        ``renewal``: do not reject the read-only ids of imported regions. The renewal then reports them as not found.
         """
         accepted: list[Item] = []
         failures: list[ItemFailure] = []
@@ -195,7 +195,8 @@ class WriteValidator:
     ) -> str | None:
         """Why ``principal`` may not write an instance, or None if it may.
 
-        Aliases count too, or a token for one service could attract the traffic of another.
+        Eureka virtual addresses in the metadata are checked too. Otherwise a token for one service could attract the
+        traffic of another.
         """
         denial = self._authorizer.service_denial(principal, service_id)
         text = metadata.get(EUREKA_FIELDS) if metadata else None
@@ -217,13 +218,14 @@ class WriteValidator:
 
     @property
     def instance_bytes_max(self) -> int:
-        """The quota of one instance, and of its native registration."""
+        """The size limit of one instance. It also applies to the instance's Eureka or Consul data."""
         return self._node.registry.quota.instance_bytes
 
     def require_size(self, characters: int) -> None:
         """Raise ``InvalidInput`` for a text that no instance has room for, before any work is spent on it.
 
-        The state decides the exact quota. A lowered quota does not apply to the instances that were there before it.
+        The state machine enforces the exact quota. This check allows at least the default quota, because existing
+        instances are exempt when the quota is lowered.
         """
         most = self.instance_bytes_max
         if characters > max(most, Quota().instance_bytes):

@@ -37,7 +37,8 @@ class WaiterIndex(Generic[Topic, Waiter]):
         self.revision = node.registry.revision
         """All changes up to this revision have been matched."""
         self.loop: asyncio.AbstractEventLoop
-        """The event loop of the waiters, which the owner sets. Entries may be applied while no loop is running."""
+        """The event loop of the waiters, set by the owner. Stored because log entries may be applied while no loop is
+        running."""
         self._to_wake = OrderedDict[Callable[[], None], None]()
         self._is_scheduled = False
 
@@ -80,7 +81,8 @@ class WaiterIndex(Generic[Topic, Waiter]):
             self.loop.call_soon(self._account.run_or_queue, self._wake_batch)
 
     def _wake_batch(self) -> None:
-        # A change costs several bookmarks. With scarce CPU, a whole batch would delay Raft.
+        # Delivering a change costs several times as much as a keep-alive. When CPU is scarce, a full batch would delay
+        # Raft.
         size = ITEMS_PER_STEP // 4 if self._account.queue.cpu_share.is_scarce else ITEMS_PER_STEP
         try:
             self.match_now()
@@ -120,7 +122,8 @@ class SharedTimers:
             return
         _, callbacks = self._timers[when]
         try:
-            # A starved process has time for few steps, and each must carry the bookmarks of a whole timer.
+            # Use large steps: a CPU-starved process runs few of them, so one step has to send the watch keep-alives of
+            # a whole timer.
             for callback in list(islice(callbacks, 4 * ITEMS_PER_STEP)):
                 self.cancel(when, callback)
                 callback()

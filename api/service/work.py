@@ -1,11 +1,11 @@
 """Bounds the long work of a request in time and memory.
 
-All long work yields to the event loop through ``pause``, usually by way of ``slicing``. That is where it ends once its
-deadline has passed or its client has left. Work that accumulates a response reports the bytes with ``hold``, so that
-they count towards ``held_bytes_max``.
+All long work yields to the event loop through ``pause``, usually by way of ``slicing``. ``pause`` aborts a read whose
+deadline has passed or whose client has left. Work that accumulates a response reports the bytes with ``hold``, so that
+they count towards the setting ``held_bytes_max``.
 
-Both find the current request in a context variable, so the service layer needs no extra argument. Without a request, as
-in a background job, ``pause`` only yields and ``hold`` does nothing.
+Both functions find the current request in a context variable, so the service layer needs no extra argument. Without a
+request, as in a background job, ``pause`` only yields and ``hold`` does nothing.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 POLL_S = 0.5
 """How often a request that waits for another task or a thread checks whether it has to stop."""
 WAIT_S_MIN = 1.0
-"""A longer time between two pauses was a wait, such as that of a long poll, and not work. The deadline starts again."""
+"""A longer interval between two calls of ``pause`` counts as waiting, as in a long poll, and restarts the deadline."""
 HALF_CLOSED_S = 1.0
 """How long work continues for a client that has closed its sending side. It has nearly always left, but TCP does not
 tell that apart from a client that still waits for its response."""
@@ -66,8 +66,8 @@ class RequestWork:
         """``timeout_s``: None for a write, which must run to its end to report its outcome."""
         self._connection = connection
         self._timeout_s = timeout_s
-        # Tasks inherit context variables, but one that a request starts may serve other requests too.
-        # Naming the loop saves a system call, a twentieth of the cost of a lookup.
+        # Remember the task: child tasks inherit the context variable, but may serve other requests too, so the limits
+        # must not apply to them. Passing the loop saves a system call, 5% of the cost of a lookup.
         self._task = asyncio.current_task(None if connection is None else connection.loop)
         self._token = _current.set(self)
 
@@ -159,7 +159,7 @@ def memory_scope() -> Iterator[None]:
 
 
 def note_progress() -> None:
-    """Record that the client of the current request has received more of a stream. It sets the pace from then on."""
+    """Record that the client has received more of a streamed response, which restarts the request's deadline."""
     work = _current_work()
     if work is not None:
         work.note_progress()

@@ -89,7 +89,10 @@ class AuditLog:
             raise refusal()
 
     def note_refusal(self) -> None:
-        """Record that changes are rejected: once per outage, or retrying clients would fill the backlog."""
+        """Write an audit line saying that changes are being rejected.
+
+        It is written once per outage, because a line per request would let retrying clients fill the backlog.
+        """
         if not self._refusing:
             self._refusing = True
             self.write("audit", "changes-refused", {})
@@ -109,7 +112,7 @@ class AuditLog:
         self._queue.put(line)
 
     def reopen(self) -> None:
-        """Let go of a file that was rotated away now, instead of at the next line."""
+        """Reopen the file now if it was rotated, instead of waiting for the next line."""
         if self._queue.empty():
             self._queue.put(_REOPEN)
 
@@ -170,7 +173,7 @@ class _AuditFile:
         self._mid_line = False
 
     def append(self, line: bytes) -> None:
-        """Write one line. Raises ``OSError`` unless all of it reached a file that still has a name."""
+        """Write one line. Raises ``OSError`` if the write is incomplete, or if the open file has been unlinked."""
         # Checked for every line: a rotated file may be compressed and deleted before SIGHUP arrives, if it ever does.
         self.follow_path(len(line))
         if self._rotation_error is not None and os.fstat(self._file.fileno()).st_nlink == 0:

@@ -98,8 +98,9 @@ class Authorizer:
     def checks(self, permission: RequiredPermission) -> bool:
         """Whether operations that require ``permission`` are checked at all.
 
-        ``admin`` is always enforced. Otherwise anyone could create tokens for the day when access control is enabled.
-        So is ``export``, whose token says which services leave the region.
+        ``admin`` is always enforced. Otherwise anyone could create tokens while access control is off, and use them
+        once it is on. ``export`` is always enforced because its token selects the services that another region may
+        read.
         """
         return self.mode != "off" or permission in ALWAYS_ENFORCED
 
@@ -161,7 +162,7 @@ class Authorizer:
             return principal.token is not None and principal.token.right == "export"
         if permission in _PREFIX_FIELDS:
             return bool(_granted(principal, cast("PrefixPermission", permission)))  # ``prefix_denial`` checks the names
-        # ``service_denial`` warns about a write, because it can name the service.
+        # In mode ``warn``, leave the warning about a registration to ``service_denial``, which can name the service.
         return principal.policies[0].rank >= RANKS[permission] or (permission == "register" and self.mode == "warn")
 
     # Writes to services
@@ -198,7 +199,8 @@ class Authorizer:
     def write_limit(self, principal: Principal | None, permission: Permission) -> ServiceScope | None:
         """The services to which the caller's ``permission`` is limited, whether or not the mode enforces that.
 
-        None if it has no limit. Also if it lacks the permission: it has been denied or warned for that already.
+        Returns None if there is no limit. Also returns None if the caller lacks the permission altogether, because
+        ``authorize`` has already denied or logged that.
         """
         if principal is None or self.mode == "off" or principal.rank < RANKS[permission]:
             return None
@@ -227,7 +229,10 @@ class Authorizer:
             self._deny_limited(principal, limit, f"operate {shown(service_id)}")
 
     def require_all_services(self, principal: Principal | None, action: str) -> None:
-        """Raise ``PermissionDenied`` if the token of an operator is limited to services, because ``action`` is not."""
+        """Raise ``PermissionDenied`` if the operator's token is limited to some services.
+
+        ``action`` describes an operation that affects all services.
+        """
         if principal is None:
             return
         for policy in principal.policies:
@@ -245,7 +250,9 @@ class Authorizer:
         service_id: str | None,
         lock: str | None = None,
     ) -> str | None:
-        """Why ``principal`` may not do ``action``, which requires more than its route does, or None if it may.
+        """Why ``principal`` may not do ``action``, or None if it may.
+
+        Use this for an action that needs a higher permission than the one checked at the start of the request.
 
         The token with ``permission`` must also cover the service and the lock that ``action`` changes.
         """
@@ -266,7 +273,7 @@ class Authorizer:
         return self._union([each.reads for each in principal.policies if each.rank >= RANKS["read"]])
 
     def read_scope(self, principal: Principal | None) -> ServiceScope | None:
-        """The services to which ``read_services`` confine the responses to ``principal``. None: no such limit."""
+        """The services that ``principal`` may read, as limited by the token field ``read_services``. None: all."""
         return self._read_limit(principal) if self.mode == "enforce" else None
 
     def require_read(self, principal: Principal | None, service_id: str) -> None:
@@ -276,7 +283,10 @@ class Authorizer:
             self._deny_limited(principal, limit, f"read {shown(service_id)}")
 
     def require_all_reads(self, principal: Principal | None, action: str) -> None:
-        """Raise ``PermissionDenied`` if the reads of ``principal`` are limited, because ``action`` is not."""
+        """Raise ``PermissionDenied`` if ``principal`` may read only some services.
+
+        ``action`` describes a read that covers all services.
+        """
         limit = self._read_limit(principal)
         if principal is not None and limit is not None:
             self._deny_limited(principal, limit, f"{action}, which concerns all services")
@@ -288,7 +298,7 @@ class Authorizer:
     # Keys, locks and sessions
 
     def prefix_denial(self, principal: Principal | None, permission: PrefixPermission, name: str) -> str | None:
-        """Why ``principal`` may not use a key, a lock, or all that start with ``name``; or None if it may."""
+        """Why ``principal`` may not use the key, lock or prefix ``name``, or None if it may."""
         if principal is None or self.mode == "off":
             return None
         for policy in principal.policies:
@@ -385,7 +395,11 @@ def _granted(principal: Principal, permission: PrefixPermission) -> tuple[str, .
 
 
 def _is_owner(principal: Principal, creator: str | None) -> bool:
-    """A session without a creator dates from before access control. Its holder must not lose it by getting a token."""
+    """Whether ``principal`` may use a session that ``creator`` has opened.
+
+    A session without a creator was opened before access control was enabled. Anyone may use it, so that its client does
+    not lose the session when it starts to send a token.
+    """
     return creator in (None, principal.owner) or principal.rank == RANKS["admin"]
 
 

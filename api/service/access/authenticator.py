@@ -2,6 +2,8 @@
 
 Credentials are checked against the applied state of this node, so they work without a quorum. The loopback address has
 no special permission: behind a proxy, every client has it.
+
+A token is a named set of permissions. A JWT is not a token itself: it matches tokens by its claims.
 """
 
 from __future__ import annotations
@@ -54,14 +56,15 @@ logger = logging.getLogger(__name__)
 DAY_MS: Final = 86_400_000
 ADDRESS_CACHE_SIZE: Final = 4096
 TOKENS_OF_JWT_MAX: Final = 100
-"""Each item of a request is checked against all tokens of its caller."""
+"""Most tokens that one JWT may match. Limited because each item of a request is checked against every token."""
 USES_SECONDS = 60.0
 """How long a node collects the ids of used tokens before it records their use in the log."""
 KEYS_WAIT_S: Final = 1.0
 """How long a request waits for the keys of its issuer. It is less than the default timeout of a request."""
 
 KEY_SEARCHES_MAX: Final = 1_000
-"""Unknown keys for which requests wait at once. The others need no fetch of their own: one is under way."""
+"""Most unknown signing keys that are searched for at once. Further keys start no search, as fetches are already
+running."""
 
 UNKNOWN_TOKEN: Final = "the token is unknown; the admin-token of a member is valid on that member only"
 _NO_POLICY: Final = (Policy(NO_PERMISSION),)
@@ -85,17 +88,18 @@ class Authenticator:
         self._tokens: Tokens | None = None
         self._issuers: Mapping[str, Issuer] | None = None
         self._by_digest: dict[bytes, tuple[Token, float]] = {}
-        """The token of each secret, and when a rotation ends that secret."""
+        """By secret digest: the token, and when the secret expires after a rotation (infinite for the current
+        secret)."""
         self._by_secret: dict[bytes, tuple[tuple[Policy, ...], float]] = {}
         """Saves hashing a secret on every request. Only known secrets are cached, so the tokens bound its size."""
         self._policies: dict[str, Policy] = {}
-        """By the id of a token without a secret."""
+        """Cached policies of the tokens for certificates and JWTs, by token id."""
         self._by_claims = ClaimIndex()
         self._jwts = JwtVerifier()
         self._has_library = "jwt" in sys.modules
         self.unknown_keys = UnknownKeys()
         self._key_searches: dict[tuple[str, str], asyncio.Task[None]] = {}
-        """By the URL of an issuer and a key id. A search outlasts the requests that wait for it."""
+        """Running ``_search_key`` tasks, by issuer URL and key id. A task continues after its requests stop waiting."""
         self.outdated = OutdatedCredentials()
         self.used = set[str]()
         """Ids of tokens whose use is not recorded yet."""
@@ -142,7 +146,10 @@ class Authenticator:
         return Principal(credentials, self._policies_at(credentials.address), self._version)
 
     def has_known_issuer(self, credentials: ClientCredentials) -> bool:
-        """Whether the caller presents a JWT of one of the issuers. Valid or not, that decides what it may do."""
+        """Whether the caller presents a JWT that names a configured issuer.
+
+        Such a JWT determines the caller's permissions even if it is invalid.
+        """
         self.version()
         texts = [_bare(each) for each in (credentials.secret, credentials.other_secret) if each is not None]
         return any(is_jwt(text) and self._jwts.knows_issuer(text) for text in texts)
@@ -155,9 +162,10 @@ class Authenticator:
         return matchable_claims(claims_of(_bare(secret)))
 
     def pending(self, credentials: ClientCredentials) -> Awaitable[object] | None:
-        """What a request has to wait for before its JWT can be judged: new keys, or the end of its throttling.
+        """An awaitable for what must happen before the caller's JWT can be verified, or None if there is nothing.
 
-        A provider may sign with a key as soon as it has published it, and a client takes a refusal as final.
+        The request may have to wait for a key fetch, the end of throttling, or the import of PyJWT. Waiting is better
+        than a 401, which clients do not retry: a provider may sign with a new key as soon as it has published it.
         """
         self.version()
         for secret in (credentials.secret, credentials.other_secret):
@@ -216,7 +224,10 @@ class Authenticator:
             await waiting
 
     def require_ready(self) -> None:
-        """A node that is catching up may lack a valid token, and a client that is denied would try no other node."""
+        """Raise ``Unavailable`` while this node is catching up.
+
+        The node may not know a valid token yet. A client tries another node after a 503, but not after a denial.
+        """
         if not self._node.status().ready:
             raise Unavailable("this node is not ready, and does not know the token", definite=True)
 
@@ -226,7 +237,7 @@ class Authenticator:
         with_claims = []
         overlaps = []
         for token in tokens:
-            if token.right == "export":  # during a rotation, each caller gets it with the digest of its own secret
+            if token.right == "export":  # an export has two secrets during a rotation; record which one the caller used
                 self._by_digest |= {digest: (replace(token, digest=digest), inf) for digest in token.digests}
             elif token.digest:
                 self._by_digest[token.digest] = token, inf
@@ -249,7 +260,7 @@ class Authenticator:
         return self._policies[token.id]
 
     def _holder_of_either(self, credentials: ClientCredentials, *secrets: bytes) -> Principal:
-        """The holder of the first secret that proves a token. If none does, the first one decides."""
+        """The principal for the first secret that matches a token, or else the result or error of the first secret."""
         is_key_pending = False
         for secret in secrets:
             try:
@@ -271,7 +282,7 @@ class Authenticator:
         if jwt is not None and jwt.policy_version == self._version and now_ms < jwt.expires_at_ms:
             return self._jwt_holder(credentials, jwt, now_ms)
 
-        # Only the bare secret is cached, so that its many spellings cannot fill the caches.
+        # Strip white space before caching, so that padded variants of one secret cannot fill the caches.
         secret = _bare(secret)
         if jwt is not None or is_jwt(secret):
             return self._jwt_holder(credentials, self._verify_jwt(secret, credentials, now_ms), now_ms)
@@ -285,7 +296,7 @@ class Authenticator:
     def _token_holder(
         self, credentials: ClientCredentials, policies: tuple[Policy, ...], ends_at_ms: float
     ) -> Principal:
-        """The holder of one token. ``ends_at_ms``: when a rotation ends its secret."""
+        """The principal for a single token. ``ends_at_ms``: when the presented secret expires after a rotation."""
         token = policies[0].token
         assert token is not None
         now_ms = self._now_ms()
@@ -309,7 +320,8 @@ class Authenticator:
         except Unauthenticated as exc:
             self.require_ready()
             if isinstance(exc, UnknownSigner) and not self.unknown_keys.is_absent(exc):
-                # Only a 401 makes an older Python client return to its previous JWT, which may outlast the fetch.
+                # Python clients before 0.7 fall back to their previous JWT only on a 401. If that JWT is still valid, a
+                # 401 lets them keep working while the key is fetched.
                 is_old_client = credentials.next_token == PYTHON_BEFORE_0_7
                 if not (is_old_client and self._jwts.has_valid_predecessor(text, address, now_ms)):
                     raise KeyPending from None
@@ -375,5 +387,8 @@ class Authenticator:
 
 
 def _bare(secret: bytes) -> bytes:
-    """Clients that read a file may send its byte order mark, or its line end in a Basic password or a query."""
+    """Strip white space and a byte order mark from a secret.
+
+    Clients that read the secret from a file may send the mark, and in a Basic password or a query also the newline.
+    """
     return secret.strip().removeprefix(codecs.BOM_UTF8).strip()

@@ -1,4 +1,4 @@
-"""Finds the tokens whose claims a JWT has."""
+"""Matches JWTs to access tokens. A token lists claims, and applies to every JWT that has all of them."""
 
 from __future__ import annotations
 
@@ -69,12 +69,13 @@ class ClaimIndex:
 
     def __init__(self, tokens: Iterable[ExtendedToken] = ()) -> None:
         self._tokens: dict[str | None, dict[str, dict[str, list[ExtendedToken]]]] = {}
-        """By issuer, and by the name and the value of one of their claims."""
+        """Tokens by issuer, claim name and claim value. Each token is indexed under only one of its claims."""
         for token in tokens:
             by_name = self._tokens.setdefault(token.issuer, {})
             lists = [by_name.setdefault(name, {}).setdefault(value, []) for name, value in token.claims]
             if lists:
-                min(lists, key=len).append(token)  # a claim that all tokens share, such as a branch, selects nothing
+                # Use the least crowded claim: a common one, such as a branch, would not narrow the search.
+                min(lists, key=len).append(token)
 
     def matching(self, issuer: str, claims: Claims) -> Iterator[ExtendedToken]:
         """Yield the tokens of ``issuer`` all of whose claims are in ``claims``."""

@@ -31,8 +31,11 @@ from artemis.errors import ArtemisError, Unavailable
 DENIALS: Final = (Unauthenticated, PermissionDenied, Unavailable)
 """What a check of a permission raises. ``Unavailable``: this node is catching up, and does not know the token."""
 GRANT_MS: Final = 60_000
-"""A grant is renewed this often even if nothing changes, which records the use of its token and repeats warnings. That
-can wait for the next sweep. A sweep of all grants for each renewal would take time quadratic in the watchers."""
+"""How often a grant is re-authorized even if nothing changes, to record the use of its token and repeat warnings.
+
+This waits for the next sweep (a pass that verifies all monitored grants). Starting a sweep for each grant that is due
+would take quadratic time.
+"""
 SWEEP_MS: Final = 5_000
 """Longest interval between two sweeps. Expiry has its own timer, but the wall clock may jump."""
 SWEEP_BATCH_SIZE: Final = 128
@@ -40,14 +43,14 @@ SWEEP_BATCH_SIZE: Final = 128
 
 RevocationHandler = Callable[[ArtemisError], None]
 ScopeHandler = Callable[[ServiceScope | None, ServiceScope | None], None]
-"""Takes the former and the new read limit."""
+"""Called with the old and the new read limit: the services that the caller may read, or None for all."""
 NARROWED: Final = "the token's limits have changed during this request; repeat it"
 
 
 def _authorize(
     authorizer: Authorizer, operation: Operation, credentials: ClientCredentials, resource: str
 ) -> Principal | None:
-    """The decision at the start of a call, and again whenever a call that lasts may have lost its permission."""
+    """Authorize a call. Runs at its start, and again whenever a long-lived call may have lost its permission."""
     if operation.permission is None or not authorizer.checks(operation.permission):
         return None
     principal = authorizer.authorize(credentials, operation.permission, resource, operation.alternative)
@@ -59,7 +62,7 @@ def _authorize(
 
 
 class Grant:
-    """The permission of one caller for a call that lasts."""
+    """The authorization of one long-lived call, such as a WebSocket or a long poll."""
 
     __slots__ = (
         "_authorizer",
@@ -88,7 +91,8 @@ class Grant:
         """``principal``: the result of authorizing ``credentials`` just now."""
         self._authorizer = authorizer
         self.operation = operation
-        # What the client has said about its token file does not stay true while the call lasts.
+        # "awaited" means that the client's token file has no newer token. That may change during a long call, so assume
+        # "ready", which keeps the client from being reported for using a rotated secret.
         is_outdated_soon = credentials.next_token == b"awaited"
         self._credentials = replace(credentials, next_token=b"ready") if is_outdated_soon else credentials
         self._resource = resource
@@ -97,9 +101,10 @@ class Grant:
         self.read_scope = authorizer.read_scope(principal)
         """The services that the caller may read, as of the last ``verify``. None: all."""
         self.on_scope_change: ScopeHandler | None = None
-        """For a call that outlasts a change of the read limit. ``verify`` calls it, until the grant is released."""
+        """Called by ``verify`` when ``read_scope`` changes. Cleared when the grant is released."""
         self.renewal_due_ms = inf
-        """From then on, ``verify`` raises ``RenewalDue``, which is neither logged nor counted as a refusal."""
+        """The wall clock time from which ``verify`` raises ``RenewalDue``, which is not logged or counted as a
+        denial."""
         self._renew(principal)
 
     def _renew(self, principal: Principal | None) -> None:
@@ -110,7 +115,7 @@ class Grant:
         self._valid_until_ms = min(self._authorizer.now_ms() + GRANT_MS, self.expires_at_ms)
 
     def is_current(self) -> bool:
-        """Whether the last decision still holds, as far as that is known without making it again."""
+        """Whether the last authorization can be reused: it has not expired, and the access policy is unchanged."""
         authorizer = self._authorizer
         return self._policy == authorizer.policy_version() and authorizer.now_ms() < self._valid_until_ms
 
@@ -149,13 +154,14 @@ class Grant:
 
     def _require(self, principal: Principal | None, service_ids: Collection[str] | None) -> None:
         if service_ids is None:
-            # Filtering would not do: the changes cannot tell the client that its limit has gained or lost a service.
+            # Filtering the stream is not enough: it has no event that tells the client when a service becomes readable
+            # or unreadable.
             self._authorizer.require_all_reads(principal, "watch without naming services")
         else:
             require_reads(self._authorizer, principal, service_ids)
 
     def pin_scope(self) -> ServiceScope | None:
-        """Return the read limit with which a response is built. The grant is lost if that narrows afterwards."""
+        """Return the read limit to build a response with. If the limit narrows later, ``verify`` raises."""
         self._is_pinned = True
         return self.read_scope
 
@@ -174,7 +180,7 @@ class Guard:
         self._sweep: asyncio.Handle | None = None
         self._sweep_at_ms = 0.0
         self._loop: asyncio.AbstractEventLoop
-        """The event loop of the monitored calls. Entries may be applied while no loop is running."""
+        """The event loop of the monitored calls. Stored because log entries may be applied while no loop is running."""
         node.on_applied(lambda _index: self.check_policy())
 
     # Admission and audit
@@ -212,7 +218,7 @@ class Guard:
     def audit(self, operation: Operation, outcome: str, fields: Mapping[str, object], resource: str | None) -> None:
         """Write the audit line of a call.
 
-        A call can fail before its subject is known. ``resource`` then stands in: what the caller has named so far.
+        If the call failed before any ``audit_subject`` field was known, the line names the requested ``resource``.
         """
         if self.audit_log is None:
             return
@@ -220,7 +226,7 @@ class Guard:
             fields = {**fields, "resource": resource}
         self.audit_log.write(operation.name, outcome, fields)
 
-    # Calls that last
+    # Long-lived calls
 
     def monitor(self, grant: Grant, on_revoked: RevocationHandler) -> None:
         """Call ``on_revoked`` once, as soon as ``grant`` is lost. The caller must ``release`` it in any case."""
@@ -231,7 +237,7 @@ class Guard:
     def release(self, grant: Grant) -> None:
         """Stop monitoring ``grant``."""
         self._monitored.pop(grant, None)
-        grant.on_scope_change = None  # it refers to the call, which refers to the grant
+        grant.on_scope_change = None  # breaks the reference cycle between the grant and its call
         if not self._monitored and self._sweep is not None:
             self._sweep.cancel()
             self._sweep = None
@@ -264,7 +270,8 @@ class Guard:
 
     def _begin_sweep(self) -> None:
         self._swept_policy = self.authorizer.policy_version()
-        self._sweep_at_ms = 0  # nothing preempts a running sweep; its end looks for later changes
+        # Keeps ``_sweep_by`` from restarting this sweep, which checks for policy changes when it ends.
+        self._sweep_at_ms = 0
         self._unverified = deque(self._monitored)
         self._continue_sweep()
 

@@ -40,14 +40,16 @@ CLOCK_SKEW_MS: Final = 60_000
 VERIFIED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Room for 35,000 JWTs of 1 kB in each process."""
 LATEST_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Room for 9,000 clients. The results themselves count towards ``VERIFIED_BYTES_MAX``."""
+"""Size of the index of each client's latest JWT: room for 9,000 clients. The ``VerifiedJwt`` objects in it count
+towards ``VERIFIED_BYTES_MAX``."""
 REJECTED_BYTES_MAX: Final = 1024 * 1024
 KEYS_TRIED_MAX: Final = 8
-"""For a JWT without a key id."""
+"""Most keys that are tried for a JWT without a key id."""
 FAILURES_OF_ADDRESS_MAX: Final = 100
 """Failed signature checks per second for one address."""
 FAILURES_MAX: Final = 500
-"""Failed signature checks per second, beyond which each address gets only one."""
+"""Failed signature checks per second from all addresses. Above it, each address is allowed only one failure per
+second."""
 ALGORITHMS: Final[Mapping[str, tuple[str, ...]]] = {
     "RSA": ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
     "P-256": ("ES256",),
@@ -56,7 +58,7 @@ ALGORITHMS: Final[Mapping[str, tuple[str, ...]]] = {
     "Ed25519": ("EdDSA",),
     "Ed448": ("EdDSA",),
 }
-"""By the type or curve of a key. All are asymmetric."""
+"""The accepted algorithms, by key type or curve. All are asymmetric."""
 
 _SHAPE: Final = re.compile(rb"e[\w=-]+\.[\w=-]*\.[\w=-]*")
 _MALFORMED: Final = "the JWT is malformed"
@@ -141,7 +143,7 @@ class JwtVerifier:
 
     def __init__(self) -> None:
         self.verified = BoundedCache[bytes, VerifiedJwt](VERIFIED_BYTES_MAX, _entry_bytes)
-        """By JWT. Entries may have expired, or have lost their key."""
+        """Verification results by JWT text. An entry may have expired, or its signing key may have been removed."""
         self._latest = BoundedCache[tuple[str, str, str], VerifiedJwt](LATEST_BYTES_MAX, _latest_bytes)
         """By issuer URL, subject and address, the JWT that was verified last."""
         self.use({})
@@ -156,7 +158,7 @@ class JwtVerifier:
         for issuer in issuers.values():
             self._by_url.setdefault(issuer.url, []).append(issuer)
         self._rejected = BoundedCache[bytes, tuple[str, str | None]](REJECTED_BYTES_MAX, _entry_bytes)
-        """By JWT, the reason, and its key id if a new key could change that."""
+        """By rejected JWT: the error message, and the key id if fetching a new key could make the JWT valid."""
 
     def knows_issuer(self, text: bytes) -> bool:
         """Whether a JWT names one of the issuers, valid or not."""
@@ -172,7 +174,7 @@ class JwtVerifier:
         if found is not None and now_ms < found.expires_at_ms and found.trust == self._trust(found.url, found.key):
             return found
 
-        # First the checks that need no signature. Their result is no secret: the caller can read its JWT.
+        # Check the claims before the signature. The errors reveal nothing, because the caller can read its own JWT.
         if len(text) > JWT_BYTES_MAX:
             raise Unauthenticated(f"the JWT has more than {JWT_BYTES_MAX} bytes")
         claims = claims_of(text)
@@ -183,7 +185,7 @@ class JwtVerifier:
         if not isinstance(url, str):
             raise Unauthenticated("the claim iss of the JWT is not a string")
         if url not in self._by_url:
-            # In full, because it often differs from a known one only by a final slash.
+            # Quote the whole URL, because it often differs from a known one only by a trailing slash.
             named = repr(url) if len(url) <= URL_CHARACTERS_MAX else shown(url)
             raise Unauthenticated(f"the issuer of the JWT, {named}, is unknown; see artemis issuer list")
         if now_ms >= (expires_at_ms := _time_ms(claims, "exp")):
@@ -198,13 +200,13 @@ class JwtVerifier:
         return found
 
     def has_valid_predecessor(self, text: bytes, address: str, now_ms: int) -> bool:
-        """Whether this address has sent a JWT that is still valid, for the subject that an unverified one names."""
+        """Whether ``address`` has earlier sent a still valid JWT with the subject of the unverified JWT ``text``."""
         claims = claims_of(text)
         found = self._latest.get((str(claims["iss"]), str(claims.get("sub")), address))
         return found is not None and now_ms < found.expires_at_ms and found.trust == self._trust(found.url, found.key)
 
     def subject_of_expired(self, text: bytes, address: str) -> Subject | None:
-        """Whom a JWT identifies for which ``verify`` has raised ``JwtExpired``. None if it never was valid."""
+        """The subject of a JWT for which ``verify`` has raised ``JwtExpired``. None if the JWT cannot be verified."""
         claims = claims_of(text)
         try:
             return self._check_signature(text, claims, str(claims["iss"]), address).subject
@@ -275,7 +277,7 @@ class JwtVerifier:
             raise Throttled(self._second_ends_at - now)
 
     def _drop_expired(self, now_ms: int) -> None:
-        """Examine a few entries for each new one, so that the cache follows the number of valid JWTs."""
+        """Evict a few expired entries per insertion, so that the cache size stays close to the number of valid JWTs."""
         for _ in range(min(3, len(self.verified))):
             text = next(iter(self.verified))
             if now_ms >= self.verified[text].expires_at_ms:

@@ -1,4 +1,7 @@
-"""Notices clients whose credentials are not being renewed: expired JWTs, and secrets that a rotation has replaced."""
+"""Notices clients whose credentials are not being renewed: expired JWTs, and secrets that a rotation has replaced.
+
+After a token is rotated, its former secret stays valid for a grace period, the *overlap*.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,15 @@ from msgspec import Struct
 from artemis.api.service.access.principal import Subject
 
 CREDENTIALS_MAX: Final = 1_000
-"""Of each kind, in each process. Further ones are not counted."""
+"""Most JWTs, and most secrets, that one process tracks. Further ones are ignored."""
 JWT_SILENCE_MS: Final = 120_000
 """A JWT is forgotten when it has not been sent for this long."""
 REFUSALS_MIN: Final = 3
 REFUSED_MS_MIN: Final = 15_000
-"""At a routine renewal, all watches of a client are refused at once, but then no more."""
+"""How long a JWT must keep being refused before it is reported. A routine expiry causes only one burst of refusals,
+from all watches of the client."""
 SECRET_SILENCE_MS: Final = 300_000
-"""A former secret is forgotten when it has not been sent for this long. Watches are checked only once a minute."""
+"""A former secret is forgotten after this long without use. An open watch counts as a use only once a minute."""
 
 
 class OutdatedUse(Struct, frozen=True, gc=False):
@@ -30,7 +34,7 @@ class OutdatedUse(Struct, frozen=True, gc=False):
     subject: str
     """Empty for a secret."""
     address: str
-    """Of the last request."""
+    """The client address of the last request with this credential."""
     expires_at_ms: int
 
 
@@ -76,16 +80,19 @@ class _Records:
 
 
 class OutdatedCredentials:
-    """What one process has seen lately."""
+    """The outdated credentials that one process has received recently."""
 
     def __init__(self) -> None:
         self._jwts = _Records(JWT_SILENCE_MS)
         self._secrets = _Records(SECRET_SILENCE_MS)
         self._last_quarters: dict[tuple[str, float], float] = {}
-        """By token and the end of an overlap, when its last quarter begins."""
+        """When the last quarter of each overlap begins, by token id and overlap end. Earlier uses are not reported."""
 
     def use_overlaps(self, overlaps: Iterable[tuple[str, float]], changed_at_ms: int) -> None:
-        """Apply a change of the tokens. The start of an overlap is not stored, so that of a new one is this change."""
+        """Update the overlaps after a change of the tokens.
+
+        Tokens store only the end of an overlap, so a new overlap is assumed to start at ``changed_at_ms``.
+        """
         known = self._last_quarters
         self._last_quarters = {
             (token_id, ends_at_ms): known.get((token_id, ends_at_ms), ends_at_ms - (ends_at_ms - changed_at_ms) / 4)
@@ -95,7 +102,10 @@ class OutdatedCredentials:
     def note_expired_jwt(
         self, digest: bytes, expires_at_ms: float, address: str, now_ms: int, verify: Callable[[], Subject | None]
     ) -> None:
-        """Count a refusal. ``verify`` checks the signature, or anyone could put a text into the status report."""
+        """Count the refusal of an expired JWT.
+
+        ``verify`` checks the signature, so that a forged JWT cannot put arbitrary text into the status report.
+        """
 
         def create() -> _Record | None:
             subject = verify()

@@ -33,17 +33,20 @@ class ClientCredentials(Struct, frozen=True, gc=False):
     error: str | None = None
     """Set if the caller sent a secret that could not be decoded. It is treated like an invalid token."""
     other_secret: bytes | None = None
-    """From a second header. It counts if ``secret`` proves no token: that one may be the login at a proxy."""
+    """The secret in a second header. Tried if ``secret`` matches no token, since ``secret`` may be a proxy login."""
     next_token: bytes | None = None
-    """From the Python client: ``ready`` if its token file has another token, ``awaited`` if not, or ``none`` without a
-    file. ``PYTHON_BEFORE_0_7`` for a request that names a timeout, as that client does, but lacks this header."""
+    """The header ``x-artemis-next-token``, in which the Python client says whether its token file has a newer token.
+
+    The values are ``ready`` (it has), ``awaited`` (it has not) and ``none`` (there is no file). A request with a
+    timeout header but without this one is assumed to come from an older Python client, and gets ``PYTHON_BEFORE_0_7``.
+    """
 
     def __repr__(self) -> str:
         return f"ClientCredentials({self.address!r})"  # no secret may reach a log
 
 
 class Policy(Struct, frozen=True, gc=False):
-    """What one token allows, or the address of a caller without one."""
+    """The permissions of one token, or those that an anonymous caller gets from its IP address."""
 
     rank: int
     """Index of the permission in ``PERMISSIONS``, or ``NO_PERMISSION``."""
@@ -94,7 +97,7 @@ class Principal(Struct, frozen=True, gc=False):
     """The earliest expiry of the caller's secret, JWT and tokens."""
     subject: Subject | None = None
     used: list[str] | None = None
-    """With several tokens, the names of those that have allowed something so far."""
+    """The ids of the tokens that have authorized a part of this request. None unless the caller has several tokens."""
 
     @property
     def address(self) -> str:
@@ -102,7 +105,7 @@ class Principal(Struct, frozen=True, gc=False):
 
     @property
     def rank(self) -> int:
-        """The rank of the caller's highest permission, for whichever services."""
+        """The rank of the caller's highest permission, ignoring any limit to certain services."""
         return self.policies[0].rank
 
     @property
@@ -130,7 +133,10 @@ class Principal(Struct, frozen=True, gc=False):
 
     @property
     def owner(self) -> str | None:
-        """The caller's id as a session owner, stable across rotations and renewed JWTs. No token name has a slash."""
+        """The caller's id as a session owner, stable across rotations and renewed JWTs.
+
+        The id for a JWT contains a slash, so it cannot collide with a token name.
+        """
         if self.subject is not None:
             return f"{self.subject.issuer}/{self.subject.id}"
         return None if self.token is None else self.token.id

@@ -29,7 +29,7 @@ class RateLimit:
         self._shared_limit = limit * 100 // client_percent
         self._buckets: list[dict[Client, int]] = [{} for _ in range(WINDOW_S)]
         self._usage = usage or Usage()
-        """Sums of the buckets, of all processes."""
+        """The request counts in the window, summed over all processes of the node."""
         self._second = 0
 
     def admits(self, now_s: float, client: Client = b"") -> bool:

@@ -1,7 +1,7 @@
-"""Applies the read limit of a token (``--read-service``).
+"""Applies the read limit of a token: the services to which ``--read-service`` restricts it.
 
-A request that names another service is refused before the state is read, so the response is the same whether or not
-that service exists. A list leaves other services out. Functions take the limit as a ``ServiceScope``, or None.
+A request that names a service outside the limit is refused before the state is read, so the response is the same
+whether or not that service exists. Lists omit such services. The limit is a ``ServiceScope``, or None for no limit.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ def require_reads(authorizer: Authorizer, principal: Principal | None, service_i
     if principal is None:
         return
     if authorizer.mode == "enforce":
-        # The limit is computed once, because a request may name thousands. The mode ``warn`` has none, but logs.
+        # Compute the limit once, because a request may name thousands of services. Mode ``warn`` skips this shortcut:
+        # its ``read_scope`` is None, but denials must still be logged.
         scope = authorizer.read_scope(principal)
         if scope is None:
             return

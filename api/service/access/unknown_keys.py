@@ -1,8 +1,8 @@
-"""Decides when a JWT that no stored key verifies is invalid, and until when its key may just be new.
+"""Decides whether a JWT with an unknown signing key is invalid, or whether the key may just not be fetched yet.
 
-A client takes a refusal as final and gives up its locks, whereas it retries a 503. So a key counts as absent only after
-two fetches have ended since its first JWT. One is not enough: it may have begun before the key was published, or have
-reached a replica of the provider with an outdated key set.
+A client treats a 401 as final and gives up its locks, whereas it retries a 503. So a key counts as absent only after
+two fetches of the issuer's keys have finished since the key was first seen. One fetch is not enough: it may have begun
+before the key was published, or have reached a replica of the provider with an outdated key set.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ FETCHES_TO_CONFIRM: Final = 2
 KEYS_BYTES_MAX: Final = 1024 * 1024
 
 FetchCounts = tuple[int, int]
-"""How many fetches of an issuer's keys this member had ended before a request for one, and after it."""
+"""This member's count of finished key fetches for an issuer, before and after a call of ``request_fetch``."""
 
 
 class UnknownKeys:
@@ -31,10 +31,10 @@ class UnknownKeys:
         self._versions: dict[str, list[int]] = {}
         """By URL, the versions of the issuers whose keys are fetched."""
         self._fetches = BoundedCache[tuple[str, str], FetchCounts](KEYS_BYTES_MAX, _entry_bytes)
-        """By URL and key id, the count of fetches when the key first appeared, and the latest one."""
+        """By issuer URL and key id: the fetch count when the key was first seen, and the latest fetch count."""
 
     def use(self, issuers: Mapping[str, Issuer]) -> None:
-        """Apply a change of the issuers. What was known about the keys of a changed one no longer holds."""
+        """Apply a change of the issuers, and forget the fetch counts of those that have changed."""
         former, self._versions = self._versions, {}
         for issuer in issuers.values():
             if issuer.source is not None:
@@ -47,12 +47,12 @@ class UnknownKeys:
         return self.request_fetch is not None and signer.url in self._versions
 
     def is_absent(self, signer: UnknownSigner) -> bool:
-        """Whether the provider was asked often enough. Fixed keys need no asking."""
+        """Whether the key is confirmed missing: enough fetches have not found it, or the issuer's keys are static."""
         first, last = self._fetches.get((signer.url, signer.key_id)) or (0, 0)
         return last - first >= FETCHES_TO_CONFIRM or not self.can_fetch(signer)
 
     async def fetch(self, signer: UnknownSigner) -> bool:
-        """Ask for one fetch, and wait for its end. Returns False if there was none, as beyond the rate limit."""
+        """Request a fetch and wait for it. Returns False if none finished, for example because of the rate limit."""
         assert self.request_fetch is not None
         # Shielded, because other requests share the call.
         counts = await asyncio.shield(self.request_fetch(signer.url))

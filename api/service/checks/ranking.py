@@ -14,7 +14,10 @@ def is_healthy(check: Check) -> bool:
 
 
 def ranked_probers(check: Check, probers: Iterable[str]) -> list[str]:
-    """Order ``probers`` by rendezvous hashing, with overruled ones last. When one leaves, only its checks move."""
+    """Order ``probers`` by rendezvous hashing, so that when a member leaves only its own checks move.
+
+    Members whose failure report another member has contradicted (``check.doubted``) come last.
+    """
     doubt = {member: position for position, member in enumerate(check.doubted, 1)}
 
     def rank(member: str) -> tuple[int, bytes]:
@@ -24,8 +27,9 @@ def ranked_probers(check: Check, probers: Iterable[str]) -> list[str]:
 
 
 def active_probers(check: Check, probers: Iterable[str]) -> list[str]:
-    """The members that probe ``check`` now: the first, and the second too while it is suspected or not healthy.
+    """The members that probe ``check`` now.
 
+    The first-ranked member always probes. The second joins while the check is unhealthy or has an unconfirmed failure.
     So one member with a broken route can neither hide an instance nor keep it hidden.
     """
     if not check.definition.is_probed:

@@ -42,7 +42,7 @@ class CheckTarget(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc
     service: str = ""
     follow_redirects: bool = True
     written_host: str | None = None
-    """The host in the definition, such as ``localhost``, if ``host`` is the instance's own in its place."""
+    """The local host in the definition, such as ``localhost``, if it was replaced by the instance's host. Else None."""
 
     @property
     def request_host(self) -> str:
@@ -77,7 +77,7 @@ class Location(NamedTuple):
 def validate_checks(definitions: Sequence[CheckDefinition], instance: Instance, networks: CheckNetworks) -> None:
     """Validate the checks of a registration. Raises ``InvalidInput`` with a field such as ``checks[0].url``.
 
-    A host name is accepted without resolving it. Each probe applies ``networks`` to the addresses it has by then.
+    A host name is accepted without resolving it. Each probe resolves it and checks the result against ``networks``.
     """
     validate_definitions(definitions)
     for index, definition in enumerate(definitions):
@@ -103,7 +103,8 @@ def resolve_target(definition: CheckDefinition, instance: Instance) -> CheckTarg
     location = _http_location(definition, instance) if is_http else _socket_location(definition, instance)
     written_host = None
     if _is_local(location):
-        # Written for an agent on the instance's machine. A member's own loopback interface is never meant.
+        # Such a check was written for an agent on the instance's machine, so probe that machine and not this member's
+        # loopback interface.
         own = _instance_location(instance, "url" if is_http else "address")
         written_host, location = location.host, location._replace(host=own.host, is_name=own.is_name)
     if definition.tls_server_name is not None:
@@ -173,7 +174,7 @@ def parse_http_url(url: str) -> Location:
 
 
 def _is_local(location: Location) -> bool:
-    """Whether a client reaches its own machine at this host."""
+    """Whether the host is ``localhost``, a loopback address or the unspecified address."""
     if location.is_name:
         return location.host.lower().rstrip(".") == "localhost"
     return location.host in ("0.0.0.0", "::") or is_loopback(location.host)
@@ -217,7 +218,8 @@ def _instance_location(instance: Instance, field: str) -> Location:
 
 
 def _parse_authority(text: str, default_port: int) -> tuple[str, bool, int] | None:
-    match = _AUTHORITY.fullmatch(f"localhost{text}" if re.fullmatch(r":\d+", text) else text)  # as in Go
+    # ":port" means localhost, as in Go.
+    match = _AUTHORITY.fullmatch(f"localhost{text}" if re.fullmatch(r":\d+", text) else text)
     if match is None:
         return None
     host = _parse_host(match[1] or match[2])

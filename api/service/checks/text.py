@@ -40,7 +40,7 @@ _TLS_CAUSES: dict[int, str] = {
 
 
 def check_name(text: str) -> str:
-    """``text`` if it is a valid name for a check, else a valid name that stands for it in any case.
+    """``text`` if it is a valid check name, else a shortened name with a case-insensitive hash of ``text``.
 
     Consul derives the id of a check from that of its service, which may be longer or have control characters.
     """

@@ -1,4 +1,8 @@
-"""The operations of a Consul agent, for a host that has none: services, checks and maintenance mode."""
+"""Emulates the Consul agent API (services, checks and maintenance mode) for hosts that run no agent.
+
+A host is identified by its IP address, and ids are unique per host. ``ID@HOST`` names an id of another host. Here a
+*node* is a Consul node, and a *pull-out* is a drain that hides an instance from lookups.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ class AgentService:
         return None if match is None else match.entry.record
 
     def not_found(self, host: Host, kind: Kind, name: str, scope: ServiceScope | None) -> NotFound:
-        """The error for an id that a host does not reach. If other hosts have the id, it says how to reach it."""
+        """The error for an id that ``host`` has not registered. If other hosts have, it says how to address theirs."""
         advice = _how_to_reach(self._store.reading(scope), kind, name)
         if advice is None:
             return NotFound(f"{kind} {shown(name)}: is not registered")
@@ -116,8 +120,8 @@ class AgentService:
     def _require_own_or_only(self, reading: Reading, host: Host, kind: Kind, name: str) -> Match:
         """As ``_resolve``, or else the only service with this id. Raises ``NotFound`` or ``StateConflict``.
 
-        Sidecars and operators' scripts report, drain and deregister from other hosts. A host that had the id itself
-        reaches no other: its late or repeated calls must leave the remaining replica alone.
+        Sidecars and operators' scripts report, drain and deregister from other hosts. The fallback does not apply to a
+        host that once had the id itself: its late or repeated calls must not affect another host's replica.
         """
         if (match := _resolve(reading, host, kind, name)) is not None:
             return match
@@ -133,7 +137,7 @@ class AgentService:
         for address, wanted in ((host.address, check_id), (owner, bare)):
             if not wanted:
                 continue
-            # The node has the name of its address while no member runs there.
+            # A node is named after the member on its host, or after its address if there is none. Try both.
             for name in dict.fromkeys((self.node_of(Host(address)).name, address)):
                 found = draft.node_checks(name, [wanted]) if draft.node(name).agent is not None else []
                 writable = [each for each in found if is_unowned(each) or each.is_writable(draft.scope)]
@@ -263,7 +267,7 @@ class AgentService:
             return await self._report(write, host, check_id, status, note)
 
     def _renewed_by(self, write: Write, host: Host, check_id: str, status: Status) -> list[Renewal]:
-        """What a report would keep listed, as far as this node knows. Raises ``ArtemisError`` as the report would."""
+        """The renewals that a report would make, by the local state. Raises the errors that the report would raise."""
         if status == "critical":
             return []
         draft = self._store.draft(write)
@@ -279,7 +283,8 @@ class AgentService:
         return []
 
     async def _report(self, write: Write, host: Host, check_id: str, status: Status, note: str) -> int:
-        # The usual report needs no read barrier: it names the check by an id that is valid only as long as the check.
+        # Fast path without a read barrier: the command uses the check's internal id, which becomes invalid when the
+        # check is replaced. So a stale read cannot make it update the wrong check.
         entry = _own(self._store.reading(self._store.read_scope(write.call)), host, "check", check_id)
         if entry is not None and write.key is None and write.expected_revision is None:
             check = self._ttl_check(entry, check_id)
@@ -294,7 +299,8 @@ class AgentService:
 
             return (await self._store.update(write, plan)).revision
 
-        # A lease becomes a check, which is larger. A report must not fail for that, so the lease can also stay.
+        # Version 0.2.0 stored a TTL check as a lease. Try to convert such a lease into a check. A check takes more
+        # space, so if that is refused, renew the lease instead of failing the report.
         if write.key is None:
             with suppress(InvalidInput, Rejected):
                 return await commit_report(converts=True)
@@ -321,7 +327,7 @@ class AgentService:
                 raise NotFound(f"check {shown(check_id)}: is not a TTL check")
             draft.steps.append(ReportTtl((TtlResult(record.key, check.definition.name, _VERDICTS[status], output),)))
             return
-        # Conversions leave half of the quota free, so that they do not keep new services out.
+        # Convert leases only while half of the quota is free, so that conversions do not block new registrations.
         has_room = registry.size_bytes < registry.quota.bytes // 2
         if converts and has_room and registry.log_format >= RegisterChecked.since_format:
             draft.put(entry, self._adopted(draft, host, entry))
@@ -365,7 +371,8 @@ class AgentService:
             draft.authorize_maintenance(None)
             if (draft.node(node.name).maintenance is None) != (reason is None):
                 draft.edit_node(EditNode(node.name, agent=node, sets_maintenance=True, maintenance=reason))
-            # Format 6 hides the services with pull-outs. The migration ends those that the node's verdict replaces.
+            # Log format 6 implements node maintenance as one pull-out per service. In later formats the node's own
+            # verdict hides the services, so only pull-outs that the migration has not yet removed need ending.
             is_older = stores_nodes_as_instances(registry)
             if is_older or (reason is None and registry.management.operations):
                 index = registry.nodes.index
@@ -400,7 +407,8 @@ def _resolve(reading: Reading, host: Host, kind: Kind, name: str) -> Match | Non
         return Match(own, name)
     local = reading.find([(kind, name)], ("address", host.address))
     if not local and not reading.has_departed(host.address, (kind, name)):
-        local = reading.find([(kind, name)], OF_UNKNOWN_HOSTS)  # their ids were unique in the cluster
+        # Services from version 0.2.0 have no host, and cluster-wide ids.
+        local = reading.find([(kind, name)], OF_UNKNOWN_HOSTS)
     if len(local) == 1:
         return Match(local[0], name)
     bare, _, owner = name.rpartition("@")
@@ -409,7 +417,10 @@ def _resolve(reading: Reading, host: Host, kind: Kind, name: str) -> Match | Non
 
 
 def _lost_keys(draft: Draft, host: Host, service_id: str) -> list[InstanceKey]:
-    """The last instances of lost services that ``host`` means: its own, that of ``ID@HOST``, or the only one."""
+    """The keys of lost instances that ``host`` means by an id: its own, that of ``ID@HOST``, or the only match.
+
+    A lost instance was the last one of its service, and was removed without being deregistered.
+    """
     bare, _, owner = service_id.rpartition("@")
     keys = draft.lost_keys(service_id, host.address)
     if not keys and bare:

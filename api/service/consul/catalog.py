@@ -1,4 +1,8 @@
-"""Direct writes to Consul's catalog. Nothing runs the checks that they describe: the writer sets their status."""
+"""Direct writes to Consul's catalog. Nothing runs the checks that they describe: the writer sets their status.
+
+A token that is limited to some services has a *scope*. The node *description* (address and metadata) and the node
+checks that it writes apply only to those services. A node check is *unowned* if its writer's scope is unknown.
+"""
 
 from __future__ import annotations
 
@@ -92,11 +96,12 @@ class CatalogService:
     ) -> Node | None:
         """Add the step for the node itself, if it needs one. Returns the description that this step writes.
 
-        ``checks``: those to store in the node. ``dropped``: the ids of those that it must not have.
+        ``checks``: the node checks to store. ``dropped``: the ids of the node checks to remove.
         """
         name, scope = content.node.name, draft.scope
         entry, existing = draft.node(name), self.existing(draft, name)
-        if existing is None and content.node.is_agent:  # a member, as a transaction has found it
+        # A member's node, which a Consul transaction can find although it is not stored.
+        if existing is None and content.node.is_agent:
             existing = content.node
         describes = existing is None or not content.skip_node_update
         if describes and scope and existing == content.node:
@@ -120,7 +125,7 @@ class CatalogService:
         )
         after = reduce(edited, draft.node_steps(step), entry)
         is_changed = after != entry and not (after.is_empty and entry.is_empty)
-        # An unchanged description still goes with a service, because another write may change it in between.
+        # Write even an unchanged description along with a service: a concurrent write may change it before the commit.
         if is_changed or (describes and content.service is not None and not scope):
             draft.edit_node(step)
             return content.node if describes else None
@@ -138,7 +143,7 @@ class CatalogService:
     def node_for(
         self, draft: Draft, content: CatalogWrite, described: Node | None, service: Service, former: Entry | None
     ) -> Node:
-        """What a service stores of its node: a reference if a description applies to it, else a copy."""
+        """The node to store in a service: a reference if a description applies to the service, else a full copy."""
         if described is None and (description := draft.description(content.node.name, service.name)) is not None:
             described = description.node
         if described is not None:
@@ -225,7 +230,8 @@ async def _named_services(draft: Draft, content: CatalogWrite, check_ids: Sequen
     async for some in slices(names, HEAVY_BATCH_SIZE):
         for entry in draft.find_holders(some, ("node", content.node.name)):
             assert entry.registration.service is not None
-            if not entry.is_copy:  # its checks are Consul's, and a write must not make it permanent
+            # Skip services mirrored from a real Consul: it runs their checks, and a write must not make them permanent.
+            if not entry.is_copy:
                 stored[canonical(entry.registration.service.id)] = entry
     for owner in owners:
         if canonical(owner) not in stored and canonical(owner) not in map(canonical, written):
@@ -234,7 +240,10 @@ async def _named_services(draft: Draft, content: CatalogWrite, check_ids: Sequen
 
 
 def _name_subject(draft: Draft, content: CatalogWrite, stored: dict[str, Entry]) -> None:
-    """A write is about its service, or else about the service of all its checks, or else about its node."""
+    """Set the subject for ``If-Match`` and the audit log.
+
+    It is the written service, or else the service that owns all written checks, or else the node.
+    """
     owners = {canonical(owner) for owner, _ in content.checks}
     if content.service is not None:
         owners = {canonical(content.service.id)}

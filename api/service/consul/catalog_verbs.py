@@ -1,7 +1,7 @@
 """The verbs of Consul's transactions on nodes, services and checks.
 
-Each verb sees the earlier ones, so they work on a copy of what they name. Only the net result becomes steps, through
-the same code as ``catalog/register`` and ``catalog/deregister``.
+Each verb must see the effects of the earlier ones, so the verbs work on in-memory copies of the nodes that they name.
+Only the net result is committed, through the same code as ``catalog/register`` and ``catalog/deregister``.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from artemis.registry import Registry
 
 VERBS = ("get", "set", "cas", "delete", "delete-cas")
 UNLISTED_REVISION = 1
-"""What reads show for a node that has no entry of its own."""
+"""The revision that reads report for a node without a stored entry."""
 
 
 class VerbFailed(ArtemisError):
-    """The message is Consul's."""
+    """A verb has failed. The message has Consul's wording."""
 
 
 class CatalogVerb(Struct, frozen=True):
@@ -73,7 +73,8 @@ class CatalogResult(NamedTuple):
     def committed(self, registry: Registry, revision: int) -> CatalogResult:
         """This result with its stored revision, if the transaction that ended at ``revision`` has written it.
 
-        If another write has followed, ``revision`` stands in, with which a ``cas`` then fails as it should.
+        If a later write has already changed the subject, ``revision`` is used instead, so that a ``cas`` based on this
+        result correctly fails.
         """
         if self.revision != PENDING:
             return self
@@ -89,7 +90,7 @@ class CatalogResult(NamedTuple):
 class _ServiceCopy(Struct):
     former: Entry | None
     service: Service | None
-    """None while it does not exist."""
+    """None if the service does not exist or was deleted."""
     checks: tuple[Check, ...] = ()
 
 
@@ -132,7 +133,8 @@ class _NodeCopy:
         if self.node is None:
             return None
         if isinstance(subject, Node):
-            # What a scoped token has written, even in this transaction, does not describe a member.
+            # A token that is limited to some services cannot override the node of a cluster member, even within this
+            # transaction.
             member = self._draft.member(self.name) if self._draft.scope else None
             return CatalogResult(self.node.name, member or self.node, self._revision(("node", ""), self.revision))
         name = canonical(subject.id)
@@ -146,7 +148,8 @@ class _NodeCopy:
         if isinstance(subject, Service):
             return CatalogResult(self.node.name, copy.service, self._revision(("service", name), stored))
         check = next(each for each in copy.checks if canonical(each.id) == name)
-        if check.status is None and copy.former is not None:  # members run it
+        # A check that the cluster runs has its status outside the registration.
+        if check.status is None and copy.former is not None:
             check = replace(check, status=copy.former.statuses.get(name), type=copy.former.definitions[name].type)
         return CatalogResult(self.node.name, check, self._revision(("check", name), stored), copy.service)
 

@@ -1,4 +1,8 @@
-"""Turns changes of Consul's services and nodes into the steps of one transaction."""
+"""Turns changes of Consul's services and nodes into the steps of one transaction.
+
+A *pull-out* is a named drain that hides an instance from lookups. A token that is limited to some services has a
+*scope*. A node check is *unowned* if it dates from log format 6, which did not store its writer's scope.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ from artemis.part import Command
 from artemis.transactions import Transaction
 
 POLICY = WritePolicy(placement="zone-if-given", clamp_ttl=True, unchecked_permanent="register")
-"""Consul clients name no region, and register services without a check every day."""
+"""Consul clients send no region. They routinely register services without a check, so that needs only ``register``."""
 
 AUDITED_INSTANCES_MAX = 100
 """The audit line of one request names this many instances of the nodes that it removes. It counts all of them."""
@@ -57,7 +61,7 @@ class PlannedCheck(NamedTuple):
     definition: CheckDefinition
     status: Status
     is_new: bool
-    """The registry starts it anew, and does not keep the verdict of a former check."""
+    """Whether the check starts from its initial status, rather than keeping the verdict of an existing check."""
 
 
 class Draft(Reading):
@@ -70,7 +74,8 @@ class Draft(Reading):
         self._services = services
         self._settings = settings
         self._expected_revision = write.expected_revision
-        # A copy, because ``describe`` of the original refers to this draft. That cycle would keep the request's values.
+        # Copy the call, because its ``describe`` will refer to this draft. The reference cycle would keep the request's
+        # data in memory.
         self.call = replace(write.call, describe=dict)
         self.steps: list[Command] = []
         self.is_renewal = False
@@ -102,7 +107,7 @@ class Draft(Reading):
     # The subject of the request
 
     def about(self, record: Record | None) -> None:
-        """Name the instance that the request is about, which has been read, and test ``If-Match`` against it."""
+        """Record the request's target instance for the audit log, and test ``If-Match`` against its revision."""
         if record is not None:
             self._note(record.key)
         self._expect("service", 0 if record is None else record.revision)
@@ -185,7 +190,7 @@ class Draft(Reading):
             self._placed.add(key)
             same_target = False
             self._services.validator.require_writable(key.service_id, key.instance_id)
-            # The pull-outs of a predecessor remain if a check has removed it.
+            # If a failing check removed an earlier instance with this key, its pull-outs remain. Reset them.
             self.set_pull_out(key, SERVICE_MAINTENANCE, registration.maintenance)
             self.set_pull_out(key, NODE_MAINTENANCE, upgrade.node_maintenance(self._node.registry, registration.node))
         self._note(key)
@@ -201,7 +206,7 @@ class Draft(Reading):
             self.remove(former.record)
 
     def edit(self, entry: Entry, registration: Registration, request: CheckRequest | None = None) -> None:
-        """Change the checks or the maintenance mode of a service, which keeps its epoch and its other checks."""
+        """Change the checks or the maintenance mode of a service in place. Its lease epoch and other checks stay."""
         record = entry.record
         registry = self._node.registry
         self.authorize(record.service_id)
@@ -240,7 +245,10 @@ class Draft(Reading):
             self.set_pull_out(key, operation, None)
 
     def lost_keys(self, service_id: str, host: str | None) -> list[InstanceKey]:
-        """The last instances of lost services with a Consul id, on one host or any, that the caller may unregister."""
+        """The keys of lost instances with this Consul id that the caller may unregister. ``host`` None: on any host.
+
+        A lost instance was the last one of its service, and was removed without being deregistered.
+        """
         return [
             loss.key
             for loss in self._node.registry.losses.with_consul_id(service_id)
@@ -249,7 +257,7 @@ class Draft(Reading):
         ]
 
     def dismiss_losses(self, service_id: str, node: str) -> None:
-        """Unregister an instance that is already gone, if that dismisses the loss of its service."""
+        """Unregister lost instances (see ``lost_keys``), so that their services are no longer reported as lost."""
         for key in self.lost_keys(service_id, node):
             if self.record(key) is None:
                 self._note(key)
@@ -268,7 +276,7 @@ class Draft(Reading):
         locate = self._services.registration.locate
         scoped = f"{plain}@{registration.node.name}"
         scoped_key, _ = locate(name, scoped)
-        # An operator's pull-out of the longer id has to find the instance again, even if the shorter one is free now.
+        # If ``ID@NODE`` is pulled out, keep that id even if the plain id is free, so that the pull-out still applies.
         candidates = [scoped] if self.has_pull_out(scoped_key) else [plain, scoped]
         for instance_id in candidates:
             key, holder = locate(name, instance_id)
@@ -284,7 +292,10 @@ class Draft(Reading):
         raise StateConflict(f"ID: {shown(scoped)} is taken by another instance of {shown(name)}; choose another ID")
 
     def _copy_of(self, registration: Registration) -> Record | None:
-        """A bridge's copy of this service from before it moved here. The service takes its place, and its id."""
+        """The instance that a bridge has mirrored from Consul for this service, if any.
+
+        When the application moves to this cluster, its registration replaces that instance and takes its id.
+        """
         node = registration.node
         service = registration.service
         assert service is not None
@@ -319,17 +330,18 @@ class Draft(Reading):
         if former is not None:
             for name, stored in former.definitions.items():
                 definition = stored
-                if former.is_leased:  # a lease removes its instance, so the check that succeeds it has to
+                # An expired lease removes its instance, so the TTL check that replaces it must too.
+                if former.is_leased:
                     definition = replace(stored, remove_after_ms=self._settings.consul_remove_after_ms)
                 wanted[name] = (definition, former.statuses[name])
         for request in requests:
             wanted[canonical(request.check.id)] = (request.definition, request.status)
-        # A check with a status of its own is only described: its writer sets the status.
+        # A check with a stored status is not run by members: the client sets its status through the catalog API.
         names = [canonical(check.id) for check in registration.checks if check.status is None]
         return [_plan_check(former, *wanted[name], same_target=same_target) for name in names if name in wanted]
 
     def _begin_warnings(self, key: InstanceKey, checks: Sequence[PlannedCheck]) -> None:
-        """Report ``warning`` to the new TTL checks with that status, with which no definition can begin."""
+        """Report ``warning`` to the new TTL checks that should start with it, which ``initial`` cannot express."""
         names = [each.definition.name for each in checks if each.is_new and each.status == "warning"]
         ttl_names = {each.definition.name for each in checks if not each.definition.is_probed}
         if results := [TtlResult(key, name, "warning") for name in names if name in ttl_names]:
@@ -338,7 +350,7 @@ class Draft(Reading):
     # Maintenance mode of a service. It is a pull-out, so that every protocol hides the instance.
 
     def has_pull_out(self, key: InstanceKey, operation: str | None = None) -> bool:
-        """Whether the pull-out with this name, or any, names this instance."""
+        """Whether the instance has the pull-out named ``operation``, or any pull-out if that is None."""
         return upgrade.has_pull_out(self._node.registry, key, operation)
 
     def set_pull_out(self, key: InstanceKey, operation: str, reason: str | None) -> bool:
@@ -405,7 +417,10 @@ class Draft(Reading):
 def _plan_check(
     former: Entry | None, definition: CheckDefinition, status: Status, *, same_target: bool
 ) -> PlannedCheck:
-    """The registry keeps a verdict only while the definition stays equal. Otherwise ``initial`` carries it over."""
+    """Plan a check so that it keeps the status of an existing check with the same name.
+
+    The registry resets the verdict when a definition changes, so the status is then passed on through ``initial``.
+    """
     name = canonical(definition.name)
     if former is not None and name in former.definitions:
         stored = former.definitions[name]

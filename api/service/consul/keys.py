@@ -57,7 +57,10 @@ class ConsulKeys:
     # Reads. The caller has waited for the consistency that it needs.
 
     def view(self, principal: Principal | None, topic: Topic) -> KeyView:
-        """The keys of a topic. Those that ``principal`` may not read look absent, as all did before version 0.4.0."""
+        """The entries for a key or prefix.
+
+        Keys that ``principal`` may not read look absent, as every key did before version 0.4.0.
+        """
         authorizer, keys = self._services.authorizer, self._node.registry.keys
         denial = authorizer.prefix_denial(principal, "read-keys", topic.name)
         granted = authorizer.visible_prefixes(principal, "read-keys")
@@ -76,11 +79,16 @@ class ConsulKeys:
             listing = self._listing(prefix)
             entries += listing.entries
             index = max(index, listing.last_change)
-        # Spring watches its prefixes one after the other. An empty one must not hold up the news of the next.
+        # Spring polls its prefixes one after the other. A query on an empty prefix therefore wakes on any key, so that
+        # it does not delay a change under the next prefix.
         return KeyView(entries, index, topic, denial, prefixes) if entries else KeyView((), latest, ANY_KEY, denial)
 
     def _listing(self, prefix: str) -> _Listing:
-        """List a prefix. That cannot be sliced, so the watchers that one write wakes share a large listing."""
+        """List a prefix.
+
+        Listing cannot yield to the event loop, so a large result is cached for the other watchers that the same write
+        wakes.
+        """
         keys, shared = self._node.registry.keys, self._shared
         if shared is not None and shared.as_of != keys.changes.newest:
             shared = self._shared = None
@@ -93,7 +101,7 @@ class ConsulKeys:
         return listing
 
     def is_blank(self, principal: Principal | None) -> bool:
-        """Whether ``principal`` has never had a key to read, as far as this node knows."""
+        """Whether no key was ever written, as far as this node knows, or ``principal`` may not read any key."""
         is_unused = not self._node.registry.keys.changes.newest
         return is_unused or not self._services.authorizer.visible_prefixes(principal, "read-keys")
 

@@ -19,7 +19,7 @@ def member_node(member: Member) -> Node:
 
 
 def member_entry(entry: NodeEntry, member: Node) -> NodeEntry:
-    """The entry of a member's node as reads show it: without the descriptions that scoped tokens have written."""
+    """The entry of a member's node as reads show it, ignoring descriptions from tokens limited to some services."""
     return replace(entry, agent=member, descriptions=tuple([each for each in entry.descriptions if not each.scope]))
 
 
@@ -36,7 +36,7 @@ class NodeReads:
         self._node = node
 
     def get(self, name: str) -> NodeEntry | None:
-        """The node with this name, in any case."""
+        """The node with this name, ignoring case."""
         return self._node.registry.nodes.get(name)
 
     def member_meta(self, name: str) -> dict[str, str]:

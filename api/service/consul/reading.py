@@ -1,4 +1,7 @@
-"""Reads Consul's registrations from the state, and notes each answer as a condition for the write that follows."""
+"""Reads Consul's registrations from the state, and records each result as a precondition of the following write.
+
+Services are found through an index of names. A ``Name`` is a pair such as ``("service", id)`` or ``("node", name)``.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,10 @@ class Entry(NamedTuple):
 
     @property
     def is_copy(self) -> bool:
-        """Whether a bridge has copied it from Consul. No service of the API has both a native form and a lease."""
+        """Whether a bridge has mirrored the service from a real Consul.
+
+        Only such a copy has both a stored Consul registration (``record.native``) and a lease.
+        """
         return self.record.native is not None and not self.record.permanent
 
 
@@ -53,10 +59,10 @@ class Reading:
         self.conditions: dict[Precondition, None] = {}
 
     def find(self, names: Sequence[Name], within: Name, most: int = 2) -> list[Entry]:
-        """Up to ``most`` services for each of ``names``, among those with the name ``within``. Each appears once."""
+        """Up to ``most`` services for each of ``names`` that are also indexed under ``within``, without duplicates."""
         index = self._node.registry.nodes.index
         found = [list(islice(self._keys(name, within), most)) for name in names]
-        if names and all(len(keys) < most for keys in found):  # otherwise the caller learns only that there are many
+        if names and all(len(keys) < most for keys in found):  # a truncated result has no exact count to verify
             # The state verifies the number of all services, including those that the caller may not read.
             counted = found if self.read_scope is None else [list(index.find(name, within)) for name in names]
             self.conditions[NameCount(tuple(names), within, sum(map(len, counted)))] = None
@@ -64,11 +70,11 @@ class Reading:
         return [entry for record in records if record is not None and (entry := self.entry(record)) is not None]
 
     def count(self, name: Name, within: Name) -> int:
-        """The number of services with both names, for a message. This is no condition."""
+        """The number of services with both names, for a message. Records no precondition."""
         return len(list(self._keys(name, within)))
 
     def is_known(self, name: Name) -> bool:
-        """Whether any service has this name. This is no condition."""
+        """Whether any service has this name. Records no precondition."""
         return next(self._keys(name), None) is not None
 
     def _keys(self, *names: Name) -> Iterator[InstanceKey]:
@@ -77,9 +83,10 @@ class Reading:
         return keys if scope is None else (key for key in keys if scope.covers(key.service_id))
 
     def find_holders(self, names: Sequence[Name], within: Name) -> list[Entry]:
-        """As ``find``, for ids that a write takes. Raises ``StateConflict`` if a service that is not found has one.
+        """As ``find``, for ids that a write is about to use.
 
-        Ids are unique on a node, so the caller has to learn that much.
+        Raises ``StateConflict`` if a service outside ``read_scope`` has one of the ids. That reveals that the id is in
+        use, which is unavoidable because ids are unique on a node.
         """
         index = self._node.registry.nodes.index
         if (scope := self.read_scope) is not None:
@@ -89,11 +96,11 @@ class Reading:
         return self.find(names, within)
 
     def has_departed(self, host: str, name: Name) -> bool:
-        """Whether a host may have had a service or check with this id."""
+        """Whether a host may once have had a service or check with this id."""
         return self._node.registry.nodes.index.has_departed(host, name)
 
     def record(self, key: InstanceKey) -> Record | None:
-        """The own instance with this key, of any protocol."""
+        """The instance with this key that was registered in this cluster, through any protocol."""
         record = self._node.registry.find(key)
         self.conditions[InstanceIs(key, 0 if record is None else record.revision)] = None
         return record
@@ -107,7 +114,7 @@ class Reading:
             return None if registration.service is None else Entry(record, registration, definitions, statuses)
         if not is_leased(record) or (registration := describe(record)) is None:
             return None
-        # The lease is presented as a TTL check, so that the next write turns it into one.
+        # Version 0.2.0 stored a TTL check as a lease. Present it as a check, so that the next write stores it as one.
         lease, instance = replace(registration.checks[0], status=None, output="", type=""), record.instance
         lease = replace(lease, id=check_name(lease.id))
         status: Status = "passing" if is_available(instance) else "critical"
@@ -116,11 +123,14 @@ class Reading:
         return Entry(record, replace(registration, checks=(lease,)), {name: definition}, {name: status})
 
     def node(self, name: str) -> NodeEntry:
-        """A node, which is empty if it does not exist. This is no condition: the state merges the edits of a node."""
+        """The entry of a node, which is empty if the node does not exist.
+
+        Records no precondition, because the state machine merges concurrent edits of a node.
+        """
         return self._node.registry.nodes.get(name) or NodeEntry(canonical(name))
 
     def description(self, name: str, service_name: str) -> Description | None:
-        """The description of a node that applies to a service. Its address is a condition."""
+        """The description of a node that applies to a service. Records its address as a precondition."""
         found = self.node(name).description_for(canonical(service_name))
         self.conditions[NodeAddressIs(name, service_name, None if found is None else found.node.address)] = None
         return found

@@ -28,8 +28,8 @@ from artemis.model import canonical
 TTL_FACTOR = 2
 """Consul ends a session after twice its TTL. Patroni relies on that, and asks for half of what it needs."""
 AGENT_CHECK = "serfHealth"
-"""In Consul, it fails when the agent dies. Without agents it never fails: the death of a member says nothing about a
-client, and must not cost it a lock."""
+"""The check that fails in Consul when the agent dies. Here it never fails: there are no agents, and a client must not
+lose its locks because a cluster member has died."""
 CHECKS_MAX = 16
 
 
@@ -42,9 +42,10 @@ class SessionRequest(NamedTuple):
 
     name: str
     ttl_ms: int
-    """As sent. 0 for none."""
+    """The TTL that the client sent, before ``TTL_FACTOR`` is applied. 0: no TTL."""
     terms: SessionTerms
-    """Without ``ties``. ``node`` is empty for that of the caller."""
+    """The session's options. ``create`` fills in ``ties`` (the resolved checks), and the caller's node if ``node`` is
+    empty."""
 
 
 class ConsulSessions:
@@ -90,7 +91,8 @@ class ConsulSessions:
         for check_id in dict.fromkeys(check_ids):
             if check_id == AGENT_CHECK and has_agent:
                 continue
-            # ``agent/self`` names the member, so a client that takes its node from there means its own checks too.
+            # ``agent/self`` returns the member's node name. A client that uses that name has registered its checks
+            # under its own node, so look there too.
             tie = self._find_check(node, check_id, scope)
             if tie is None and is_member:
                 tie = self._find_check(own_node, check_id, scope)
@@ -116,7 +118,7 @@ class ConsulSessions:
         return max(self._node.registry.sessions.revision, EMPTY_INDEX)
 
     def get(self, session_id: str) -> Session | None:
-        """A session of any token. To hide it would tell a waiter that the holder of a lock is gone."""
+        """A session, whichever token created it. Hiding it would make a lock's waiters think the holder is gone."""
         return self._node.registry.sessions.find(session_id)
 
     async def visible(self, principal: Principal | None, node: str | None) -> list[Session]:

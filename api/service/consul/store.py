@@ -70,14 +70,14 @@ class RegistrationStore:
         self._services.validator.require_writable(*ids)
 
     async def update(self, write: Write, plan: Plan) -> Written:
-        """Let ``plan`` fill a draft from the current state and commit it, again if another write came in between."""
+        """Let ``plan`` fill a draft from the current state, and commit it. Retries if a concurrent write conflicts."""
         return await update(self._node, write.call, partial(self._attempt, write, plan))
 
     async def _attempt(self, write: Write, plan: Plan) -> Written:
         """Plan a write once, and commit it. Raises ``Outdated`` if what the plan has read is no longer true."""
         node = self._node
         call = write.call
-        # Most refusals, and a write that has nothing to do, propose nothing that the state could verify.
+        # Most errors and no-op writes never reach the log, where a stale read would be detected. So catch up first.
         await read_barrier(node, call.deadline)
         if earlier_result(node, write.key) is not None:
             return Written(await wait_for_sweep(node, call.deadline, _node_sweep))
@@ -99,19 +99,22 @@ class RegistrationStore:
             raise Outdated
 
         outcome = await commit(node, call, transaction, Transacted, write.key)
-        # A change of a node reaches its instances in later entries, and the client must read them too.
+        # Later log entries propagate a node's change to its instances. Wait for them, so the client reads its write.
         if any(isinstance(step, EditNode | DeleteNode | ReportChecks) for step in transaction.steps):
             return Written(await wait_for_sweep(node, call.deadline, _node_sweep), outcome)
         return Written(outcome.revision, outcome)
 
     async def report(self, call: CallContext, check: Check, verdict: TtlVerdict, note: str) -> int | None:
-        """Report to the TTL check of a service, in a command that reports share. None if the check is gone."""
+        """Report to a service's TTL check, batched with other reports.
+
+        Returns the revision, or None if the check is gone.
+        """
         registry = self._node.registry
         if upgrade.stores_nodes_as_instances(registry):
             return await upgrade.report(self._services.checks, call, check, verdict, note)
         if denial := self._services.authorizer.service_denial(call.principal, check.key.service_id):
             raise PermissionDenied(denial)
-        # A report that changes the verdict is due at once.
+        # A report that changes the verdict is not delayed for batching.
         due_ms = registry.health.timers.due_ms.get(check.id, 0) if check.verdict == verdict else 0
         left = call.deadline.remaining(self._node)
         patience = patience_s(call.idle_s, left.timeout_ms, max(0, due_ms - registry.clock_ms))

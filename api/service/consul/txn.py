@@ -1,8 +1,8 @@
 """Consul's transactions: verbs on keys, nodes, services and checks, which take effect together or not at all.
 
-The verbs are first evaluated on this node's copy of the state. That serves a transaction which only reads, and names
-every failure of one that would be aborted. Any other becomes one command. The state evaluates its verbs on keys again,
-and its conditions are what the other verbs have read.
+The verbs are first evaluated on this node's copy of the state. That is enough for a read-only transaction, and yields
+all errors of a failing one. Any other transaction is committed as one command. The state machine evaluates the key
+verbs again; what the catalog verbs have read becomes the command's preconditions.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _GET_VERBS = ("get", "get-tree", "get-or-empty")
 class KeyResult(NamedTuple):
     key: str
     value: bytes
-    """Empty unless the verb asks for it."""
+    """The value of the key. Empty unless the verb is one of ``_GET_VERBS``."""
     version: KeyVersion
 
 

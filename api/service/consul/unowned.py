@@ -1,7 +1,8 @@
-"""Node checks from format 6, whose writer is unknown. They apply to all services, and any token may update them.
+"""Node checks from log format 6, whose writer is unknown. They apply to all services, and any token may update them.
 
-``EditNode`` gives a check the scope of the step. The scope of a token would take the check away from other services,
-and the empty scope would lock that token out. So these checks are edited in a separate step with the scope ``UNOWNED``.
+A scope lists the service prefixes to which a token is limited, and ``EditNode`` stamps its scope on each check that it
+writes. With the token's scope, the check would stop applying to other services. With the empty (unlimited) scope, the
+token could not update it again. So these checks are edited in a separate step with the scope ``UNOWNED``.
 """
 
 from __future__ import annotations

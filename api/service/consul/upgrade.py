@@ -1,7 +1,7 @@
 """Consul's writes during a rolling upgrade, while the log still has format 5 or 6.
 
-Format 6 stores a node as an instance and its maintenance mode as pull-outs. Format 5 can store a service only as a
-lease. ``transact`` proposes the resulting steps one by one.
+Format 6 stores a Consul node as an instance, and its maintenance mode as pull-outs (drains) of its services. Format 5
+can store a service only as a lease. ``writes.upgrade.step_by_step`` proposes the resulting steps one by one.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def stores_nodes_as_instances(registry: Registry) -> bool:
 
 
 def has_pull_out(registry: Registry, key: InstanceKey, operation: str | None = None) -> bool:
-    """Whether the pull-out with this name, or any, names an instance."""
+    """Whether the instance has the pull-out named ``operation``, or any pull-out if that is None."""
     found = registry.management.operations.get(instance_target(key))
     return found is not None and any(operation in (None, each.name) for each in found.operations)
 
@@ -99,7 +99,7 @@ async def in_older_format(
             conditions.append(InstanceIs(key, 0 if record is None else record.revision))
             entry = edited(registry.nodes.get(step.name) or NodeEntry(canonical(step.name)), replace(step, scope=()))
             own = _node_steps(registry, key, record, entry, step.name)
-            # The node goes last, so that a retry finds the same work to do.
+            # Write the node after its instances, so that a retry after a partial write still sees it as changed.
             if own or isinstance(step, DeleteNode):
                 steps += [*await _instance_steps(node, step, by, conditions), *own]
         else:
@@ -148,7 +148,7 @@ async def _instance_steps(
     """The commands that remove the instances of a node or give them its address. Adds to ``conditions``."""
     description = None if isinstance(step, DeleteNode) else step.description
     records = await instances_on(node.registry, step.name)
-    # Format 6 cannot store a scope, so the write would apply to every service on the node.
+    # Format 6 cannot limit a write to the token's services, so it would apply to every service on the node.
     if any(not covers(step.scope, record.service_id) for record in records):
         raise PermissionDenied(
             f"the node {shown(step.name)} has services that the token does not cover; it can be written with this"

@@ -1,6 +1,7 @@
 """Lists the writes of keys, without their values, and finds the revision that a prefix had at some time.
 
-The ring of changes has every recent write, also where no version is retained. Older writes come from the versions.
+Recent writes come from the ring buffer ``keys.changes``. Older writes come from the *versions*, the retained earlier
+values of keys. A *gap* records the last write of a key or prefix whose version is missing.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ async def read_history(
             oldest = write.revision, position
         await slicer.spend()
 
-    # Only now, so that the gaps include the versions that were dropped during the search.
+    # Read the gaps after the search, so that they include versions that were dropped while it yielded.
     since = None
     if registry.key_versions.is_enabled:
         gap_of = Gaps.of_key if topic.kind == "key" else Gaps.of_prefix
@@ -76,7 +77,8 @@ async def read_history(
 async def revision_at(registry: Registry, prefix: str, at_ms: int) -> int:
     """The last revision up to a wall time that has changed a key with ``prefix``, or 0.
 
-    If versions after that time are gone, the result is below their gap, so that a restore notices them.
+    If versions after that time were dropped, the result is lower than the revision of their gap, so a restore to it
+    detects that they are missing.
     """
     table = registry.key_versions.table
     moments: set[Moment] = set()
@@ -87,7 +89,7 @@ async def revision_at(registry: Registry, prefix: str, at_ms: int) -> int:
             if not version.is_repeat:
                 moments.add(Moment(version.revision, table.writes[version.revision].at_ms))
         await slicer.spend(1 + len(versions))
-    # Only now, so that the gaps include the versions that were dropped during the search.
+    # Read the gaps after the search, so that they include versions that were dropped while it yielded.
     moments.update(gap for gaps in (table.gaps, table.session_gaps) for _, _, gap in gaps.overlapping(prefix))
     last = max([each.revision for each in moments if each.at_ms <= at_ms], default=0)
     if any(each.revision < last and each.at_ms > at_ms for each in moments):

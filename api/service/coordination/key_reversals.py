@@ -92,16 +92,20 @@ class KeyReversalService:
         raise error_for(outcome, command, node.registry)
 
     def _authorize_undo(self, principal: Principal | None, command: UndoKeys) -> None:
-        """Deny an undo whose response could only tell whether others have keys below its prefix.
+        """Deny an undo if the caller may write nothing under its prefix.
 
-        A token may use a prefix that is wider than its own, for a revision that has changed its keys there.
+        The response would only reveal whether other users have keys there. A prefix wider than the token's passes this
+        check; ``_plan_undo`` then checks the keys that the revision has changed.
         """
         limits.check_text("prefix", command.prefix)
         if command.prefix and not self._authorizer.visible_below(principal, "write-keys", command.prefix):
             self._keys.authorize(principal, "write-keys", command.prefix)
 
     async def _plan_undo(self, principal: Principal | None, command: UndoKeys) -> Undo:
-        """Raises unless something of the revision is retained, and ``principal`` may write all selected keys."""
+        """Plan an undo.
+
+        Raises if no version of the revision is retained, or if ``principal`` may not write all selected keys.
+        """
         self._versions.require_reached(command.revision)
         registry = self._node.registry
         failure = f"revision {command.revision} cannot be undone"
@@ -112,7 +116,7 @@ class KeyReversalService:
             raise NotRetained(f"{failure}: it was too large to retain; the limits are {self._size_limits()}")
         own = tuple(self._authorizer.visible_below(principal, "write-keys", command.prefix))
         if command.prefix and not any(key.startswith(own) for key in plan.selected):
-            # The same denial whether or not the revision has changed keys of others below a wider prefix.
+            # Raise the same error whether or not the revision changed other users' keys, so that it reveals nothing.
             self._keys.authorize(principal, "write-keys", command.prefix)
         async for keys in slices(plan.selected, MEDIUM_BATCH_SIZE):
             # The denial itself is only logged, because it names a key that the caller may not know.
@@ -189,7 +193,7 @@ class KeyReversalService:
         raise error_for(outcome, command, node.registry)
 
     async def _restore_command(self, request: RestoreRequest) -> RestoreKeys:
-        """The command for a request. Raises if the cluster cannot restore keys, or has not been at the target."""
+        """The command for a request. Raises if restores are unavailable, or if the target is in the future."""
         if (request.revision is None) == (request.at_ms is None):
             raise InvalidInput("revision", "give either revision or at")
         registry = self._node.registry
@@ -247,7 +251,7 @@ class KeyReversalService:
             f"It can go back to revision {earliest.revision} ({_time(earliest.at_ms)})"
         )
 
-    # Both
+    # Shared by undo and restore
 
     def _require_quota(self, command: UndoKeys | RestoreKeys, plan: Reversal) -> None:
         registry = self._node.registry

@@ -45,7 +45,7 @@ class PurgePreview(NamedTuple):
 
     purged: int
     values: list[PurgedValue]
-    """The first page of them, by key and revision."""
+    """The first page of the values to erase, sorted by key and revision."""
     exists: bool
 
 
@@ -143,7 +143,10 @@ class KeyVersionService:
 
     @asynccontextmanager
     async def exclusively(self, call: CallContext) -> AsyncIterator[None]:
-        """Admit one undo, restore or purge at a time. They are costly, so one log entry must not collect many."""
+        """Admit one undo, restore or purge at a time.
+
+        They are slow to apply, so many of them must not be batched into one log entry.
+        """
         try:
             async with asyncio.timeout(call.deadline.remaining_ms(self._node) / 1000):
                 await self._write_lock.acquire()

@@ -31,7 +31,8 @@ from artemis.ring import Compacted
 from artemis.transactions import Transaction
 
 SEARCH_S = 0.005
-"""Counted as waiting for each search that took several slices, so that a watch ends under any write rate."""
+"""Deducted from a watch's wait whenever new writes force another search, so that the watch ends under any write
+rate."""
 
 KeyCondition = KeyHasRevision | HoldsLock
 
@@ -97,7 +98,8 @@ class KeyService:
         if (size := len(msgspec.msgpack.encode(transaction))) > limits.TRANSACTION_BYTES_MAX:
             raise InvalidInput("operations", f"must take at most {limits.TRANSACTION_BYTES_MAX} bytes, not {size}")
 
-        # The state refuses a missing session, but only after it has recognized a retry.
+        # Check only who owns each session. A missing session is left to the state machine, which first recognizes
+        # retries, so that a retry still succeeds after its session has ended.
         for session_id in dict.fromkeys(each.session_id for each in operations if isinstance(each, PutKey)):
             if session_id is not None:
                 await self._sessions.find(call, session_id)
@@ -112,7 +114,7 @@ class KeyService:
         return KeyResult(outcome.revision, None, deleted)
 
     def undoable(self, revision: int) -> Undoable:
-        """Which keys of a write that was just committed an undo can restore."""
+        """How much of the write that was just committed at ``revision`` an undo can revert."""
         part = self._node.registry.key_versions
         if not part.is_enabled:
             return "disabled"
@@ -178,7 +180,8 @@ class KeyService:
     ) -> KeyPage:
         """The keys with a prefix, in order. Those with ``separator`` after the prefix are folded into one row.
 
-        ``partial``: list what the caller may read of them. That is for people: a program would take it for all keys.
+        ``partial``: list the readable keys instead of denying a prefix that is only partly readable. It is meant for
+        interactive use, since a program would mistake the result for a complete list.
         """
         ranges = self._readable(principal, Topic("prefix", prefix), partial)
         keys = self._node.registry.keys

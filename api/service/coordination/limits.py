@@ -7,12 +7,12 @@ import re
 from artemis.errors import InvalidInput
 
 NAME_BYTES_MAX = 1024
-"""Of a key, a lock, or a prefix of either."""
+"""Longest key, lock name or prefix."""
 KEY_VALUE_BYTES_MAX = 512 * 1024
 LOCK_VALUE_BYTES_MAX = 1024
 LOCK_LIMIT_MAX = 1_000
 OPERATIONS_MAX = 128
-"""Operations of one transaction, and also its conditions."""
+"""Most operations in one transaction. The same limit applies to its conditions."""
 TRANSACTION_BYTES_MAX = 1024 * 1024 - 512
 """Encoded size of a transaction. The rest of a log entry's 1 MiB is for the identity of the proposal."""
 SESSION_NAME_BYTES_MAX = 256
@@ -22,7 +22,7 @@ PAGE_ROWS_MAX = 1_000
 PAGE_BYTES_MAX = 1024 * 1024
 """A page of keys or of their changes ends with the row that reaches this size."""
 PAGE_CLAIMS_MAX = 1_000
-"""A page of locks or sessions ends with the row that reaches this many claims."""
+"""A page of locks or sessions ends with the row that reaches this many claims (holders and waiters)."""
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 

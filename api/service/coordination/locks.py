@@ -1,4 +1,8 @@
-"""Acquires, releases, revokes and lists locks."""
+"""Acquires, releases, revokes and lists locks.
+
+A *claim* is a session's hold on a lock, or its place in the queue. A *tenure* is one period of holding a lock,
+identified by a fencing token. It may be tied to an instance, as in the lock that elects the primary of a service.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +100,7 @@ class LockService:
         return ClaimInfo.of(claim, registry.sessions.by_id[claim.session_id].name, position)
 
     async def release(self, call: CallContext, command: Release) -> bool:
-        """Give up a lock or a place in its queue. Returns whether there was one."""
+        """Give up a lock or a place in its queue. Returns whether the session had either."""
         return await self._change_claim(call, command)
 
     async def detach(self, call: CallContext, command: Detach) -> bool:
@@ -183,7 +187,7 @@ class LockService:
                     found.append(self._describe(name, LISTED_WAITERS_MAX, scope))
                     claim_count += len(found[-1].holders) + len(found[-1].waiters)
                 after = names[-1]
-                if len(names) == batch_size:  # the elections of other services have filled the batch
+                if len(names) == batch_size:  # a whole batch was scanned without filling the page
                     await pause()
         return found, False
 

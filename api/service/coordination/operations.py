@@ -1,6 +1,7 @@
 """The operations on sessions, locks, primaries and keys.
 
-The guard admits a token that has any prefix of the right kind. The services then check the names in the request.
+The permission check here admits a token that has any key or lock prefix for that permission. The service layer then
+checks the names in the request against those prefixes.
 """
 
 from __future__ import annotations

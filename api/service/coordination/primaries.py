@@ -1,4 +1,7 @@
-"""Lists elections, lets the cluster choose primaries, and moves them. A campaign is an acquisition (``locks``)."""
+"""Lists the elections of service primaries, lets the cluster choose primaries, and moves them.
+
+Instances that elect their primary themselves do so by acquiring a lock (``locks.py``).
+"""
 
 from __future__ import annotations
 
@@ -77,6 +80,6 @@ class PrimaryService:
         return found, len(service_ids) > limit
 
     def _instance_id(self, key: InstanceKey) -> str:
-        """The id as the instance spells it."""
+        """The instance id in the letter case in which it was registered."""
         record = self._node.registry.find(key)
         return key.instance_id if record is None else record.instance.instance_id

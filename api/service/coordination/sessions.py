@@ -60,7 +60,7 @@ class SessionService:
     ) -> str:
         """Open a session whose arguments have been validated, and return its id."""
         command = OpenSession(str(uuid4()), ttl_ms, name, _owner_of(call.principal), terms)
-        # With the id already now, because the outcome may stay unknown.
+        # Set the id for the audit log before committing, because the commit may end with an unknown outcome.
         fields = {"session_name": name, "ttl_ms": ttl_ms, "session": command.session_id}
         call.describe = lambda: fields
         outcome = await commit(self._node, call, command, SessionOpened, key)
@@ -70,7 +70,8 @@ class SessionService:
     async def renew(self, call: CallContext, session_id: str) -> SessionInfo:
         """Restart the TTL, and return the session as it is afterwards.
 
-        A claim that is not revoked then was not revoked when the renewal was applied, so the renewal extends it.
+        A lock claim that the result shows as not revoked was also not revoked when the renewal was applied, so the
+        client can rely on the renewal having extended it.
         """
         session = await self.require(call, session_id)
         self._authorize_locks(call.principal, session_id)
@@ -126,7 +127,10 @@ class SessionService:
         return found, False
 
     def _as_seen_by(self, principal: Principal | None, session: SessionInfo) -> SessionInfo:
-        """Any token may use a session from before access control, whose claims may name any service."""
+        """Hide the services that ``principal`` may not read from a session's lock claims.
+
+        Any token may use a session from before access control was enabled, and its claims may name any service.
+        """
         return replace(session, claims=readable_claims(self._authorizer.read_scope(principal), session.claims))
 
     # For the services of locks and keys
@@ -135,13 +139,17 @@ class SessionService:
         """Raise ``PermissionDenied`` unless ``principal`` may hold a lock or wait for it."""
         if denial := self._authorizer.prefix_denial(principal, "locks", lock):
             raise PermissionDenied(denial)
-        # A campaign changes what lookups show of a service, as a registration does.
+        # Running for primary changes what lookups show of a service, so it needs the permission to register there.
         service_id = elected_service(lock)
         if service_id is not None and (denial := self._authorizer.service_denial(principal, service_id, lock)):
             raise PermissionDenied(denial)
 
     async def find(self, call: CallContext, session_id: str) -> Session | None:
-        """The session with this id, even a restored one. None is final. Raises if it belongs to another token."""
+        """The session with this id, including one restored from a backup.
+
+        Returns None only after a read barrier has confirmed that it is missing. Raises ``PermissionDenied`` if it
+        belongs to another token.
+        """
         if session_id not in self._node.registry.sessions.by_id:
             # Another node may have opened it a moment ago.
             await read_barrier(self._node, call.deadline)

@@ -1,4 +1,7 @@
-"""Sessions, locks, primaries and keys as clients see them. The docstrings appear in the OpenAPI document."""
+"""Sessions, locks, primaries and keys as clients see them. The docstrings appear in the OpenAPI document.
+
+A *tenure* is one period of holding a lock. A *version* is a retained earlier value of a key.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,8 @@ class LockInfo(Struct):
     waiter_count: int
 
 
-# A class of its own for the OpenAPI document: these routes send null where the others omit a field.
+# A separate class for the OpenAPI document: the lock and key routes send null for a missing field, while other routes
+# that use ``ActorInfo`` omit it.
 class EventActor(ActorInfo, frozen=True):
     """Who changed a lock or a key, as the node has verified it."""
 

@@ -1,6 +1,7 @@
 """Wakes the requests that wait for a change of a session or of keys.
 
-Each waits for one topic, so a release wakes only the successor, and a write only the watchers of its key.
+Each request waits for one topic, so releasing a lock wakes only the next holder, and a write only the watchers of its
+key.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ ANY_SESSION = Topic("session", "")
 
 
 class Wait:
-    """The time for which one request may wait, which begins with its first wait."""
+    """The remaining wait time of a long poll. It runs down only while the request is waiting."""
 
     def __init__(self, wait_ms: int, client_gone: Callable[[], Awaitable[None]] | None = None) -> None:
         """``client_gone`` returns when nobody needs the response any more."""
@@ -53,7 +54,7 @@ class _Waiter:
     def __init__(self, future: asyncio.Future[None]) -> None:
         self.future = future
         self.unchanged_to: int | None = None
-        """Set when its topic may have changed: the revision up to which it had not."""
+        """Set when a change wakes the waiter: the last revision at which its topic was certainly unchanged."""
 
     def wake(self, _task: object = None) -> None:
         if not self.future.done():
@@ -76,7 +77,8 @@ class Wakeups:
     async def wait(self, topic: Topic, wait: Wait) -> int:
         """Wait until ``topic`` may have changed since this call, or ``wait`` is over.
 
-        Returns the revision up to which the topic has not changed. So changes of other keys cannot compact a watcher.
+        Returns the revision up to which the topic has not changed. A watcher resumes from there, so writes to other
+        keys cannot make it fall behind the retained changes.
         """
         if self.is_draining:
             wait.remaining_s = 0

@@ -1,1 +1,1 @@
-"""Makes the cluster match the definitions of ``artemis apply``, and describes it in them for ``artemis export``."""
+"""Applies the definition files of ``artemis apply``, and generates such definitions for ``artemis export``."""

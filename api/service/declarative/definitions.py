@@ -26,7 +26,7 @@ from artemis.regions.commands import POLICY_REGIONS_MAX
 from artemis.weights import CANARY, WEIGHT_MAX
 
 OBJECTS_MAX = 5_000
-"""Objects in the files of one set."""
+"""Most objects in one set, which is a named group of files that are applied together."""
 GROUPS_MAX = 100
 
 Id = Annotated[str, Meta(pattern=r"\S", max_length=SERVICE_ID_CHARACTERS_MAX)]
@@ -79,7 +79,7 @@ class Check(_Definition, frozen=True, kw_only=True):
     ttl_ms: Annotated[_Ttl | None, _about("ttl: the time without a report after which the check fails.")] = None
 
     def to_spec(self) -> CheckSpec:
-        """The check as a registration has it. A secret that is still a reference becomes empty."""
+        """Convert the check to a ``CheckSpec``. An unresolved ``Secret`` becomes an empty string."""
         headers = {name: value if isinstance(value, str) else "" for name, value in self.headers.items()}
         url = "" if isinstance(self.url, Secret) else self.url
         fields = asdict(self)

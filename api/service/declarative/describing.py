@@ -52,7 +52,7 @@ _DEFAULTS: dict[type, dict[str, object]] = {
 
 
 class FieldChange(msgspec.Struct, frozen=True):
-    """A field with its values as text. None: it has no value, or its default."""
+    """A changed field, with its old and new value as text. None stands for a missing or default value."""
 
     field: str
     old: str | None
@@ -60,7 +60,7 @@ class FieldChange(msgspec.Struct, frozen=True):
 
 
 def foreign_protocol(record: Record) -> str | None:
-    """The protocol, such as ``consul``, whose own data about an instance no definition can express."""
+    """The protocol, such as ``consul``, if the instance has protocol-specific data that no definition can express."""
     native = record.native
     return None if native is None or native.protocol == input_warnings.PROTOCOL else native.protocol
 
@@ -114,9 +114,10 @@ def without_secrets(instance: PermanentInstance, secrets: StoredSecrets) -> Perm
 
 
 def _check_numbers(instance: PermanentInstance, secrets: StoredSecrets) -> list[int]:
-    """The number in the variables of each check. One that was applied from an export keeps its number when it moves.
+    """For each check, the number to use in the names of its generated environment variables.
 
-    Otherwise a second export would give it the variables that the cluster has recorded for another check.
+    A check that was applied from an export keeps its number when its position changes. Otherwise a second export would
+    give it the variables that the cluster has recorded for another check.
     """
     candidates = range(1, INSTANCE_CHECKS_MAX + 1)
     kept: dict[int, int] = {}
@@ -158,12 +159,16 @@ def _variable(prefix: str, *parts: str) -> Secret:
 
 
 def released_weights(rule: RouteRule) -> dict[GroupKey, int]:
-    """The weights that callers get."""
+    """The weights of a rule that are in effect, by group."""
     return {link.group: fixed_weight(link.weight) for link in rule.links}
 
 
 def describe_rule(rule: RouteRule, *, with_zones: bool = False) -> Rule:
-    """The definition of a rule. A canary's weights apply to all zones, so it names zones only to exclude some."""
+    """The definition of a rule.
+
+    The weights of the canary rule apply to all zones, so its definition lists zones only if some are excluded, or with
+    ``with_zones``.
+    """
     weights = released_weights(rule)
     by_name = weights_by_name(WeightedGroup(key.path, key.name, weight) for key, weight in weights.items())
     excludes_zones = any(by_name[key.name] and not weight for key, weight in weights.items())
@@ -208,7 +213,7 @@ def describe_entry(entry: KeyEntry) -> Key:
 def as_written(value: object) -> object:
     """A definition as plain values, without the fields that have their defaults."""
     if isinstance(value, msgspec.Struct):
-        # Unlike this, msgspec's omit_defaults compares by identity.
+        # msgspec's omit_defaults is not enough: it compares with the default by identity, not by equality.
         fields = msgspec.structs.asdict(value)
         defaults = _DEFAULTS[type(value)]
         return {name: as_written(each) for name, each in fields.items() if each != defaults[name]}

@@ -1,4 +1,4 @@
-"""Lists the objects of the cluster as definitions, in pages."""
+"""Lists the objects of the cluster as definitions for ``artemis apply``, in pages."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ Row = tuple[ObjectRef, Definition | str]
 
 
 class HiddenValue(msgspec.Struct):
-    """A value that a definition hides only because it came from a variable. The caller may read it anyway."""
+    """A value that the caller may read, but that the definition hides because it came from an environment variable."""
 
     reference: str
-    """The generated variable that stands for it in the definition."""
+    """The generated variable name that replaces the value in the definition."""
     variable: str | None
-    """The variable that it came from. None if that no longer describes the value."""
+    """The variable that the value came from. None if the object has changed or the check has moved since."""
     field: str
     value: str
 
@@ -68,7 +68,7 @@ class ExportPage(NamedTuple):
     skipped: list[str]
     """What is left out, such as each object that no definition can express."""
     unverified: list[str]
-    """The objects with a value that may have come from a variable, which their apply did not record."""
+    """The objects that may contain a secret, because the apply that wrote them did not record its variables."""
     hidden: list[HiddenValue]
     last: ObjectRef | None
     """Where the next page continues. None on the last page."""
@@ -125,7 +125,7 @@ class DefinitionReads:
         return page
 
     def _hidden_values(self, registry: Registry, ref: ObjectRef, definition: Definition) -> Iterator[HiddenValue]:
-        """The values behind the references of a definition, except for headers and queries, which no route shows."""
+        """The stored values of a definition's secrets, except headers and URLs with a query, which no API reveals."""
         if not any(isinstance(value, Secret) for _, value in secret_capable_fields(definition)):
             return
         secrets = stored_secrets(ref, registry)
@@ -142,7 +142,8 @@ class DefinitionReads:
         for position, check in enumerate(definition.checks):
             url = stored.checks[position].url
             if isinstance(check.url, Secret) and isinstance(url, str) and "?" not in url:
-                # ``apply`` derives the generated name from the position, so a check that has moved must keep it.
+                # ``apply`` derives the generated name from the check's position. So a check that has moved keeps its
+                # generated name, and is not given the original variable.
                 is_in_place = check.url == url_reference(definition, position + 1)
                 variable = variables.get(f"checks[{position}].url") if is_in_place else None
                 yield HiddenValue(check.url.env, variable, "url", url)

@@ -83,11 +83,11 @@ class Comparison(NamedTuple):
     """How an object differs from its definition."""
 
     step: Command | None = None
-    """None if it matches."""
+    """The command that makes the object match its definition. None if it already matches."""
     fields: Sequence[FieldChange] = ()
     warnings: Sequence[str] = ()
     credentials: Mapping[str, str] = {}
-    """See ``FilledChecks``."""
+    """Additional variables to record for check URLs that contain a password (``FilledChecks.credentials``)."""
 
 
 class ObjectPlanner:
@@ -104,7 +104,10 @@ class ObjectPlanner:
         self._group_sizes: dict[str, Counter[GroupKey]] = {}
 
     def locate(self, definition: Definition) -> ObjectRef:
-        """The identity of a definition. An instance without a region is the one that is here, or joins this region."""
+        """The identity of a definition.
+
+        An instance without a region refers to the existing instance with its ids, or else gets this cluster's region.
+        """
         ref = definition.ref()
         if isinstance(definition, PermanentInstance) and definition.region_id is None:
             key, record = self._services.registration.locate(ref.service_id, ref.name)
@@ -170,7 +173,7 @@ class ObjectPlanner:
             instance = instance.replace(region_id=self._home_region if stored is None else stored.region_id)
         validator.require_size(sum(len(name) + len(value) for name, value in definition.metadata.items()))
 
-        # A secret stays only with the address that it was given for. Otherwise an apply could send it anywhere.
+        # Reuse stored secrets only if the address is unchanged. Otherwise an apply could redirect them to any host.
         same_address = stored is not None and _address_of(stored) == _address_of(instance)
         secrets = stored_secrets(ref, registry)
         filled = FilledChecks(definition.checks, stored_checks if same_address else (), secrets)
@@ -231,7 +234,7 @@ class ObjectPlanner:
                 edits.append(edit)
         step = Manage(bounded_edits(edits), self._by)
         check_cost(step, management)
-        warnings = list(dict.fromkeys(warnings))  # a rollback has one pull-out for each zone
+        warnings = list(dict.fromkeys(warnings))  # a rolled-back group has added the same warning for each zone
 
         if stored is None:
             return Comparison(step, difference(None, rule), warnings)
@@ -284,7 +287,8 @@ class ObjectPlanner:
                 raise missing_secret("value", definition.value)
             value = entry.value
             warnings.append(kept_secret(definition.value))
-        # A copy of the bridge is written even with the same value, or it would be deleted with its original in Consul.
+        # Rewrite a key that the bridge has mirrored from Consul even if its value matches. Otherwise the bridge would
+        # delete it when the original is deleted.
         is_own = entry is not None and not self._registry.keys.is_copy(entry)
         if entry is not None and is_own and (entry.value, entry.flags) == (value, definition.flags):
             return Comparison(warnings=warnings)

@@ -1,7 +1,7 @@
 """Decides whether a stored route rule matches its definition, and computes its weights if it does not.
 
-A definition names groups, but a rule stores a weight for each group in each zone, divided by the numbers of instances.
-Those numbers change all the time. So a rule matches if it gives each group its share, however its zones divide that.
+A definition gives each group one weight. A stored rule splits that weight among the group's zones, in proportion to
+their instance counts, which change all the time. So a rule matches if each group has the right total share.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def new_weights(rule: Rule, stored: RouteRule | None, sizes: Counter[GroupKey], 
     """The weights to store, or None if the rule matches. ``sizes``: the instances of each group after the apply."""
     planner = Planner(rule.service_id, home_region, rule.name, stored)
     planner.registered = sizes
-    # The zones of the stored rule still count, but a group that the definition leaves out simply loses its weight.
+    # Keep the zones of the stored rule, but zero their weights, so that a group missing from the definition gets none.
     planner.current = dict.fromkeys(planner.current, 0)
     weights = planner.for_groups([GroupWeight(each.group_id, each.weight, each.zone_id) for each in rule.groups])
     if stored is None or not is_active(stored.status):
@@ -40,8 +40,8 @@ def new_weights(rule: Rule, stored: RouteRule | None, sizes: Counter[GroupKey], 
 def without_rolled_back(rule: Rule, stored: RouteRule | None, rolled_back: Iterable[str]) -> tuple[Rule, list[str]]:
     """The definition with a weight of 0 for groups that were rolled back, and the names of those that lose a weight.
 
-    The pull-out of a rollback covers only the zones that the group had then, so a weight would send requests to its
-    instances in any other zone. A group that has a weight in the stored rule is exempt: an operator has resumed it.
+    A rollback drains only the zones that the group had at the time, so a weight would send requests to its instances in
+    any other zone. A group that has a weight in the stored rule is exempt: an operator has resumed it.
     """
     current = {} if stored is None else _nonzero(released_weights(stored))
     excluded = {name.strip() for name in rolled_back} - {key.name.strip() for key in current}
@@ -62,7 +62,10 @@ def _includes(group: Group, key: GroupKey) -> bool:
 
 
 def _covers_zones(rule: Rule, current: Weights, sizes: Mapping[GroupKey, int]) -> bool:
-    """Whether each group with a weight gets requests in all of its zones. A canary covers zones that it lacks."""
+    """Whether each group with a weight gets requests in all of its zones.
+
+    The canary rule also applies to zones for which it stores no weight.
+    """
     unlinked_weight = 1 if canonical(rule.name) == CANARY else 0
     everywhere = {canonical(group.group_id) for group in rule.groups if group.weight and group.zone_id is None}
     return all(current.get(key, unlinked_weight) for key in sizes if key.name in everywhere)

@@ -1,8 +1,11 @@
-"""Applies the definitions of a set.
+"""Applies a *set*: a named group of object definitions from the files of ``artemis apply``.
 
 All definitions are validated first, and the whole result is compared with the quotas. Then the changes are committed as
 one transaction, on the condition that neither their objects nor the set has changed meanwhile. Changes that do not fit
 into the transaction are reported as pending, and the client repeats its request.
+
+At most one set *owns* an object and may prune it. Other sets that define the object *share* it, and one of them
+inherits it when the owner drops it. An object's *origin* records which of its fields came from environment variables.
 """
 
 from __future__ import annotations
@@ -55,9 +58,9 @@ from artemis.registry import Registry
 from artemis.transactions import WORK_MAX, Transaction
 
 _OVERHEAD_BYTES = 1_024
-"""More than a transaction takes besides its operations."""
+"""An upper bound on the encoded size of a transaction without its operations."""
 _OBSOLETE_ORIGINS_MAX = 100
-"""How many one apply removes."""
+"""Most origins of deleted objects that one apply removes."""
 _FIELD = re.compile(r"([a-z_0-9]+(?:\[\d+\])?(?:\.[^\s:]+)*): (.*)", re.S)
 """An error message that begins with the name of a field."""
 
@@ -92,7 +95,8 @@ class Change(Struct):
     path: str = ""
     applied: bool = False
     may_be_secret: bool = True
-    """The cluster cannot tell whether the old values came from variables. Version 0.4.0 never can, and omits this."""
+    """True if the cluster cannot tell whether the old values came from variables. The default is for version 0.4.0,
+    which never can and omits the field."""
 
 
 class KeyDeletion(Struct):
@@ -113,7 +117,8 @@ class ApplyResult(Struct, kw_only=True):
     more: bool = False
     """The transaction was full. Repeat the request."""
     replayed: bool = False
-    """An earlier attempt with this request id was applied. ``changes`` are what it has left to do."""
+    """Whether an earlier attempt with this request id was applied. ``changes`` then lists only the remaining
+    changes."""
     records_variables: bool = False
     """Every member accepts ``ApplyRequest.variables``."""
     key_deletion: KeyDeletion | UnsetType = UNSET
@@ -174,7 +179,7 @@ class _Plan:
             await self._end_undefined_shares()
         if not self.result.problems:
             await self._remove_obsolete_origins()
-            # Changes first, so that mere records do not spread them over several transactions.
+            # Put real changes before ownership bookkeeping, so that they fit into as few transactions as possible.
             self.operations.sort(key=lambda each: each.change is None)
             await self._check_quotas()
         self.result.succeeded = not self.result.problems
@@ -208,7 +213,8 @@ class _Plan:
             self.result.unchanged += 1
 
         if is_own:
-            # Even without a step: someone may have changed the object, and the files now agree with that.
+            # Record the new version even without a change: someone may have edited the object to what the files now
+            # say.
             if step is not None or self._ownership.applied_version(ref) != version:
                 operation.role = "own"
         elif request.adopt:
@@ -225,7 +231,10 @@ class _Plan:
             self.operations.append(operation)
 
     def _is_recorded(self, ref: ObjectRef, origin: Origin) -> bool:
-        """Whether the origin of an unchanged object may stay. A set that shares the object only adds to its secrets."""
+        """Whether the stored origin of an unchanged object needs no update.
+
+        A set that only shares the object updates the origin only to mark more fields as secret.
+        """
         stored = self._ownership.origins.get(ref)
         if stored is None or stored.version != origin.version:
             return False
@@ -277,9 +286,10 @@ class _Plan:
         """Decide on the objects that the set owns and no longer defines."""
         request, result = self._request, self.result
         owned = dict(self._ownership.sets.get(request.set, {}))
-        # An object that one team has added to the set of another would make that team's next --prune fail.
+        # Adding an object to a set requires permission for all its objects. Otherwise one team could add to another
+        # team's set, and make that team's next --prune fail.
         is_extended = any(each.role in ("own", "adopt") and each.ref not in owned for each in self.operations)
-        # So would a shared object, once the set inherits it.
+        # The same holds for sharing an object, because the set may inherit it later.
         new_shares = [each for each in self.operations if each.role == "share"]
         removed = []
         for ref, recorded in owned.items():
@@ -326,7 +336,10 @@ class _Plan:
             result.problems.append(Problem("", text))
 
     async def _end_undefined_shares(self) -> None:
-        """Stop sharing what the files no longer define. Without ``prune``, they may be only a part of the set."""
+        """Stop sharing the objects that the files no longer define.
+
+        Runs only with ``prune``, because otherwise the files may be just a part of the set.
+        """
         for ref in list(self._ownership.shares.get(self._request.set, ())):
             await self._slicer.spend()
             if ref not in self._defined:
@@ -335,7 +348,7 @@ class _Plan:
                     self.operations.append(_Operation(ref, [], role="leave", holders=self._holders(ref)))
 
     async def _remove_obsolete_origins(self) -> None:
-        """Let an apply that writes anyway remove the origins of objects that were deleted after they left their set."""
+        """Remove the origins of objects that were deleted after leaving their set, if this apply writes anyway."""
         ownership = self._ownership
         if not self.operations:
             return
@@ -372,7 +385,10 @@ class _Plan:
         return plan.refusal(self._registry)
 
     def first_batch(self) -> list[_Operation]:
-        """As many operations as one transaction holds. Deletions come last, so a replacement exists by then."""
+        """As many operations as fit into one transaction.
+
+        Deletions come after other changes, so an object is deleted only once its replacement exists.
+        """
         work, size, written = 2, _OVERHEAD_BYTES, 0
         for count, each in enumerate(self.operations):
             work += len(each.conditions) + 1 + (0 if each.step is None else each.step.work())
@@ -427,7 +443,8 @@ class ApplyService:
         is_replay = earlier_result(self._node, key) is not None
         plan = _Plan(self._services, registry, call, request, by)
         await plan.compute()
-        # The plan may have seen half of another apply of this set. For a dry run, each object's own state suffices.
+        # Planning yields, so a concurrent apply of this set may have made the plan inconsistent. A dry run tolerates
+        # that, because it only reports on each object separately.
         if self._node.registry is not registry or (plan.is_outdated() and not request.dry_run):
             raise Outdated
         result = plan.result
@@ -453,7 +470,10 @@ class ApplyService:
     async def _commit(
         self, call: CallContext, registry: Registry, plan: _Plan, batch: Sequence[_Operation], key: RequestId | None
     ) -> Transacted:
-        """Commit a batch, or raise ``Outdated``. An apply of another set costs a new proposal, but no new plan."""
+        """Commit a batch, or raise ``Outdated``.
+
+        After a conflict with an apply of another set, the same plan is proposed again.
+        """
         for _ in range(ATTEMPTS_MAX):
             if self._node.registry is not registry or plan.is_outdated(batch):
                 break
@@ -466,7 +486,7 @@ class ApplyService:
 
 
 def _merged(steps: Sequence[Command]) -> Iterator[Command]:
-    """The steps, with those on keys as one. Watchers then get all keys at one revision."""
+    """The steps, with all key writes merged into one, so that watchers see them at a single revision."""
     yield from (step for step in steps if not isinstance(step, WriteKeys))
     if writes := [write for step in steps if isinstance(step, WriteKeys) for write in step.operations]:
         yield WriteKeys(tuple(writes))

@@ -1,6 +1,7 @@
 """Values that come from environment variables: which fields have them, and which stored value stays if one is unset.
 
-Checks need no name, and their positions change, so a check of a file has to be recognized among the stored ones.
+If a variable is unset during ``artemis apply``, the field keeps its stored value. Health checks may be unnamed and may
+be reordered, so each check in a file first has to be matched to a stored check.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ class FilledChecks:
         for is_same in _has_same_variables, _is_equal, _has_same_name, _looks_same, _has_same_url:
             self._match_unique(is_same)
 
-        # What is left keeps its order, unless secrets were added, removed or moved. Then the order proves nothing.
+        # Match the remaining checks by order, unless checks with secrets were added, removed or moved.
         wanted = [position for position in self._unmatched_wanted() if _unset_in(self._wanted[position])]
         stored = [at for at in self._unmatched_stored() if self._stored[at].definition.name != CHECK_METADATA]
         matched_secrets = {new: old for new, old in self._matches.items() if _unset_in(self._wanted[new])}
@@ -111,7 +112,7 @@ class FilledChecks:
         )
         if len(wanted) != len(stored) or not keeps_order:
             return
-        # Nor does it if a check whose variables were renamed looks like the stored one at another position.
+        # The order is also unreliable if a check with renamed variables resembles a stored check at another position.
         for new, old in zip(wanted, stored, strict=True):
             similar = [at for at in stored if _differs_only_in_secrets(self._wanted[new], self._stored[at])]
             if similar and old not in similar:
@@ -179,7 +180,7 @@ class FilledChecks:
         """Fill in the stored value of each header whose variable is unset."""
         kept = _lowercase_headers(former)
         headers = dict(check.headers)
-        # A secret stays only with the destination that it was given for. Otherwise an apply could send it anywhere.
+        # Reuse stored secrets only for the same destination. Otherwise an apply could redirect them to any host.
         if _destination_of(former) != _destination_of(_as_stored(check)):
             kept = {}
         for name, value in check.headers.items():
@@ -194,11 +195,11 @@ class FilledChecks:
 class _StoredCheck(NamedTuple):
     definition: CheckDefinition
     variables: Variables
-    """By the field within the check, such as ``url``."""
+    """The variable names by field within the check, such as ``url``."""
 
 
 def _url_had_password(stored: _StoredCheck) -> bool:
-    """Whether the ``Authorization`` header came from the URL. Without a record, any that could have counts."""
+    """Whether the ``Authorization`` header came from the URL. If unrecorded, assume so for Basic credentials."""
     if _AUTHORIZATION in stored.variables or "url" in stored.variables:
         return stored.variables.get(_AUTHORIZATION) == _FROM_URL
     return dict(stored.definition.headers).get("Authorization", "").startswith("Basic ")

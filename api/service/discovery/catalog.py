@@ -1,4 +1,8 @@
-"""Reads of the applied state that need no waiting. Protocols use these instead of the registry."""
+"""Reads of the applied state that need no waiting. Protocols use these instead of the registry.
+
+An *import* is a read-only copy of another region's services. A *hidden* instance is drained (pulled out) or fails a
+health check, so lookups omit it.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ class RecentChanges(NamedTuple):
 
     changes: Sequence[Change]
     since_ms: int
-    """The lease time at which the requested period begins. Older changes may precede it."""
+    """The start of the requested period, on the replicated lease clock. ``changes`` may also have older entries."""
     is_complete: bool
     """Whether no change of that period has been dropped."""
 
@@ -51,12 +55,15 @@ class CatalogReads:
         return None if service is None else service.version
 
     def list_version(self, regions: Collection[str] = ()) -> int:
-        """A value that changes with any local service and, with ``regions``, any import. It ignores what is held."""
+        """A value that changes with any local service and, with ``regions``, any import.
+
+        It does not change when protection (self-preservation) starts or stops holding an expired instance.
+        """
         return self._node.registry.newest_revision(ALL_SOURCES if regions else LOCAL)
 
     @property
     def regions_version(self) -> Hashable:
-        """A value that changes whenever an instance without a region may count as being in another one."""
+        """A value that changes whenever the regions assumed for instances without a ``region_id`` may have changed."""
         registry = self._node.registry
         return registry.log_format, registry.management.home_regions
 
@@ -71,17 +78,17 @@ class CatalogReads:
         return self._node.registry.imports.by_name
 
     def service(self, service_id: str) -> ServiceView | None:
-        """The service with this id in any case, or None if it has neither listed instances nor routes."""
+        """The service with this id, ignoring case, or None if it has neither listed instances nor routes."""
         return self._node.registry.service(service_id)
 
     def whole_service(self, service_id: str) -> ServiceView | None:
-        """The service with this id in any case, even if all its instances are hidden."""
+        """The service with this id, ignoring case, even if all its instances are hidden."""
         return self._node.registry.whole_service(service_id)
 
     def lease_of(self, key: InstanceKey) -> tuple[int, int, int] | None:
         """The epoch of an instance's lease, its TTL, and the milliseconds from its registration to its last renewal.
 
-        None if the instance is permanent, or does not exist. A plain tuple, because most heartbeats ask twice.
+        None if the instance is permanent, or does not exist. A plain tuple for speed: most heartbeats call this twice.
         """
         record = self._node.registry.find(key)
         if record is None or record.permanent:
@@ -117,10 +124,10 @@ class CatalogReads:
         return self._node.registry.management.routing.rules.get(ScopedName(service_id, CANARY)) is not None
 
     async def with_canary_reloads(self, changes: Sequence[Change]) -> Sequence[Change]:
-        """``changes`` for a client from which lookups hide instances with a share of 0.
+        """Adapt ``changes`` for a client whose lookups omit the instances to which the canary rule gives no traffic.
 
-        A change of one instance of a canary may hide or show others, so it becomes a reload of its service. Removals
-        stay, followed by a reload.
+        Under that rule, a change of one instance may hide or show others. So each change becomes a reload event, which
+        makes the client read the service again. Removals are kept, and followed by a reload.
         """
         result: list[Change] = []
         has_canary: dict[str, bool] = {}

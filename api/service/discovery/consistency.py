@@ -43,7 +43,10 @@ class ReadOptions(NamedTuple):
     """None while access control is off."""
 
     def by(self, principal: Principal | None) -> ReadOptions:
-        """These options for ``principal``. Lookups call this, and ``_replace`` is slower."""
+        """A copy of these options with ``principal``.
+
+        Avoids the slower ``_replace``, because every lookup calls this.
+        """
         return ReadOptions(*self[:-1], principal)
 
     def accepts_any_age(self, level: Consistency) -> bool:

@@ -8,8 +8,8 @@ subscriber when a snapshot replaces the state.
 A node applies a log entry without yielding, so the state between two event-loop iterations always ends with a whole
 entry, and so does every batch.
 
-Idle subscriptions wait in a ``WaiterIndex``, and the cursor of one advances only when it wakes. A subscriber with a
-``Sink`` is not woken at all for a batch that the sink takes.
+Idle subscriptions wait in a ``WaiterIndex``, and their cursors advance only when they wake. If a subscriber's ``Sink``
+callback accepts a batch, the subscriber's task is not woken at all.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ _by_revision = attrgetter("revision")
 ChangeTopic = str | tuple[Source]
 """A change of the service with this id, or any change of this source."""
 NodeTopic = Literal["any", "shared"]
-"""The changes of Consul's nodes that end a wait: all of them, or those that publish no change of their services."""
+"""Which changes of Consul nodes end a wait. ``any``: all. ``shared``: those that emit no change for the node's
+services."""
 Topic = ChangeTopic | tuple[Literal["hidden"], ChangeTopic] | tuple[Literal["nodes"], NodeTopic]
 """What wakes a subscription: a change that lookups see, one that may be hidden from them, or a change of nodes."""
 NODE_TOPICS: tuple[NodeTopic, ...] = get_args(NodeTopic)
@@ -137,7 +138,8 @@ class ChangeFeed:
         self._recent: tuple[int, Sequence[Change]] | None = None
         """The last few local changes, and the revision before them. Most woken subscribers are at that revision."""
         self._single: ChangeBatch | None = None
-        """The batch of ``_recent`` if that is one change of an instance, as it usually is. Subscribers share it."""
+        """A batch that subscribers share if ``_recent`` is a single change of an instance, as it usually is. Else
+        None."""
         self._waiters = WaiterIndex[Topic, Subscription](node, resources.queue, self._match)
         self._bookmarks = SharedTimers(Account(resources.queue, "bookmark"))
         self._idle = 0
@@ -176,8 +178,9 @@ class ChangeFeed:
         """Subscribe to the changes of ``services`` (canonical ids; None: all) after revision ``since`` (None: now).
 
         ``since`` may be ahead of this node. ``reloads``: include changes of routes. ``hidden``: include changes that
-        lookups do not see. ``sources``: what "all" means; named services may be local or imported. ``regions``: "all"
-        means the imports from these instead. Raises ``LimitReached`` if there is no memory for the service ids.
+        lookups do not see. If ``services`` is None, ``sources`` selects local or imported services, and ``regions``
+        overrides it with the imports from those regions. Named services may be local or imported. Raises
+        ``LimitReached`` if there is no memory for the service ids.
         """
         position = self.revision if since is None else since
         selected = None if services is None else frozenset(services)
@@ -248,7 +251,10 @@ class ChangeFeed:
                     self._waiters.wake_soon(subscription._notify)
 
     def _wake_topic(self, topic: Topic, complete_to: int) -> None:
-        """Wake the subscriptions of a topic. They leave it until they are idle, so further changes cost nothing."""
+        """Wake the subscriptions of a topic.
+
+        They are removed from the topic until they are idle again, so that further changes cost nothing.
+        """
         subscriptions = self._waiters.take(topic)
         for subscription in subscriptions:
             subscription._left_topic = topic if subscription._idle else None
@@ -325,7 +331,10 @@ def _topics_of(changes: Sequence[Change]) -> list[ChangeTopic]:
 
 
 def _sources_of(services: Iterable[str]) -> Sources:
-    """The sources that can change these services. An id with ``@`` may become that of an import at any time."""
+    """The sources that can change these services.
+
+    An id such as ``orders@eu`` becomes an imported service as soon as that region is imported.
+    """
     return ALL_SOURCES if any("@" in service for service in services) else LOCAL
 
 
@@ -384,17 +393,17 @@ class Subscription:
         self._reloads = reloads
         self.hidden = hidden
         self.is_internal = False
-        """True if it belongs to the node itself, and so is not listed as a watcher."""
+        """True if the node itself has subscribed. Such a subscription is not listed as a watcher."""
         self.regions = regions
-        """If there are any, only the changes of their imports are delivered."""
+        """If not empty, only changes of services imported from these regions are delivered."""
         self.services = services
         """Canonical service ids; None for all services. Change them with ``add`` and ``remove``."""
         self._sources = sources if services is None else _sources_of(services)
         self._is_interrupted = False
         self._idle = False
-        """Whether it is in the feed's idle index. It has then seen everything up to the feed's revision."""
+        """Whether the subscription is waiting for changes, having seen everything up to the feed's revision."""
         self._left_topic: Topic | None = None
-        """The topic to wait for again, if it is known to be the only one."""
+        """The only topic from which waking has removed this subscription. None: rejoin all topics when idle again."""
         self._waiter: asyncio.Future[None] | None = None
         self._timer_at = inf
         self._sink: Sink | None = None
@@ -432,7 +441,7 @@ class Subscription:
                 self._waiter = loop.create_future()
                 await self._waiter
         finally:
-            self._sink = None  # it refers to the subscriber, which refers to this subscription
+            self._sink = None  # breaks the reference cycle through the subscriber
         return found
 
     def _restart_wait(self, now: float) -> None:
@@ -441,7 +450,7 @@ class Subscription:
             self._deadline = on_grid(self._deadline)
 
     def _set_timer(self) -> None:
-        # Reuse an earlier timer: a new one for each change would add a tenth to its cost.
+        # Keep a timer that fires too early: setting a new one would make each delivery about 10% more expensive.
         if self._timer_at > self._deadline + TIMER_SECONDS:
             feed = self._feed
             feed._bookmarks.cancel(self._timer_at, self._on_timer)
@@ -545,7 +554,8 @@ class Subscription:
     def _take_batch(self, changes: Sequence[Change], revision: int) -> ChangeBatch:
         """Take one batch from the start of ``changes``, which are complete up to ``revision``.
 
-        The change log does not mark entries, but changes with different clocks belong to different entries.
+        A batch must not split a log entry. Changes do not record their entry, so the batch ends where ``clock_ms``
+        changes, which is always an entry boundary.
         """
         end = len(next(chunks(changes, BATCH_CHANGES_MAX))) if len(changes) > 1 else 1
         while end < len(changes) and changes[end].clock_ms == changes[end - 1].clock_ms:
@@ -564,7 +574,7 @@ class Subscription:
         return True
 
     def _notify(self) -> None:
-        """Wake a pending ``next``, unless its sink takes all there is."""
+        """Wake a pending ``next``, unless its sink accepts all outstanding changes."""
         waiter = self._waiter
         if waiter is None or waiter.done():
             return
@@ -599,7 +609,8 @@ class Subscription:
         self._timer_at = inf
         now = self._feed._waiters.loop.time()
         if self._deadline - now < TIMER_SECONDS:
-            # Changes that wait in the work queue stay there. A bookmark costs less, and keeps the subscriber connected.
+            # Send only a bookmark, even if changes are queued for delivery. It is cheaper, and keeps the subscriber
+            # connected.
             if self._sink is None or not self._sink(ChangeBatch((), self.revision)):
                 self._notify()
                 return

@@ -1,4 +1,7 @@
-"""Imported regions as reads see them: which of them a response depends on, and how old their copies are."""
+"""Imported regions as reads see them: which of them a response depends on, and how old their copies are.
+
+An import is this cluster's copy of the services of another region, the exporter. Its ids end in ``@region``.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,8 @@ class ImportStatus(NamedTuple):
     region: str
     state: LinkState
     age_ms: int
-    """The copy has every write that the exporter acknowledged longer ago. ``UNKNOWN_MS`` if it was never confirmed."""
+    """Upper bound on how far the copy lags behind the exporter's acknowledged writes. ``UNKNOWN_MS`` if the exporter
+    has never confirmed the copy."""
     revision: int
     """The exporter's revision."""
 
@@ -40,8 +44,8 @@ ImportStatuses = tuple[ImportStatus, ...]
 def import_status(node: ReplicatedRegistry, region: str, now_ms: int) -> ImportStatus:
     """The status of an imported region in the applied state of ``node``. ``now_ms``: the wall clock.
 
-    The age is measured on both clocks of this cluster, because the lease clock pauses during an outage, and the wall
-    clock may be wrong. The exporter's clocks are not involved.
+    The age is the larger of two measurements: on the replicated lease clock, which pauses during an outage, and on the
+    wall clock, which may be wrong. The exporter's clocks are not involved.
     """
     registry = node.registry
     found = registry.imports.by_name[region]
@@ -78,11 +82,14 @@ class ImportReads:
         return self._node.registry.imports.by_name
 
     def region_named_by(self, identifier: str | None) -> str | None:
-        """The imported region that a service id or instance id in any case ends with."""
+        """The imported region in the ``@region`` suffix of a service id or instance id, ignoring case."""
         return self._node.registry.reserved.region_of(canonical(identifier))
 
     def require(self, field: str, names: Iterable[str]) -> tuple[str, ...]:
-        """The distinct regions with these names in any case. Raises ``InvalidInput`` for one that is not imported."""
+        """The canonical form of these region names, without duplicates.
+
+        Raises ``InvalidInput`` for a region that is not imported.
+        """
         regions = tuple(dict.fromkeys(map(canonical, names)))
         for region in regions:
             if region not in self.regions:
@@ -106,7 +113,7 @@ class ImportReads:
     def of_list(
         self, regions: Collection[str], max_stale_ms: int | None = None, scope: ServiceScope | None = None
     ) -> ImportStatuses:
-        """The regions in a list of all services: of those imported from ``regions``, or else of the local ones."""
+        """The statuses for a list of all services: of ``regions``, or else of the regions in use for failover."""
         return self.of_regions(regions, max_stale_ms, unnamed=() if regions else self.in_failover(scope))
 
     def of_regions(
@@ -140,9 +147,10 @@ class ImportReads:
         return self._in_failover[1]
 
     def by_priority(self, service_id: str) -> list[str]:
-        """The services whose routing tables a proxy with its own health checks may use for this one, the best first.
+        """The service ids that a proxy with its own health checks may route to for ``service_id``, in priority order.
 
-        The service itself is followed by its imports from the current regions of its policy that it does not use now.
+        The service itself comes first. Its imports follow, from those regions of its failover policy that are neither
+        stale nor already in use.
         """
         return [service_id, *(f"{service_id}@{region}" for region in self._standby_regions(canonical(service_id)))]
 

@@ -1,6 +1,7 @@
-"""Which instances a view cannot represent.
+"""Which instances a view (an output format such as DNS, Envoy or Consul) cannot represent.
 
-The views skip these instances, the routing table divides shares among the others, and ``why`` names the views.
+A view skips such instances, and the routing table divides the traffic among the rest. ``artemis why`` reports which
+views skip an instance.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """The routing table: which instances of a service get traffic, and how much.
 
-Every view, count and explanation reads this table and decides nothing itself.
+All protocols, reports and explanations read this table, so that they agree.
 
-The state machine has already decided whatever has to change at the same revision on all nodes: pull-outs, the verdicts
-of checks and nodes, protection, and the regions of a failover. The table combines those with an instance's own status
-into one ``State``, and applies the route rule to the instances that get traffic. The Python client applies the rule
-with the same code, ``artemis.weights``.
+The state machine has already decided whatever has to change at the same revision on all nodes: pull-outs (drains), the
+verdicts of checks and Consul nodes, protection (Eureka's self-preservation), and the regions of a failover. The table
+combines those with an instance's own status into one ``State``, and applies the route rule to the instances that get
+traffic. The Python client applies the rule with the same code, ``artemis.weights``.
 
 Rows are computed on demand, because views cache what they have encoded and rarely need the table at all.
 """
@@ -51,7 +51,8 @@ class State(StrEnum):
     DOWN = "down"
     """It has registered with another status than ``up``."""
     HELD = "held"
-    """It may be dead, but protection keeps it in traffic, here or in its own region; or its region's link is stale."""
+    """The instance may be dead but stays in traffic: protection keeps it, here or in the region that it is imported
+    from, or the link to that region is stale."""
     WARNING = "warning"
     UP = "up"
 
@@ -83,7 +84,8 @@ class Share(NamedTuple):
     fraction: float
     """Its part of the service's requests."""
     pools: Pools = ()
-    """The pools that the share comes from. Instances with the same pools and own weight have the same share."""
+    """The weighted groups of the rule that contain the instance. Instances with the same pools and own weight have the
+    same share."""
 
 
 class Endpoint(msgspec.Struct, frozen=True, gc=False):
@@ -103,7 +105,7 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def gets_traffic(self) -> bool:
-        """Whether a list of the instances to call has this one."""
+        """Whether clients should send requests to this instance."""
         return self.state.is_serving and (self.share is None or self.share.weight > 0)
 
     @property
@@ -157,7 +159,7 @@ class RoutingTable:
         return State.WARNING if warns(record) else State.UP
 
     def share(self, record: Record) -> Share | None:
-        """As ``Endpoint.share``."""
+        """The instance's share under the route rule. None if no rule applies, or if the instance is not serving."""
         return self.shares.get(record.lease_id)
 
     def excludes(self, record: Record) -> bool:
@@ -203,12 +205,13 @@ class Router:
     ) -> RoutingTable:
         """The table of a service under a rule. It freezes the view.
 
-        ``standby_for``: the service is an import, and gets the shares that it would have alone in a failover of the
-        service with this id, to which the rule belongs.
+        ``standby_for``: the id of the local service that owns ``rule``, if ``service`` is imported from another region.
+        The shares are then computed as if that local service had failed over to this import alone.
         """
         service = service.frozen()
         key = service.service_id, rule.name, requirement, standby_for
-        # Held instances keep their share, so the revision suffices. It covers only the service's own rules.
+        # Becoming ``HELD`` has no revision, but changes no share either. The revision covers only the service's own
+        # rules, so a rule from ``standby_for`` is part of the version.
         version = service.revision, self._filters and self._filters.generation, standby_for and rule
         entry = self._shares.get(key)
         if entry is None or entry[0] != version:
@@ -244,8 +247,8 @@ async def _shares_of(
                 if requirement.is_met_by(record, instance):
                     classes.setdefault((pools, weight), []).append(record.lease_id)
 
-    # Divide again without the instances that the view omits, so that their part stays in their group. An instance
-    # without a share takes no part in this: it must not get requests because a view omits all others.
+    # Split again without the instances that fail ``requirement``, so that their traffic stays in their group. Leave out
+    # instances whose share was 0: they must not get requests just because all others are omitted.
     shown = TrafficSplit(rule)
     with_share: list[tuple[Pools, int]] = []
     async for keys in slices(list(classes)):

@@ -1,4 +1,7 @@
-"""Lookups: which services and instances a client sees."""
+"""Lookups: which services and instances a client sees.
+
+A *pulled-out* instance is drained. An *import* is a read-only copy of another region's services.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,10 @@ class DiscoveryService:
         self._authorizer = authorizer
 
     def read_scope(self, principal: Principal | None, *named: str | None) -> ServiceScope | None:
-        """The services that a caller may read; None for all. Raises ``ReadDenied`` if it has ``named`` another."""
+        """The services that a caller may read; None for all.
+
+        Raises ``ReadDenied`` if one of ``named`` is not among them.
+        """
         require_reads(self._authorizer, principal, filter(None, named))
         return self._authorizer.read_scope(principal)
 
@@ -105,11 +111,11 @@ class DiscoveryService:
         """
         read = await self._consistency.wait(options)
         registry, regions = self._node.registry, self._imports.require("from", regions)
-        # The list freezes all regions now, not as the caller gets to them.
+        # A list, not a generator, so that all regions are frozen at the same revision.
         services = chain(*[registry.services(region) for region in regions]) if regions else registry.services()
         scope = self._authorizer.read_scope(options.principal)
         read = read.with_imports(self._imports.of_list(regions, options.max_stale_ms, scope))
-        # Holding or releasing an instance takes no revision.
+        # The revision does not change when protection (self-preservation) holds or releases an expired instance.
         version = read.revision, registry.applied_index if registry.has_holds else None
         return read, services if scope is None else await readable(scope, list(services)), version
 

@@ -91,7 +91,7 @@ class WatchService:
     def check_health(self, *, idle: bool) -> None:
         """Raise ``Unavailable`` if the watcher should move to another node. Call it before delivering a batch.
 
-        ``idle``: the batch has no changes. That is only meaningful with a leader; without one this node may be cut off.
+        ``idle``: the batch has no changes. That requires a known leader, because a partitioned node also sees none.
         """
         status = self._node.serving_status()
         require_ready(status)

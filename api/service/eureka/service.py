@@ -1,7 +1,7 @@
 """Writes with the semantics of Eureka: which registration wins, and which status an instance has.
 
-A status override is part of the registration, so it ends when that does. Overriding an instance that another protocol
-registered is an operator's pull-out instead, because its owner would replace the registration without knowing of it.
+A status override is stored in the registration, and is removed with it. For an instance of another protocol, an
+override becomes a pull-out (a drain), because that client's next registration would erase a stored override.
 
 Every write depends on the stored instance, so it is one command that is conditional on that instance (``optimistic``).
 """
@@ -87,13 +87,16 @@ class EurekaService:
     async def register(
         self, call: CallContext, sent: Instance, fields: EurekaFields, expected_revision: int | None = None
     ) -> int:
-        """Register or replace an instance. One with a later ``lastDirtyTimestamp`` stays, and gets a new lease."""
+        """Register or replace an instance.
+
+        If the stored instance has a later ``lastDirtyTimestamp``, it is kept and gets a new lease.
+        """
         addresses = f"{fields.vip_address or ''},{fields.secure_vip_address or ''}"
         urls = fields.home_page_url, fields.health_check_url, fields.secure_health_check_url
         texts = addresses, sent.service_id, sent.instance_id, sent.machine_name, sent.ip, *urls
         self._validator.require_size(max(len(text or "") for text in texts))
         self._validator.require_size(sum(len(key) + len(text or "") for key, text in (sent.metadata or {}).items()))
-        # Or a token for one service could attract the traffic of another.
+        # Authorize the virtual addresses too. Otherwise a token for one service could attract another's traffic.
         if denial := self._validator.address_denial(call.principal, addresses):
             raise PermissionDenied(denial)
         dated = replace(fields, last_dirty_timestamp=self._clock.now_ms()) if fields.dated_by_server else fields
@@ -127,7 +130,8 @@ class EurekaService:
             key, record = self._locate(subject)
             if record is None or record.source != "own" or _is_outdated(record, last_dirty_timestamp):
                 raise not_registered(key.service_id, key.instance_id)
-            # Every change of the registration begins a new epoch. Renewals of an epoch share their commands.
+            # The epoch (lease id) changes with the registration, so this condition detects a stale read. Renewals with
+            # only an epoch condition can still be batched.
             item = InstanceRef(
                 **asdict(key), expected_revision=subject.expected_revision, expected_epoch=record.lease_id
             )
@@ -139,7 +143,8 @@ class EurekaService:
         def renewals() -> list[Renewal]:
             return [Renewal(key) for key in self._registration.possible_keys(subject.app, subject.instance_id)]
 
-        # A node that lags may not know the instance, and then fails at the read barrier.
+        # Record a missed renewal here too: a lagging node may not know the instance, and then fails at the read barrier
+        # before it reaches ``RegistrationService.renew``.
         with self._registration.missed.recording(call, renewals):
             return await update(self._node, call, attempt, any_format=True)
 
@@ -223,7 +228,8 @@ class EurekaService:
             return steps
 
         self._name_subject(call, subject)  # the wait may fail, which is audited too
-        # A pull-out does not change the revision of its instance, so the condition of the write would miss it.
+        # Catch up first: a pull-out does not change the instance's revision, so the write's precondition would not
+        # detect a stale read of it.
         await self._traffic.catch_up(call)
         return await self._write(call, subject, request, plan)
 
@@ -296,7 +302,10 @@ class EurekaService:
     def _storable(
         self, instance: Instance, fields: EurekaFields, *, replaces_entry: bool = False
     ) -> tuple[Instance, NativeRegistration | None]:
-        """The instance and the native registration to store. ``replaces_entry``: ``fields`` came from its metadata."""
+        """The instance and the Eureka-specific data to store.
+
+        ``replaces_entry``: ``fields`` came from the legacy metadata entry ``EUREKA_FIELDS``, which is then dropped.
+        """
         metadata = dict(instance.metadata or {})
         if replaces_entry:
             metadata.pop(EUREKA_FIELDS, None)
@@ -332,7 +341,10 @@ def _required(key: InstanceKey, record: Record | None) -> Record:
 
 
 def _status_on_registration(reported: Status, override: Status | None, former: Status | None) -> Status:
-    """Eureka believes a client that reports a problem, but only an override moves it into or out of service."""
+    """The status after a registration, by Eureka's rules.
+
+    A reported problem always applies. Only an override switches an instance between ``UP`` and ``OUT_OF_SERVICE``.
+    """
     if reported not in ("UP", "OUT_OF_SERVICE"):
         return reported
     if override is not None:
@@ -341,14 +353,17 @@ def _status_on_registration(reported: Status, override: Status | None, former: S
 
 
 def _supersedes(stored: EurekaFields, sent: EurekaFields) -> bool:
-    """Whether ``sent`` is a delayed registration. The clocks of two members are not compared."""
+    """Whether ``stored`` is newer than ``sent``.
+
+    False if servers assigned both timestamps, because they may come from the clocks of different members.
+    """
     if stored.dated_by_server and sent.dated_by_server:
         return False
     return stored.last_dirty_timestamp > sent.last_dirty_timestamp
 
 
 def _is_outdated(record: Record | None, last_dirty_timestamp: int | None) -> bool:
-    """Whether only a new registration tells the status, or the client has made a change that was lost."""
+    """Whether the client must register again: the stored status is ``UNKNOWN``, or the client's data is newer."""
     fields = None if record is None else stored_fields(record)
     if record is None or fields is None:
         return False

@@ -1,4 +1,4 @@
-"""Collects the outdated credentials that the processes of a node have seen, and reports them as findings."""
+"""Reports expired JWTs and rotated secrets that clients still send to any process of a node, as health findings."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COLLECT_S: Final = 5.0
 
 
 class CredentialMonitor:
-    """Runs in the consensus process, which passes the findings of its jobs on to the workers."""
+    """Polls the worker processes. Runs in the consensus process, which shares the resulting findings with them."""
 
     def __init__(
         self, node: ReplicatedRegistry, outdated: OutdatedCredentials, clock: WallClock, processes: Processes

@@ -1,4 +1,4 @@
-"""The findings about tokens and issuers."""
+"""The health findings (warnings in the status report) about tokens and JWT issuers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def expired_jwt_findings(uses: Sequence[OutdatedUse], node_id: str) -> Iterator[
 
 
 def former_secret_findings(uses: Sequence[OutdatedUse], now_ms: int, node_id: str) -> Iterator[HealthFinding]:
-    """Yield a finding for each rotated token whose former secret is in use near the end of its overlap, or after it."""
+    """Yield a finding for each rotated token whose former secret is still used shortly before or after it expires."""
     due: dict[str, OutdatedUse] = {}
     for use in sorted(uses, key=lambda each: (each.expires_at_ms, each.name)):
         due.setdefault(use.name, use)

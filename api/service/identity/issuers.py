@@ -38,7 +38,7 @@ class IssuerService:
     async def add(self, call: CallContext, issuer: Issuer, jwks: object) -> tuple[Issuer, bool]:
         """Store an issuer with the keys from its source, or with the fixed ones in ``jwks`` if it has no source.
 
-        Returns it, and whether it has replaced another. It is refused unless it has a usable key.
+        Returns the stored issuer, and whether it has replaced one. An issuer without a usable key is refused.
         """
         if re.match(r"\w+://[^/]*@", issuer.url):  # the audit log would show it
             raise InvalidInput("url", "must not contain a user or password")

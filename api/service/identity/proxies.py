@@ -1,7 +1,7 @@
 """Chooses the proxy for an ``https://`` URL from the environment.
 
 httpx can do that itself, but it fails on any entry of ``NO_PROXY`` that it cannot parse, such as an IPv6 network. Other
-programs share the variable, so such an entry must not matter. The others mean what they mean to httpx.
+programs share the variable, so such an entry must not cause a failure. Other entries are interpreted as in httpx.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _covers(entry: str, target: httpx.URL) -> bool:
     with suppress(ValueError):
         network = IPv6Network(entry.replace("[", "").replace("]", ""), strict=False)
         return ip_address(target.host) in network
-    # A bare name also covers its subdomains. In a URL, that takes a leading *.
+    # A bare name also covers its subdomains. An entry in URL form does so only if its host starts with *.
     pattern = httpx.URL(entry if "://" in entry else f"all://*{entry}")
     if pattern.scheme not in ("all", target.scheme) or pattern.port not in (None, target.port):
         return False

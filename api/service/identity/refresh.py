@@ -41,7 +41,8 @@ class _Progress:
     failure: str | None = None
     failed_version: int = 0
     ended: int = 0
-    """Fetches that have shown which keys the provider has, or that it does not respond."""
+    """The number of finished fetches, including those that failed at the provider, but not those that failed to
+    commit."""
 
 
 class KeyRefresher:
@@ -52,7 +53,7 @@ class KeyRefresher:
         self._progress: dict[str, _Progress] = {}
         """By the name of the issuer."""
         self._requests: dict[str, asyncio.Future[FetchCounts | None]] = {}
-        """By the URL of the issuer. All requests of this process share one call."""
+        """The pending on-demand fetch for each issuer URL, which all requests of this process share."""
         self._demand_in_consensus = processes.in_consensus(
             "refresh-keys", self._on_demand, FETCH_TIMEOUT_S + CALL_SECONDS
         )
@@ -73,7 +74,7 @@ class KeyRefresher:
         return found
 
     async def run(self) -> None:
-        """Fetch regularly while this node leads, and after a failure until that is over. Runs until cancelled."""
+        """Fetch periodically while this node is the leader, and retry failed fetches on any node, until cancelled."""
         clock = asyncio.get_running_loop().time
         while True:
             await asyncio.sleep(POLL_S)
@@ -139,7 +140,7 @@ class KeyRefresher:
                 logger.warning("the keys of the issuer %s cannot be refreshed, and stay in use: %s", issuer.name, exc)
             progress.failure = str(exc)
             progress.failed_version = issuer.version
-            # Without a quorum, the fetched keys are not stored, so they say nothing about a JWT.
+            # Do not count a failed commit: the fetched keys were not stored, so a JWT's key may still be among them.
             progress.ended += isinstance(exc, FetchError)
         finally:
             progress.task = None

@@ -75,7 +75,7 @@ class TokenService:
     def expiries(self) -> list[tuple[int, str]]:
         """The expiry and the name of each token in use, the earliest first.
 
-        An expired token stays for a day, so that its alert does not end when its outage begins.
+        An expired token is listed for another day, so that its alert does not clear just as its clients start to fail.
         """
         now_ms = self._clock.now_ms()
         found = []
@@ -91,7 +91,7 @@ class TokenService:
     ) -> IssuedToken:
         """Create or replace a token. Only a hash of its secret is stored, so a retry has to make a new one.
 
-        ``certificate``: it has no secret, and belongs to clients whose certificate has its name.
+        ``certificate``: the token gets no secret, and applies to clients whose certificate has the token's name.
         """
         token = self._with_fields(ExtendedToken(token_id, b"", "none"), fields)
         if certificate and token.issuer is not None:

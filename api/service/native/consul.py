@@ -1,7 +1,7 @@
 """What Consul clients register, and the instance that the other protocols show for it.
 
-There are no agents. A host that calls the agent API stands for one, and ids are unique only within its node. The stored
-values are those of ``artemis.nodes``.
+There are no Consul agents. Each host that calls the agent API is treated as an agent with its own node, and ids are
+unique only within that node. The stored types are defined in ``artemis.nodes``.
 """
 
 from __future__ import annotations

@@ -156,7 +156,7 @@ def stored_fields(record: Record) -> EurekaFields | None:
 
 
 def virtual_addresses_of(record: Record, *, secure: bool) -> str:
-    """The ``address_list`` of any instance. One of another protocol has the id of its service."""
+    """The ``address_list`` of an instance. An instance not registered through Eureka uses its service id."""
     fields = stored_fields(record)
     return address_list(record.service_id) if fields is None else fields.virtual_addresses(secure=secure)
 

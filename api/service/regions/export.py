@@ -1,6 +1,7 @@
 """The exporting side of a link between regions: the changes, or all instances, that an export token may read.
 
-An export has what lookups list of this cluster's own instances. Imports and failover records are never exported.
+An export has the instances that were registered in this cluster and that lookups list. Instances from other regions are
+never exported again.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ PAGE_BYTES_MAX = 256 * 1024
 KEY_CHARACTERS_MAX = 16 * 1024
 """An instance with longer ids is not exported, because even its removal might not fit into a page."""
 WHOLE_EXPORTS_MAX = 2
-"""Each whole export pins a copy of everything that changes while it is sent."""
+"""Most full exports that a node sends at once. Each keeps the old version of everything that changes while it is
+sent."""
 URLS_MAX = 16
 
 ResyncReason = Literal["history", "scope", "compacted"]
@@ -52,7 +54,7 @@ class Cursor(NamedTuple):
     """A position in the changes of one export. Importers treat its text as opaque."""
 
     history: str
-    """The cluster id. A restore or recovery draws a new one, because it may use the same revisions again."""
+    """The cluster id. A restore or recovery generates a new id, because revision numbers may then be reused."""
     scope: str
     """A checksum of the exported prefixes."""
     revision: int
@@ -74,7 +76,8 @@ class Position(NamedTuple):
     region: str
     cursor: Cursor
     current_ms: int
-    """The state has every write that was acknowledged up to this long after the request arrived. May be negative."""
+    """Freshness: the state includes every write acknowledged before the request's arrival plus ``current_ms``. Negative
+    if the node lags."""
     urls: list[str]
 
 
@@ -113,7 +116,7 @@ class Page(NamedTuple):
 
 
 class MarksPage(NamedTuple):
-    """Some of the exported instances that have a mark (``marks.py``)."""
+    """A page of the exported instances that are marked ``warning``, or ``held`` by self-preservation (``marks.py``)."""
 
     digest: str
     marks: list[tuple[InstanceKey, Mark]]
@@ -255,7 +258,8 @@ class ExportService:
         found = self._node.registry.tokens.get(token.id)
         if found is None or found.right != token.right or token.digest not in found.digests:
             raise Unauthenticated(f"token {token.id} was deleted or replaced")
-        return msgspec.structs.replace(found, digest=token.digest)  # during a rotation, only that of the caller
+        # Of the two secrets during a rotation, keep the caller's.
+        return msgspec.structs.replace(found, digest=token.digest)
 
 
 def member_urls(node: ReplicatedRegistry) -> list[str]:
@@ -286,7 +290,7 @@ def _exported(changes: Iterable[Change], prefixes: tuple[str, ...]) -> list[Inst
 def _first_page(changes: Sequence[InstanceChange]) -> list[ExportedChange]:
     """As many of ``changes`` as fit into a page.
 
-    If possible, the page ends with a log entry, so that what appeared together here appears together at the importer.
+    If possible, the page ends at a log entry boundary, so that the importer applies the changes of an entry together.
     """
     page: list[ExportedChange] = []
     size = entry_start = 0

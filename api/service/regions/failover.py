@@ -29,9 +29,9 @@ class Effect(NamedTuple):
     """What a policy means for the services as they are now."""
 
     needed: dict[str, list[str]]
-    """The regions of each service that needs any, by canonical id."""
+    """For each service that would fail over, the regions that it would use, by canonical service id."""
     offered: int
-    """Number of the services under the policy that its regions export."""
+    """How many services that the policy covers are exported by at least one of its regions."""
     replaced: bool = False
     """There was a policy with this id before."""
 
@@ -53,7 +53,11 @@ class FailoverService:
         *,
         dry_run: bool = False,
     ) -> Effect:
-        """Store the policy of a service or of ``*``. Without regions, delete it. ``min_up`` None: always use them."""
+        """Store the policy of a service, or the default policy ``*``.
+
+        Empty ``regions`` delete the policy. The regions are used while fewer than ``min_up`` instances are up, or
+        always if it is None.
+        """
         service_id, names = canonical(service_id), tuple(map(canonical, regions))
         if service_id == ALL_SERVICES:
             self._authorizer.require_all_services(call.principal, f"change the failover policy {ALL_SERVICES}")
@@ -74,7 +78,7 @@ class FailoverService:
         return (await self._effect(service_id, names, min_up))._replace(replaced=replaced)
 
     def policy_of(self, service_id: str) -> Policy | None:
-        """The policy with this canonical id, or else the one that applies to such a service."""
+        """The policy stored under this canonical service id, or else the default policy if that applies."""
         failover = self._node.registry.failover
         return failover.policies.get(service_id) or failover.policy_of(service_id)
 

@@ -1,4 +1,4 @@
-"""What the service layer needs from the job that follows the exporters of other regions."""
+"""The interface to the import job, which replicates services from the clusters of other regions (exporters)."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ LinkErrorReason = Literal[
     "restored",
     "commit",
 ]
-"""Why a link does not advance. ``unavailable``: the exporter responded with 503. ``http``: with another unexpected
-status. ``restored``: it has a new history, which is read after a pause. ``commit``: this cluster could not commit."""
+"""Why replication over a link has stalled. ``unavailable``: the exporter responded with 503. ``http``: it responded
+with another unexpected status. ``restored``: the exporter was restored or recovered, and is read in full after a delay.
+``commit``: this cluster could not commit."""
 
 
 class Endpoint(Struct, frozen=True):

@@ -1,7 +1,10 @@
-"""The marks that an exporter puts on its instances: ``held`` by protection, or ``warning``.
+"""The status marks that are exported to other regions along with instances.
 
-Holding a lease has no revision, so marks cannot travel with the changes. Instead, every page of changes carries a
-digest of all marks, and an importer that has another digest reads the marks again.
+``held``: protection (Eureka's self-preservation) keeps the instance listed although it may be dead. ``warning``: one of
+its health checks warns.
+
+Becoming held creates no revision, so marks cannot be sent in the change stream. Instead, every page of changes carries
+a digest of all marks, and an importer whose digest differs reads the marks again.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class Marks:
 
 
 def digest_of(marks: dict[int, Mark]) -> str:
-    """A text that differs for other marks. Empty if there are none."""
+    """A digest of ``marks``. Empty if there are none."""
     if not marks:
         return ""
     # Integers hash alike in all processes, unlike strings.

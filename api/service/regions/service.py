@@ -1,7 +1,7 @@
 """Creates, lists and removes the links between this region and others.
 
-The secret of a link is rotated without a gap. The export accepts the new secret beside the current one, the importer
-stores the new one, and its first request for changes with it ends the old one.
+The secret of a link is rotated without downtime. The export accepts both the old and the new secret, until the importer
+first requests changes with the new one. That request revokes the old secret.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from artemis.regions.commands import (
 from artemis.regions.imports import Import
 
 EXPORT_PREFIX = "export-"
-"""An export is a token whose id is this and the name of the importing region."""
+"""An export is stored as a token. Its id is this prefix followed by the name of the importing region."""
 NAME_RULE = "1 to 63 letters, digits, '_' or '-'"
 VERIFY_SHARE = 0.75
 """The part of its deadline for which an import waits for the exporter. The rest is for the commit."""
@@ -60,7 +60,7 @@ _SECRET = re.compile(r"[!-~]{16,512}")
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\r\n \t]*-----END CERTIFICATE-----")
 
 Verify = Callable[[Endpoint, int], Awaitable[None]]
-"""``Links.verify``."""
+"""Tests that an exporter accepts a secret, within a timeout in milliseconds (``Links.verify``)."""
 
 
 class Invitation(NamedTuple):
@@ -70,7 +70,7 @@ class Invitation(NamedTuple):
     urls: tuple[str, ...]
     secret: str
     former_prefixes: tuple[str, ...] | None
-    """Those of the export that this one has replaced, whose secret no longer works. None if there was none."""
+    """The service prefixes of the replaced export, whose secret no longer works. None if no export was replaced."""
 
 
 class Widening(NamedTuple):
@@ -79,7 +79,7 @@ class Widening(NamedTuple):
     prefixes: list[str]
     """The empty prefix stands for all services."""
     services: list[str]
-    """The first ``ADDED_NAMES_MAX`` in alphabetical order of the services that have instances now."""
+    """The newly exported services that have instances now: the first ``ADDED_NAMES_MAX`` in alphabetical order."""
     service_count: int
 
 
@@ -166,7 +166,7 @@ class RegionService:
         return Widening(list(added), nsmallest(ADDED_NAMES_MAX, names), len(names))
 
     async def rotate(self, call: CallContext, name: str, urls: Sequence[str]) -> tuple[Invitation, tuple[str, ...]]:
-        """Give an export a second secret, and change nothing else. Returns it, and the prefixes of the export.
+        """Give an export a second secret, and change nothing else. Returns the invitation and the exported prefixes.
 
         The invitation has only the given ``urls``. A second secret that the importer has not used yet is replaced.
         """
@@ -191,7 +191,7 @@ class RegionService:
         return Invitation(self.own_name, reachable, secret, None), prefixes
 
     async def finish_rotation(self, presented: Token) -> None:
-        """End the old secret of an export if the importer follows it with the new one. Never raises."""
+        """Revoke the old secret of an export if the importer has presented the new one. Never raises."""
         token = self._node.registry.tokens.get(presented.id)
         if token is None or presented.digest not in token.digests[1:]:
             return
@@ -225,7 +225,10 @@ class RegionService:
     async def import_region(
         self, call: CallContext, verify: Verify, offered: Endpoint, *, pinned: bool, instances_max: int | None
     ) -> bool:
-        """Test an invitation, then store it as a link. Returns whether the import existed; it keeps its copy then."""
+        """Test an invitation, then store it as a link.
+
+        Returns whether the import already existed, in which case its imported instances are kept.
+        """
         name, urls = self._other_name("region", offered.region), _checked_urls(offered.urls)
         call.describe = lambda: {"imported": name, "urls": urls, "instances_max": instances_max}
         _check_secret(offered.secret)
@@ -238,7 +241,7 @@ class RegionService:
         key = idempotency_key(call.request_id, ("import", endpoint, pinned, instances_max))
 
         async def attempt() -> bool:
-            # Without a limit of its own, the link keeps the one that it has.
+            # If the request has no instance limit, an existing link keeps its limit.
             former = self._node.registry.imports.by_name.get(name)
             kept = None if former is None else former.link.instances_max
             limit = next(each for each in (instances_max, kept, IMPORT_INSTANCES_DEFAULT) if each is not None)
@@ -303,7 +306,10 @@ class RegionService:
         return name
 
     async def _holder_of_suffix(self, region: str) -> str | None:
-        """Describe a local service or instance whose id ends in ``@region``. The log refuses the import if one does."""
+        """Describe a local service or instance whose id ends in ``@region``, if any.
+
+        Imported ids use that suffix, so the state machine would refuse the import.
+        """
         registry, slicer, suffix = self._node.registry, Slicer(LIGHT_BATCH_SIZE), f"@{region}"
         logical = [(key.service_id, key.name) for key in registry.management.routing.logical]
         records = chain.from_iterable(service.all_records for service in registry.frozen_services())
@@ -317,7 +323,10 @@ class RegionService:
         return None
 
     def _put(self, token: Token, **attribution: object) -> PutToken:
-        """The command that stores an export, with fields of ``ExtendedToken`` once all members can keep them."""
+        """The command that stores an export token.
+
+        ``attribution`` (who changed it) is included only once the log format supports it.
+        """
         if self._node.registry.log_format >= formats.EXPORT_ACTORS:
             token = replace(token.extended(), **attribution).simplified()
         return put_token(token)

@@ -16,7 +16,8 @@ from artemis.errors import ArtemisError, Unavailable
 from artemis.part import Command
 
 TIMEOUT_RATIO = 1.2
-"""A command ends at the earliest deadline of its heartbeats, so they share one only if their timeouts differ less."""
+"""Heartbeats share a command only if their timeouts differ by less than this factor, because the command uses the
+earliest of their deadlines."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -28,14 +29,14 @@ class Batch(Generic[Item, Result]):
     _outcome: Result | ArtemisError
 
     def __init__(self, deadline: float, extension_ms_max: int) -> None:
-        """``deadline``: on the clock of the event loop, and without the allowance of a slow cluster."""
+        """``deadline``: on the event loop's clock. A slow cluster may extend it by up to ``extension_ms_max``."""
         self.deadline = deadline
         self.extension_ms_max = extension_ms_max
         self.items: list[Item] = []
         self.sizes: list[int] = []
         """How many of the items each caller has added."""
         self.on_finished: list[Callable[[], None]] = []
-        """Called without the event-loop iteration that waking a task takes."""
+        """Callbacks that ``finish`` runs directly, which saves the event-loop iteration needed to wake a task."""
         self._waiters: list[asyncio.Future[None]] = []
 
     def add(self, items: Sequence[Item]) -> int:
@@ -60,7 +61,7 @@ class Batch(Generic[Item, Result]):
         for waiter in self._waiters:
             if not waiter.cancelled():
                 waiter.set_result(None)
-        while self.on_finished:  # they refer to this batch, and must not stay in it
+        while self.on_finished:  # pop the callbacks, to break their reference cycle with this batch
             self.on_finished.pop()()
 
     def result(self) -> Result:
@@ -72,7 +73,7 @@ class Batch(Generic[Item, Result]):
 
 
 class Batcher(Generic[Item, Result]):
-    """Collects items into batches, and proposes all waiting ones together. One with ``items_max`` accepts no more."""
+    """Collects items into batches, and proposes all waiting batches together. A batch is full at ``items_max``."""
 
     def __init__(
         self,
@@ -107,7 +108,7 @@ class Batcher(Generic[Item, Result]):
         return batch.result(), first
 
     def open_batch(self, left: Deadline, loop: asyncio.AbstractEventLoop, kind: str = "") -> Batch[Item, Result]:
-        """A waiting batch that has room, and that ends within ``left``. The pacer is not told."""
+        """A waiting batch that has room, with a deadline no later than ``left``. Does not schedule its proposal."""
         deadline = loop.time() + left.timeout_ms / 1000
         # The timeouts of one class differ by less than TIMEOUT_RATIO.
         timeout_class = int(log(max(0, left.extended_ms(self._node)) + 1, TIMEOUT_RATIO))

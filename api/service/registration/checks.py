@@ -72,7 +72,8 @@ class CheckService:
         self._authorize(call, key)
         if len(note.encode(errors="replace")) > NOTE_BYTES_MAX:
             raise InvalidInput("note", f"must not exceed {NOTE_BYTES_MAX} bytes")
-        # The report of a failure would not have kept the instance listed.
+        # Record a report that cannot be committed as a missed renewal, unless it is "failing": that would not have kept
+        # the instance listed anyway.
         renewals = [] if verdict == "failing" else [Renewal(key, lease=False, checks=True, check_name=name)]
         with self._missed.recording(call, lambda: renewals):
             return await self._commit_report(call, key, name, TtlResult(key, name, verdict, note))
@@ -95,7 +96,7 @@ class CheckService:
         return outcome.revision
 
     def _unchanged_for_ms(self, record: Record, result: TtlResult) -> int:
-        """How long the checks would keep the reported verdict without this report; 0 if it changes one."""
+        """Milliseconds until the first of the reported TTL checks is due; 0 if the report changes a verdict."""
         registry = self._node.registry
         assert record.health is not None  # the caller has found a TTL check
         due_ms = [

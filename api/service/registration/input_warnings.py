@@ -74,7 +74,7 @@ def _squeezed(name: str) -> str:
 
 
 def spellings_of(names: Sequence[str], synonyms: Mapping[str, str]) -> dict[str, str]:
-    """The correct name for each of ``names`` and their ``synonyms``, which are separated by spaces."""
+    """Map normalized spellings to correct names. ``synonyms`` has space-separated alternatives for each name."""
     found = {word: name for name, words in synonyms.items() for word in words.split()}
     return found | {_squeezed(name): name for name in names}
 
@@ -155,7 +155,7 @@ def value_warnings(instance: InstanceSpec | Instance) -> Iterator[InputWarning]:
 def remember_ignored(spec: InstanceSpec, names: Sequence[str]) -> NativeRegistration | None:
     """The names of ignored fields in the form that is stored with an instance, so that every node can explain them."""
     if spec.metadata and (EUREKA_FIELDS in spec.metadata or LEASED in spec.metadata):
-        return None  # Eureka and Consul recognise their instances from version 0.2.0 by the lack of native data
+        return None  # a ``NativeRegistration`` would hide that this is a Eureka or Consul instance from version 0.2.0
     return NativeRegistration(PROTOCOL, msgspec.msgpack.encode(names))
 
 

@@ -1,4 +1,7 @@
-"""Records the heartbeats and registrations that this process has read but not committed (``load/verdict.py``)."""
+"""Records the heartbeats and registrations that this process has received but failed to commit.
+
+Overload detection (``load/verdict.py``) uses these records.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from artemis.machines import origin_of
 from artemis.model import InstanceKey
 
 TIMEOUT_MS_MIN = 200
-"""A heartbeat with a shorter timeout can fail on a healthy node."""
+"""Failures of requests with a shorter timeout are not recorded, because they can happen on a healthy node."""
 
 
 class MissedRenewals:
@@ -40,7 +43,8 @@ class MissedRenewals:
         timeout_ms = call.deadline.timeout_ms
         if timeout_ms < TIMEOUT_MS_MIN:
             return
-        # A request takes up to three steps, and each may wait as long as the first.
+        # A request is queued up to three times, each possibly as long as the first. If that would use up its timeout,
+        # attribute the failure to queueing delay.
         pressure = self._resources.pressure
         failures = pressure.delayed if 3 * waited_s * 1000 >= timeout_ms else pressure.failed
         origin = origin_of(call.address)
@@ -50,7 +54,10 @@ class MissedRenewals:
 
 
 class _Attempt:
-    """Not ``contextlib.contextmanager``, which would cost every heartbeat three times as much."""
+    """The context manager of ``recording``.
+
+    A class, because ``contextlib.contextmanager`` costs three times as much.
+    """
 
     def __init__(self, missed: MissedRenewals, call: CallContext, renewals: Callable[[], Iterable[Renewal]]) -> None:
         self._missed = missed

@@ -1,7 +1,7 @@
 """Renews leases, combining the heartbeats of all protocols into few commands.
 
-A lease id is far smaller than a key, but this node may lag and know an outdated one. So the ids are the condition
-of the heartbeat: if one is gone, the command renews none of them, and the heartbeat is proposed again by key.
+Heartbeats are proposed by lease id, which is far smaller than an instance key. But this node may lag and know an
+outdated id. So if any id of a heartbeat is gone, none of its leases is renewed, and it is proposed again by key.
 """
 
 from __future__ import annotations
@@ -26,15 +26,16 @@ from artemis.outcomes import Conflict, Renewed
 BATCH_LEASES_MAX = 1_000
 """A batch with this many leases, about 9 kB, accepts no more heartbeats."""
 COPY_PROTOCOL = "copy"
-"""The protocol of the native registration that marks a bridge's copy of an instance from the Java or Rust server.
+"""The ``NativeRegistration.protocol`` of a *copy*: an instance that the bridge mirrors from the Java or Rust server.
 
-Their clients register only when a heartbeat fails. An application that has moved here must therefore not be able to
-renew its copy: it would never register, and disappear with the copy. The bridge's own renewals are conditional.
+Clients of those servers register only when a heartbeat fails. An application that has moved to this cluster must
+therefore not be able to renew its copy: it would never register, and would disappear with the copy. Only conditional
+renewals, which the bridge sends, renew a copy.
 """
 
 
 class RenewedLeases(NamedTuple):
-    """The leases of a successful heartbeat. While they exist, renewing their ids is the same as sending it again."""
+    """The leases of a successful heartbeat. While they exist, an identical heartbeat can just renew these ids."""
 
     ids: tuple[int, ...]
     service_ids: tuple[str, ...]
@@ -51,7 +52,7 @@ class RenewalResult(Struct, frozen=True, gc=False):
     refused: Sequence[Conflict] = ()
     """The instances that did not meet their condition."""
     leases: RenewedLeases | None = None
-    """Set if the caller has asked for it, and renewing these leases is all that a repetition would do."""
+    """Set with ``may_repeat``, if an identical heartbeat would do nothing but renew these leases."""
 
 
 class RenewalBatcher:
@@ -109,7 +110,7 @@ class RenewalBatcher:
     async def renew_session(self, lease_id: int, expires_at_ms: int, left: Deadline, idle_s: float = 0.0) -> bool:
         """Renew the lease of a session, which never gets another id. Returns whether it still exists."""
         patience = patience_s(idle_s, left.timeout_ms, expires_at_ms - self._node.registry.clock_ms)
-        # Apart from the heartbeats of instances, whose command may be RenewGroups: that knows no leases of sessions.
+        # Batch sessions separately from instances, whose command may be RenewGroups, which cannot renew sessions.
         outcome, position = await self._batcher.commit([lease_id], left, patience, kind="sessions")
         return all_renewed(outcome, position, 1)
 

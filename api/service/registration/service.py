@@ -2,6 +2,9 @@
 
 A registration or removal is one command, so all of its accepted items become visible together. Rejected items are
 reported in the result.
+
+An instance's *epoch* is its lease id, which changes with every registration. Its *native registration* holds
+protocol-specific data, such as Eureka's extra fields.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class WriteResult(Struct, frozen=True, gc=False):
     first_epoch: int = 0
     """After a registration without conflicts, the lease epoch of its first instance. The others count up from it."""
     leases: RenewedLeases | None = None
-    """The leases of a heartbeat that succeeded completely, if its client may repeat it."""
+    """The leases of a fully successful heartbeat, for caching. Set only with ``CallContext.may_repeat``."""
 
 
 class RegistrationService:
@@ -100,7 +103,7 @@ class RegistrationService:
     ) -> WriteResult:
         """Register or replace instances. Each gets a new epoch, and a new lease unless it is permanent.
 
-        ``ignored``: the names of the unknown fields that instances were sent with, by position. ``why`` reports them.
+        ``ignored``: the unknown fields that each instance was sent with, by position. ``artemis why`` reports them.
         """
         accepted, registrations, failures = await self._validate(call, specs, policy, ignored or {})
         call.describe = partial(_audit_details, accepted, failures)
@@ -137,7 +140,8 @@ class RegistrationService:
         slicer = Slicer(HEAVY_BATCH_SIZE)
         for position, spec in enumerate(specs):
             if spec.metadata and (eureka_fields := spec.metadata.get(EUREKA_FIELDS)):
-                await slicer.spend(len(eureka_fields) // INSTANCE_BYTES)  # each name in them is authorized
+                # Each virtual address in the entry has to be authorized.
+                await slicer.spend(len(eureka_fields) // INSTANCE_BYTES)
             validated = self._registration_of(call, spec, policy, ignored.get(position))
             if isinstance(validated, ItemFailure):
                 failures.append(validated)
@@ -221,7 +225,7 @@ class RegistrationService:
         return self.command((CheckedRegistration(instance, record.ttl_ms, checks, native),), ())
 
     def _updated_checks(self, call: CallContext, record: Record, instance: Instance) -> tuple[CheckDefinition, ...]:
-        """The checks of ``record``, with the one that the metadata of ``instance`` asks for instead of the former."""
+        """The checks of ``record``, with the check that ``CHECK_METADATA`` requests updated to match ``instance``."""
         registry = self._node.registry
         former = record.instance
         checks = registry.health.definitions_of(registry.find(record.key))

@@ -1,4 +1,4 @@
-"""The two ways to write: ``commit`` a command, and ``update`` the state with one that is computed from it.
+"""The two ways to write: ``commit`` proposes a command, and ``update`` runs a read-modify-write with retries.
 
 The applied state of a node may lag, so a write that is computed from it uses optimistic concurrency. It commits one
 transaction whose conditions describe what it has read. If another write came in between, the transaction changes
@@ -22,7 +22,8 @@ from artemis.part import LOG_FORMAT_0_1, Command, Precondition
 from artemis.transactions import WORK_MAX, Transaction
 
 ATTEMPTS_MAX = 64
-"""Of concurrent writes to one thing, at least one succeeds in each round. The deadline bounds the attempts too."""
+"""Most attempts of an optimistic write. In each round at least one of the conflicting writes succeeds. The deadline
+also bounds the attempts."""
 
 T = TypeVar("T")
 
@@ -46,8 +47,9 @@ async def commit(
     if isinstance(command, Transaction) and command.optimistic:
         outcome = await _commit_optimistic(node, call, command, key)
     else:
-        # Until this node knows the cluster's format, it would refuse a command of a newer one for no reason. Before
-        # its first entry it would also drop the actor, although its own token is valid already.
+        # Until this node has learned the cluster's log format, it would needlessly refuse commands of a newer format.
+        # Before its first log entry it would also drop the actor (the caller's identity), although callers can already
+        # authenticate with the node's own admin token.
         loses_actor = node.registry.log_format == LOG_FORMAT_0_1 and call.actor_of(command) is not None
         if loses_actor or node.registry.log_format < command.required_format():
             await wait_for_log_format(node, call.deadline)
@@ -60,10 +62,10 @@ async def commit(
 async def update(
     node: ReplicatedRegistry, call: CallContext, plan: Callable[[], Awaitable[T]], *, any_format: bool = False
 ) -> T:
-    """Run ``plan``, which reads the state and commits, again while it raises ``Outdated``. Return its result.
+    """Run ``plan``, which reads the state and commits, and return its result. Retry while it raises ``Outdated``.
 
-    A plan that raises ``NotFound`` or ``PreconditionFailed`` has proposed nothing that the state could verify. That
-    counts only if it has read a current state, so the first attempt is repeated after a read barrier.
+    ``NotFound`` and ``PreconditionFailed`` come from the local state, which may be stale. So if the first attempt
+    raises one of them, it is repeated after a read barrier.
 
     ``any_format``: the write is stored in the same way in every log format, so it need not wait to learn the cluster's.
     """

@@ -1,4 +1,8 @@
-"""Dismisses the loss of a service for the protocols that propose nothing when a missing instance is unregistered."""
+"""Clears the ``service-lost`` finding when a client unregisters an instance that is already gone.
+
+A service is *lost* if its last instance was removed without being unregistered. An ``Unregister`` command clears that,
+but the Eureka and Consul APIs otherwise propose no command for a missing instance.
+"""
 
 from __future__ import annotations
 

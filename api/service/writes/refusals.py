@@ -38,7 +38,7 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
     """The error for an outcome that the caller did not expect."""
     if isinstance(outcome, Shortfall) and isinstance(command, ManageWithMinimum):
         return _below_minimum(outcome, command.min_available)
-    # An outcome of another type means that the request id found a different kind of write despite the fingerprints.
+    # An unexpected outcome type is the cached result of another write with the same request id and fingerprint.
     if not isinstance(outcome, Refused) or outcome.reason == "request-id-reused":
         return RequestIdReused("x-artemis-request-id: belongs to a different request")
     if isinstance(command, Transaction) and len(command.steps) == 1:

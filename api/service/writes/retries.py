@@ -29,9 +29,9 @@ def idempotency_key(request_id: str | None, content: object) -> RequestId | None
 
 
 def earlier_result(node: ReplicatedRegistry, key: RequestId | None) -> int | None:
-    """The revision at which an earlier attempt of a request was applied, or None. Raises its refusal.
+    """The revision at which an earlier attempt of a request was applied, or None. Raises if that attempt was refused.
 
-    A write that is computed from the state asks this first: its own effect may make a repetition invalid.
+    A read-modify-write calls this first, because the effect of the earlier attempt may make the retry look invalid.
     """
     if key is None:
         return None
@@ -44,5 +44,5 @@ def earlier_result(node: ReplicatedRegistry, key: RequestId | None) -> int | Non
 
 
 def has_conflict(outcome: Outcome) -> bool:
-    """Whether an instance of a command on instances did not meet its condition."""
+    """Whether a registration, renewal or removal has skipped an instance because its condition failed."""
     return bool(getattr(outcome, "refused", ()))

@@ -37,13 +37,14 @@ POLL_S = 0.01
 async def wait_for_log_format(node: ReplicatedRegistry, deadline: Deadline) -> None:
     """Return when ``registry.log_format`` is that of the cluster. Raises ``Unavailable`` (definite).
 
-    It costs nothing once the cluster uses the newest format or that of an upgrade hold, and a read barrier until then.
+    Returns at once if the cluster uses the newest format, or the newest that the setting ``upgrade_hold`` allows.
+    Otherwise it costs a read barrier.
     """
     if _is_format_settled(node):
         return
     await read_barrier(node, deadline)
     # A new cluster has a leader as soon as a quorum runs, but a format only when every member has reported its version.
-    # One that stays away must not block the others, which then use the oldest format until it appears.
+    # The wait is bounded, because an absent member must not block writes. They use the oldest format until it starts.
     clock = asyncio.get_running_loop().time
     give_up_at = clock() + min(NEW_CLUSTER_WAIT_S, deadline.remaining_ms(node) / 2_000)
     while _is_forming(node) and clock() < give_up_at:  # noqa: ASYNC110 (the state has no events)
@@ -54,13 +55,16 @@ def _is_format_settled(node: ReplicatedRegistry) -> bool:
     """Whether the applied state has the newest log format that the cluster may use."""
     if node.registry.log_format >= LOG_FORMAT:
         return True
-    # A node that is catching up may still find that its hold came too late.
+    # A node that is catching up may yet find that the cluster has moved past the format of its ``upgrade_hold``.
     status = node.serving_status()
     return status.ready and node.registry.log_format >= status.format_cap
 
 
 def _is_forming(node: ReplicatedRegistry) -> bool:
-    """Whether nothing was written yet, and a member has still to announce itself, which it does after its report."""
+    """Whether the cluster is new: nothing was written yet, and some member has not announced its address.
+
+    A member announces its address after it has reported its version.
+    """
     registry = node.registry
     if _is_format_settled(node) or registry.revision > 0:
         return False
@@ -70,17 +74,18 @@ def _is_forming(node: ReplicatedRegistry) -> bool:
 async def step_by_step(
     node: ReplicatedRegistry, call: CallContext, transaction: Transaction, key: RequestId | None
 ) -> Transacted | Aborted:
-    """Propose each step of a transaction as a command. Only steps of the cluster's format work.
+    """Propose each step of a transaction as a separate command. The cluster's log format must support every step.
 
-    Conditions are tested on this node, and by the first step on an instance. The request id goes with the last step,
-    so a retry is recognized only when the write is complete.
+    All conditions are tested against the local state. A condition on an instance is also attached to the first step
+    that writes the instance. The request id goes with the last step, so a retry is recognized only when the write is
+    complete.
     """
     registry = node.registry
     stored = _stored_outcomes(registry, transaction)
     if (revision := earlier_result(node, key)) is not None:
         return Transacted(revision, stored)
     if key is not None and registry.outcome_of(key) is not None:
-        key = None  # it has cached the conflict of an earlier attempt
+        key = None  # reusing the request id would return the cached conflict of an earlier attempt
     if (position := registry.failed_condition(transaction)) is not None:
         return Aborted(registry.revision, position)
     # Refuse now what the node would refuse only after the earlier steps have been applied.
