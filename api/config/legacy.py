@@ -33,7 +33,7 @@ def qualifies(config: Config) -> bool:
 
 
 def exclude(data_dir: Path) -> None:
-    """Keep a restored directory, in which no node has run yet, from passing for one of 0.1.0. Raises ``OSError``."""
+    """Mark a restored data directory, so that it is not mistaken for one from version 0.1.0. Raises ``OSError``."""
     (data_dir / TOKEN_FILE).touch(0o600)
 
 

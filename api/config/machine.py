@@ -22,24 +22,24 @@ CONNECTION_BYTES = 32 * KIB
 """Memory of a connection with its watch, including the kernel's socket."""
 TLS_CONNECTION_BYTES = 64 * KIB
 HELD_BYTES_PER_CONNECTION = 8 * KIB
-"""Enough for an application with two connections to follow 30 services."""
+"""Default ``held_bytes_max`` per connection: enough for an application with two connections to watch 30 services."""
 DERIVED_CONNECTIONS_MAX = 250_000
-"""On a larger machine, CPU is the limit long before memory is."""
+"""Cap on the derived ``connections_max``. On a larger machine, CPU is the limit long before memory is."""
 
 
 class Machine(NamedTuple):
     """What the operating system allows a node."""
 
     memory_bytes: int
-    """For all processes of the node together."""
+    """The memory limit for all processes of the node together."""
     open_files: int
-    """For each process."""
+    """The limit on open files of each process."""
 
     def connections_max(self, *, readers: int, tls: bool) -> int:
         """The default of ``connections_max``: what fits into both the memory and the open files.
 
-        It is never below the fixed default of earlier versions. A node lowers that at its start, with a warning, if it
-        lacks the files.
+        The result is at least ``CONNECTIONS_MAX``, the fixed default of earlier versions. If the open-file limit is too
+        low for that many, the node lowers the value at startup, with a warning.
         """
         by_files = (self.open_files - RESERVED_FILES) * max(1, readers)
         return max(CONNECTIONS_MAX, min(by_files, self._connections_by_memory(readers, tls)))
@@ -50,7 +50,7 @@ class Machine(NamedTuple):
         return max(HELD_BYTES_MAX, connections * HELD_BYTES_PER_CONNECTION)
 
     def _connections_by_memory(self, readers: int, tls: bool) -> int:
-        # The other half is for the registry, the caches and held_bytes_max.
+        # Connections get half of the free memory. The rest is for the registry, the caches and held_bytes_max.
         available = (self.memory_bytes - (1 + readers) * PROCESS_BYTES) // 2
         return min(DERIVED_CONNECTIONS_MAX, available // (TLS_CONNECTION_BYTES if tls else CONNECTION_BYTES))
 

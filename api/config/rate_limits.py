@@ -20,13 +20,13 @@ DEFAULT_LIMITS: Mapping[str, int] = MappingProxyType(
         "up-registry-nodes": 10_000,
         "up-discovery-nodes": 10_000,
         "get-cluster": 30,
-        # The value that the Java server shipped. It is below its default of 30, because it reads all leases.
+        # As shipped with the Java server: below that server's default of 30, because the operation reads all leases.
         "get-leases": 10,
         "get-legacy-leases": 30,
         "get-config": 30,
         "get-deployment": 30,
         "dns": 10_000,
-        # Every node applies each change in one event-loop iteration.
+        # Limited because every node applies each management change without yielding to the event loop.
         "manage": 1_000,
         "get-groups": 30,
         "get-route-rules": 30,

@@ -219,9 +219,9 @@ def read_secret(path: Path) -> bytes:
 
 
 def secret_warnings(config: Config, secrets: Sequence[bytes]) -> list[str]:
-    """Return a warning for each secret with invisible characters, which a retyped copy on another member lacks.
+    """Return a warning for each secret with invisible characters, which would be lost if retyped for another member.
 
-    They stay part of the secret: removing them would cut an upgraded member off from the others.
+    The characters are not stripped: an upgraded member would then have a different secret than older members.
     """
     return [
         f"secret_file = {quote(str(path))}: {problem}; that is part of the secret, so all members need the same bytes"

@@ -66,7 +66,7 @@ def complete(given: Mapping[str, ExplicitValue]) -> Config:
 def _derive_limits(chosen: dict[str, Any]) -> None:
     """Add the limits that are not set, as large as this machine allows."""
     machine, readers, tls = this_machine(), chosen.get("readers", 0), "tls_cert_file" in chosen
-    # At least sockets_max, so that a file which is valid on one machine is valid on all.
+    # The default is at least an explicit sockets_max, so that a file which is valid on one machine is valid on all.
     connections_max = max(machine.connections_max(readers=readers, tls=tls), chosen.get("sockets_max", 0))
     connections_max = chosen.setdefault("connections_max", connections_max)
     chosen.setdefault("sockets_max", connections_max * 4 // 5)
@@ -74,7 +74,7 @@ def _derive_limits(chosen: dict[str, Any]) -> None:
 
 
 def uses_legacy_access(config: Config, given: Mapping[str, ExplicitValue]) -> bool:
-    """Whether ``access`` got its value from the exception in ``legacy``."""
+    """Whether ``access`` is unset and defaults to ``warn``, because the data directory comes from version 0.1.0."""
     return "access" not in given and config.http.access.mode == "warn"
 
 
@@ -86,7 +86,10 @@ def warnings_of(given: Mapping[str, ExplicitValue]) -> list[str]:
 def environment_warnings(
     flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None
 ) -> list[str]:
-    """The warnings about the variables that ``read`` uses with these arguments. They may also explain its errors."""
+    """Return warnings about the environment variables that ``read`` uses with these arguments.
+
+    The warnings may also explain an error that ``read`` raises.
+    """
     values = {} if config_file else {ENV_PREFIX + "CONFIG": environ.get(ENV_PREFIX + "CONFIG", "")}
     for key, setting in settings().items():
         if flags.get(key) is None:
@@ -168,10 +171,11 @@ _PLACES = ("region", "zone")
 
 
 def _check_placement(path: Path, content: str, document: Mapping[str, object]) -> dict[str, tuple[str, ...]]:
-    """Find settings below a ``[table]`` header, where an appended line ends up and TOML makes it part of that table.
+    """Find top-level settings that were appended below a ``[table]`` header, and so became part of that table.
 
-    Raises ``ConfigError`` if the table cannot have such an entry. If it can, as ``[peers]`` can have a member named
-    ``probe_listen``, the file may mean that and has always loaded. Returns the warnings about those, by table.
+    Raises ``ConfigError`` if the entry is invalid in that table. A valid entry may be intended (``[peers]`` can have a
+    member named ``probe_listen``), and such files must keep loading, so it only gets a warning. Returns the warnings by
+    table.
     """
     warnings: dict[str, tuple[str, ...]] = {}
     headers = _TABLE_HEADER.findall(content)
@@ -179,11 +183,11 @@ def _check_placement(path: Path, content: str, document: Mapping[str, object]) -
         entries = document.get(table)
         is_known = any(key == table or key.startswith(f"{table}_") for key in settings())
         if not is_known or not isinstance(entries, dict):
-            continue  # the table itself is the mistake
+            continue  # an unknown or malformed table is reported by the caller
         for name, value in _flatten_tables(entries):
             fits_table = f"{table}_{name}" in settings() or _accepts(table, {name: value})
             if name not in settings():
-                # A misspelled setting, unless it is closer to what the table is for.
+                # Treat a near match as a misspelled top-level setting, unless the entry is valid in this table.
                 is_misplaced = not fits_table and bool(difflib.get_close_matches(name, settings(), cutoff=0.9))
             elif fits_table:
                 is_misplaced = table in settings() and name not in _PLACES and _accepts(name, value)
@@ -247,7 +251,7 @@ class LiveSettings:
     def __init__(self, read: Callable[[], Mapping[str, ExplicitValue]], warnings: Sequence[str] = ()) -> None:
         """``read`` reads all sources. Raises ``ConfigError``, also for an invalid secret file.
 
-        ``warnings`` are those about the sources themselves.
+        ``warnings`` concern the sources themselves, such as environment variables, rather than a setting's value.
         """
         self._source_warnings = warnings
         self._read = read

@@ -39,7 +39,7 @@ GROUPS = {
     "heartbeat_ms": "Timing",
     "log_level": "Logs",
 }
-"""The topics of the settings, by the first setting of each."""
+"""The topic headings, keyed by each topic's first setting. A topic extends, in field order, to the next key."""
 
 COMMON = {
     "Starting a cluster": ("node_id", "peers", "listen", "raft_listen", "advertise", "data_dir", "secret_file"),
@@ -111,7 +111,7 @@ class Setting(NamedTuple):
 
     @property
     def is_live(self) -> bool:
-        """Whether a reload can change it."""
+        """Whether a reload can change this setting."""
         return self.group in LIVE_GROUPS or self.key in LIVE
 
     @property

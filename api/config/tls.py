@@ -47,7 +47,7 @@ def read_check_cas(config: Config) -> str | None:
     content = b""
     try:
         content = path.read_bytes()
-        # Only the certificates: the comments of a bundle need not be ASCII, which the ssl module insists on.
+        # Keep only the certificates: the ssl module requires ASCII, and a bundle's comments may have other characters.
         pem = b"\n".join(_PEM_CERTIFICATE.findall(content)).decode("ascii")
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
     except (ssl.SSLError, ValueError) as exc:

@@ -1,4 +1,8 @@
-"""The messages of all actions, and the forms for pull-outs, unregistration, staged weights and leadership."""
+"""The result messages of all console actions, and the forms that share the generic confirmation page.
+
+These forms pull out (drain) and bring back (undrain) instances, unregister an instance, release the staged weights of a
+route rule, and transfer leadership.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ CAVEATS: Mapping[str, str] = {
     "not-restored": "Nothing was restored: the key has changed since you opened its version.",
     "key-changed": "Nothing was deleted: the key has changed since you opened it.",
 }
-"""The message shown instead if the API warns, by the code of the warning. The first that applies is shown."""
+"""Messages that replace the one in ``ACTIONS`` if the API warns, by warning code. The first that applies is shown."""
 
 
 async def preview_action(api: ApiClient, action: str, query: Form) -> PageContent:
@@ -71,7 +75,7 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
     name = query.get("ip") or query.get("service") or query.get("zone", "")
     if action == "unregister":
         instance = await find_instance(api, query)
-        # Clients lose the same as in a pull-out.
+        # Unregistering hides the same instance as a pull-out, so a pull-out's dry run shows if it is the last one.
         is_last = instance is not None and (await api.dry_run("pull-out", _target(query)))["needs_confirmation"]
         fields |= {"instance": instance, "type_to_confirm": name if is_last else None}
         fields["previewed"] = fingerprint(is_last, instance and [instance.get(each) for each in ("ip", "port", "url")])
@@ -84,7 +88,8 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
         return PageContent(fields, command_line("leader move", query.get("member", "")))
     effect = await api.dry_run(action, _target(query))
     fields |= {"effect": effect, "type_to_confirm": name if effect["needs_confirmation"] else None}
-    # Across a whole zone some count changes all the time, which must not keep an operator from pulling it out.
+    # Leave the counts out of a whole zone's fingerprint: they change constantly, so the preview would always be
+    # outdated when the operator confirms.
     counts = [] if _is_whole_zone(query) else [(row["changed"], row["available"]) for row in effect["services"]]
     fields["previewed"] = fingerprint(counts, effect["needs_confirmation"])
     if action == "bring-back" and query.get("instance"):
@@ -152,7 +157,10 @@ def _rule(query: Form) -> Row:
 
 
 async def _other_pull_outs(api: ApiClient, query: Form) -> list[Row]:
-    """Return the other targets that keep out the instance that ``query`` names, or the first of its workers."""
+    """Return the targets of other pull-outs, such as of a machine or zone, that also cover the instance in ``query``.
+
+    If the id is shared by worker processes that register separately, the first worker is checked.
+    """
     hidden = await find_instance(api, query)
     if hidden is None:
         entry = f"{WORKER_OF}={query['instance']}"
@@ -166,7 +174,7 @@ async def _other_pull_outs(api: ApiClient, query: Form) -> list[Row]:
 
 
 def _covers(target: Row, instance: Row, homes: Sequence[str]) -> bool:
-    """Whether a pull-out of ``target`` applies to ``instance``. ``homes``: as in ``region_names``."""
+    """Whether a pull-out of ``target`` applies to ``instance``. ``homes``: this cluster's own regions."""
     own = {name: {canonical(instance.get(field))} for name, field in TARGETS.items()}
     own["group"] = {canonical(instance.get("group_id")) or DEFAULT_GROUP}
     own["ip"] = {canonical(instance.get("machine"))}

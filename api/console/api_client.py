@@ -118,7 +118,7 @@ class ApiClient:
             "query_string": query,
             "headers": [*self._headers, *headers],
             "extensions": {},
-            CONNECTION: None,  # other browsers may share this rendering
+            CONNECTION: None,  # do not tie the call to one connection: other browsers may share the page
         }
         await self._app(scope, receive, send)
         await pause()  # building the response may have used up this event-loop iteration
@@ -130,6 +130,7 @@ class ApiClient:
         if outcome.get("status") == "fail":
             code, text = (outcome.get(name) or outcome.get(other) for name, other in ERROR_FIELDS)
             status = HTTPStatus.SERVICE_UNAVAILABLE if code == "service-unavailable" else HTTPStatus.BAD_REQUEST
-            # "bad-request" stands for any refusal, including a token that is limited to other services.
+            # Omit the code "bad-request", which would mislead: the API uses it for any refusal, even for a token that
+            # is limited to other services.
             raise ConsoleError(status, str(text) if code == "bad-request" else f"{code}: {text}")
         return ApiResult(content, int(response_headers.get(b"x-artemis-revision", b"0")))

@@ -54,7 +54,7 @@ async def _submit_canary(api: ApiClient, form: Form) -> str | FormResponse:
 
 
 async def roll_back(api: ApiClient, query: Form) -> PageContent:
-    """Preview taking a group's share away and pulling it out."""
+    """Preview a rollback, which removes a group's share of the traffic and drains its instances."""
     request = _rollback_request(query)
     command = command_line("canary rollback", request["service_id"], request["group_id"], options=[REASON])
     return PageContent(await _preview(api, "rules/rollback", request), command)

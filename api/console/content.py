@@ -51,5 +51,5 @@ def build_url(path: str, /, **query: object) -> str:
 
 
 def target_of(row: Row) -> Row:
-    """Return the target of a pull-out as query parameters of the console."""
+    """Return the target of a pull-out (drain) as query parameters of the console."""
     return {name: row[field] for name, field in TARGETS.items() if field in row}

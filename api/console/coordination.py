@@ -18,7 +18,7 @@ from artemis.api.console.pages import folder_of
 from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
 
 KEY_FORM_BYTES_MAX: Final = 2 * KEY_VALUE_BYTES_MAX + 4096
-"""The largest value, if it has only line breaks and the browser doubles them, and the other fields."""
+"""Room for the other fields and the largest value, even if it is all line feeds, which a browser sends as CRLF."""
 
 
 async def revoke(api: ApiClient, query: Form) -> PageContent:
@@ -88,7 +88,8 @@ async def edit_key(api: ApiClient, query: Form) -> PageContent:
 
 async def _submit_key(api: ApiClient, form: Form) -> str | FormResponse:
     key, draft = form.get("key", ""), {"text": form.get("value", ""), "encoding": form.get("encoding", "")}
-    # A put replaces the flags and the session too. The revision guarantees that those in the form are still current.
+    # A put replaces the flags and the session too. The revision guarantees that the form's flags and session are still
+    # current.
     version = {
         "revision": number_field(form, "revision"),
         "flags": number_field(form, "flags"),

@@ -63,8 +63,8 @@ def mark(state: str) -> str:
 def state_of(row: Mapping[str, Any]) -> tuple[str, str]:
     """Return the label and the CSS class of a listed instance.
 
-    The routing table decides the class. For an instance that is down or held, the label says why: its registered
-    status, ``silent`` or ``stale``.
+    The class follows ``routing_state``. For an instance that is down or held (kept listed although it may be dead), the
+    label gives the cause: its registered status, ``silent`` or ``stale``.
     """
     state = row["routing_state"]
     label = row["state"] if state in ("down", "held") else state.replace("-", " ")
@@ -129,7 +129,10 @@ def is_link(url: str | None) -> bool:
 
 
 def pull_out_id(row: Mapping[str, Any]) -> str:
-    """Return the id by which to pull out a listed instance. For a worker, that is the id it was configured with."""
+    """Return the id by which to pull out (drain) a listed instance.
+
+    Worker processes of one application register separately, and are pulled out by their shared configured id.
+    """
     instance = Instance(service_id=row["service_id"], instance_id=row["instance_id"], metadata=row.get("metadata"))
     return configured_id(instance, row.get("imported_from")) or instance.instance_id
 

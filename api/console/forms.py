@@ -22,7 +22,7 @@ REASON = "--reason=TEXT"
 
 
 class FormResponse(NamedTuple):
-    """The form's own page as the response to its submission, where a redirect would lose input or a result."""
+    """A page rendered directly in response to a submission, when a redirect would lose the input or the result."""
 
     status: int
     content: PageContent
@@ -37,12 +37,12 @@ class FormPage(NamedTuple):
 
 
 def fingerprint(*facts: object) -> str:
-    """Return the value of a preview's field ``previewed``, from the facts on which the operator decides."""
+    """Hash the facts that a preview shows. The form sends the hash back in its field ``previewed``."""
     return blake2b(orjson.dumps(facts), digest_size=8).hexdigest()
 
 
 def if_outdated(preview: PageContent, form: Form) -> FormResponse | None:
-    """Return the current ``preview`` as a response, if the form has confirmed a different one."""
+    """Return the current ``preview`` with HTTP 409 if the operator confirmed a different preview, else None."""
     if form.get("previewed") in (None, "", preview.fields.get("previewed")):
         return None
     return FormResponse(HTTPStatus.CONFLICT, preview._replace(fields={**preview.fields, "outdated": True}))

@@ -37,7 +37,7 @@ async def instance(api: ApiClient, query: QueryParams) -> PageContent:
         regions = region_names(row, homes)
 
     def in_region(rows: Sequence[Row]) -> list[Row]:
-        """Drop what concerns the same id in another region."""
+        """Drop the rows about an instance with the same id in another region."""
         return [
             each
             for each in rows

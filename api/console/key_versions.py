@@ -44,7 +44,7 @@ async def key_version(api: ApiClient, query: Form) -> PageContent:
 
 
 async def _state_at(api: ApiClient, key: str, revision: int) -> Row:
-    """The ``entry`` of a key at a revision, or the reason why it is ``missing``."""
+    """Return the key's ``entry`` at a revision. If that version is no longer retained, ``missing`` has the reason."""
     try:
         return await api.read("keys/version", key=key, revision=revision)
     except ConsoleError as error:
@@ -66,7 +66,10 @@ async def _submit_restore(api: ApiClient, form: Form) -> str:
 
 
 async def restore_keys(api: ApiClient, query: Form) -> PageContent:
-    """The form for a ``prefix`` and its target ``to``. With both, also the dry run or the reason why it fails."""
+    """The form that restores the keys under ``prefix`` to the revision or time ``to``.
+
+    Once both fields are filled in, the page also shows the result or the error of a dry run.
+    """
     prefix, to = query.get("prefix", ""), query.get("to", "").strip()
     fields: Row = {"prefix": prefix, "to": to}
     if not (prefix and to):

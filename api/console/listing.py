@@ -89,7 +89,7 @@ class Listing:
     def _api_params(self) -> list[tuple[str, str]]:
         params = [("service", self.service), *self.params, ("after", self.after)]
         if self.value("trouble"):
-            params.append(("warnings", "true"))  # operators who look for problems want these too
+            params.append(("warnings", "true"))  # operators who look for problems also want to see warnings
         return [(name, value) for name, value in params if value]
 
     def options(self) -> Iterator[str]:

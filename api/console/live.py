@@ -1,7 +1,7 @@
 """``GET /ui/live``: server-sent events that tell open pages to reload their content.
 
-The events carry no registry data, so the stream needs no permission. But it ends with the permission of its viewer,
-so that the page stops showing what that viewer may no longer read.
+The events carry no registry data, so the stream needs no permission. But the stream ends when its viewer loses the read
+permission, so that the page stops showing what that viewer may no longer read.
 
 All streams share one poll of the node's state, twice a second. That caps how often pages reload on a busy registry and
 costs almost nothing on an idle one. With many streams the poll slows down, because each change reloads them all.
@@ -28,7 +28,7 @@ KEEPALIVE_SECONDS = 15.0
 AGE_STEP_MS = 10_000
 """Without a leader, pages update the displayed age of the state at this interval."""
 VIEW_PAGES = Operation(name="console", permission="read", read_limit="unaffected", waits=True)
-"""What the viewer of a page that updates itself must be permitted to do."""
+"""The operation for which the viewer of a live-updating page is authorized."""
 
 
 class ChangeNotifier:
@@ -109,7 +109,7 @@ async def until_denied(guard: Guard, grant: Grant, events: AsyncGenerator[bytes]
     async with aclosing(events):
         try:
             while True:
-                grant.verify()  # it was not monitored while the previous event was sent
+                grant.verify()  # ``while_granted`` did not monitor the grant while the previous event was sent
                 event = await while_granted(guard, grant, anext(events, None))
                 if event is None:
                     return

@@ -1,4 +1,4 @@
-"""The list of lost services, and the form that dismisses one."""
+"""The page of *lost* services, whose instances all vanished without unregistering, and the form that dismisses one."""
 
 from __future__ import annotations
 

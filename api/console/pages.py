@@ -39,7 +39,7 @@ async def overview(api: ApiClient, _: QueryParams) -> PageContent:
     events = await api.read("history", limit=OVERVIEW_EVENTS, collapse="true")
     troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] + row.get("failing", 0) or 1))
     fields = {"troubled": troubled, "more": "next" in found, "events": collapse_events(events["events"])[:EVENT_ROWS]}
-    # These lack nothing, and are listed only because a check warns.
+    # Count the services whose instances are all available, and which are listed only because a check warns.
     fields["only_warning"] = sum(row["up"] == row["in_traffic"] > 0 and "failing" not in row for row in troubled)
     failover = await api.read("failover")
     fields |= {
@@ -47,7 +47,7 @@ async def overview(api: ApiClient, _: QueryParams) -> PageContent:
         "in_failover": failover["in_failover"],
         "failed_over": [row for row in failover["services"] if row["in_use"]],
     }
-    # Findings begin and end without a change of the registry.
+    # The page polls, because health problems can begin and end without a change of the registry.
     return PageContent({**fields, "poll": True}, command_line("status"), "status/report")
 
 
@@ -64,7 +64,8 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     name = query.get("id", "")
     if not name:
         raise ConsoleError(HTTPStatus.NOT_FOUND, "The address names no service.")
-    before = orjson.dumps([canonical(name)[:-1]]).decode()  # or similar names could fill the page
+    # A cursor just before the name, so that similar names cannot fill the page.
+    before = orjson.dumps([canonical(name)[:-1]]).decode()
     hour_ago_ms = api.now_ms - HOUR_MS
     listing = Listing.parse("service", query, INSTANCE_FILTERS, name)
     # Sequential on purpose: each call may use up an event-loop iteration.
@@ -99,7 +100,11 @@ async def _imports(api: ApiClient) -> list[Row]:
 
 
 async def _regional_fields(api: ApiClient, service_id: str) -> Row:
-    """The import that a service belongs to, its failover policy, and the stale links among those it depends on."""
+    """The cross-region template fields of a service.
+
+    They are the link through which the service is imported, its failover policy, and the stale links to regions that it
+    depends on.
+    """
     imports = await _imports(api)
     imported = next((link for link in imports if canonical(service_id).endswith(f"@{link['name']}")), None)
     policies = (await api.read("failover", service=service_id))["services"] if imports and not imported else []
@@ -166,7 +171,7 @@ async def checks(api: ApiClient, query: QueryParams) -> PageContent:
 
 
 async def traffic(api: ApiClient, query: QueryParams) -> PageContent:
-    """Active pull-outs and route rules."""
+    """Active pull-outs (drains) and route rules."""
     service = query.get("service", "").strip()
     found = await api.read("traffic", service=service)
     out = [(target_of(row), row["orders"]) for row in found["out"]]

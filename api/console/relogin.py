@@ -24,14 +24,17 @@ REDIRECTED_SECONDS: Final = 30
 
 
 def relogin_url(request: Request, viewer: Viewer, page: str) -> str | None:
-    """The proxy's login, which returns to ``page`` of the console. None unless it would help this viewer."""
+    """The URL of the proxy's login, which returns to ``page``. None unless the proxy has forwarded an expired JWT."""
     if not (viewer.has_expired_jwt and any(name.startswith(PROXY_COOKIE) for name in request.cookies)):
         return None
     return build_url(PROXY_LOGIN, rd=f"{request.url.path.rpartition('/')[0]}/{page}")
 
 
 def redirect_once(request: Request, url: str) -> Response | None:
-    """Redirect a navigation to the login. A script could not follow it, and a form would lose its input unnoticed."""
+    """Redirect a page navigation to the login at ``url``, at most once per ``REDIRECTED_SECONDS``.
+
+    Returns None for other requests: a script could not follow the redirect, and a form would silently lose its input.
+    """
     is_navigation = request.method == "GET" and request.headers.get("sec-fetch-mode", "navigate") == "navigate"
     if not is_navigation or "hx-request" in request.headers or REDIRECTED_COOKIE in request.cookies:
         return None

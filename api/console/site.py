@@ -76,7 +76,11 @@ JSON_PATHS: Final = frozenset(
         "keys/get",
     )
 )
-"""The API paths that pages link to. Others may be too large to re-encode at once, or be blocked by a proxy."""
+"""The API paths whose JSON the console serves for its pages' links.
+
+Other paths are excluded: a response may be too large to re-encode in one step, or a proxy may block the path on
+purpose.
+"""
 FORMS: Final[Mapping[str, FormPage]] = {
     **canary.FORMS,
     **coordination.FORMS,
@@ -238,7 +242,7 @@ class Console:
             report = await self._api(request).read("status/report")
         except ConsoleError:
             report = {}
-        # Somebody whose company login matches no token may still have a secret.
+        # Show the login form also to a viewer whose JWT matches no token: they may have a token secret to enter.
         viewer, fields = self._viewer(request), dict[str, object](message=error.message)
         lacks_token = error.status == HTTPStatus.FORBIDDEN and viewer.is_unmatched
         if viewer.principal is not None:
@@ -264,7 +268,8 @@ class Console:
             return response
         if name not in ACTIONS:
             raise ConsoleError(HTTPStatus.NOT_FOUND, f"{request.url.path} does not accept forms.")
-        # Read first: a viewer who replaces their own token can read nothing afterwards, and must see the new secret.
+        # Read the report before the action: a viewer who replaces their own token cannot read it afterwards, but must
+        # still get the page with the new secret.
         report = await _report(api, name)
         if name in FORMS:
             template, result = FORMS[name].show.__name__, await FORMS[name].submit(api, form)
@@ -370,7 +375,10 @@ class Console:
 
 
 async def _report(api: ApiClient, page: str) -> Row:
-    """The status of the node, which frames every page. Empty if the viewer may see only the page itself."""
+    """The node's status report, which the layout of every page shows.
+
+    Empty if the viewer may see a ``BY_PREFIX`` page but not the report.
+    """
     try:
         return await api.read("status/report")
     except ConsoleError as error:
@@ -380,7 +388,10 @@ async def _report(api: ApiClient, page: str) -> Row:
 
 
 def is_cross_site(headers: Mapping[str, str]) -> bool:
-    """Whether a form was submitted by another site (CSRF). Other programs can fake this, but lack the cookie."""
+    """Whether a form was submitted by another site (CSRF).
+
+    Non-browser clients can forge these headers, but lack the viewer's cookie.
+    """
     site = headers.get("sec-fetch-site")
     if site is not None:
         return site not in ("same-origin", "none")

@@ -44,7 +44,7 @@ async def tokens(api: ApiClient, query: QueryParams) -> PageContent:
 
 async def new_token(api: ApiClient, _: Form) -> PageContent:
     """The form for a new token."""
-    await _all_tokens(api)  # ask for the admin permission before the operator has filled it in
+    await _all_tokens(api)  # fails without the admin permission, before the operator fills in the form
     return PageContent({})
 
 
@@ -71,7 +71,7 @@ def _token_request(form: Form) -> Row:
         raise ConsoleError(HTTPStatus.BAD_REQUEST, f"The name must have {NAME_RULE}.")
     request: Row = {"id": name, "right": required_field(form, "right"), "certificate": "certificate" in form}
     for field in PREFIX_FIELDS:
-        # The list shows a prefix with a final *, so people also type it that way. Alone it stands for all.
+        # The list shows a prefix with a final *, so people also type it that way. A lone * matches everything.
         prefixes = [line.strip().removesuffix("*") for line in form.get(field, "").splitlines() if line.strip()]
         if prefixes and not (field in ("services", "read_services") and "" in prefixes):
             request[field] = prefixes

@@ -17,7 +17,7 @@ Encoding = Literal["lf", "crlf", "base64"]
 
 PREVIEW_BYTES_MAX: Final = 16 * 1024
 COMPARED_LINES_MAX: Final = 2_000
-"""Lines that are compared, from the first that differs. The time grows with their square."""
+"""Maximum number of lines compared, starting near the first difference. The time is quadratic in this number."""
 _CONTEXT_LINES: Final = 3
 _LINE = re.compile(rb"[^\n]{1,500}[\x80-\xbf]{0,3}\n?|\n")
 """A line, or a piece of a long one that ends with a whole character."""
@@ -122,7 +122,7 @@ def submitted(text: str, encoding: str) -> str:
 
 
 def _as_text(value: bytes) -> ValueText | None:
-    """None unless ``submitted`` would restore exactly these bytes from the text."""
+    """Return the value as editable text, or None if ``submitted`` would not restore exactly these bytes from it."""
     try:
         text = value.decode()
     except UnicodeDecodeError:

@@ -4,8 +4,8 @@ The browser's flow with an identity provider is left to a proxy such as oauth2-p
 ``Authorization``. But that header may also hold a login that only the proxy understands, and must then not lock out a
 viewer whom the cookie, a client certificate or the address admits.
 
-A JWT of a known issuer is no such login. The certificate and the address are those of the proxy, so falling back to
-them would show a viewer more once their token is deleted.
+A JWT of a known issuer never falls back in this way. Behind a proxy, the certificate and the address are the proxy's,
+so deleting a viewer's token would give that viewer the proxy's permissions.
 """
 
 from __future__ import annotations
@@ -83,5 +83,5 @@ def identify_viewer(authenticator: Authenticator, request: Request) -> Viewer:
     without = viewer_with([])
     is_admitted = without.tokens or (without.principal is not None and without.principal.rank != NO_PERMISSION)
     is_password = all(value.lower().startswith(b"basic ") for _, value in forwarded)
-    # Otherwise the headers stay, so that the login page can say why they were refused.
+    # If the fallback does not apply, keep the forwarded headers, so that the login page can say why they were refused.
     return without if is_admitted or is_password else viewer

@@ -1,4 +1,7 @@
-"""Decides whether a request may reach its handler. The dispatcher and repeated heartbeats share these checks."""
+"""Authorization, method, audit and rate-limit checks that decide whether a request may reach its handler.
+
+Both the dispatcher and the shortcut for byte-identical heartbeats (``repeats.py``) run these checks.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,11 @@ class Admission:
     def admit(
         self, route: ApiRoute, request: ApiRequest, loop: AbstractEventLoop | None, service_ids: Iterable[str] = ()
     ) -> bool:
-        """Check a request, and count it against its rate limit. False if it exceeds that. Raises ``HTTPException``.
+        """Check a request and count it against its rate limit.
 
-        The rate limit comes last, so a request that is refused for another reason does not count. ``service_ids``:
-        the services that it writes, if they are known without its handler. ``loop``: as in ``Guard.admits``.
+        Returns False if the limit is exceeded, and raises ``HTTPException`` if another check fails. The rate limit
+        comes last, so a request that is refused for another reason does not count. ``service_ids``: the services that
+        the request writes, if known before the handler runs. ``loop``: the running event loop, if the caller has it.
         """
         guard = self._guard
         operation = route.operation

@@ -1,9 +1,10 @@
 """The Starlette application of a node, and the fast path in front of its middleware and router.
 
 Lookups, heartbeats and registrations are nearly all requests, and the middleware and router would up to double their
-cost. Their frames would also stay in memory for as long as a WebSocket is open. The fast path finds these routes in a
-dictionary, or in a short list if their path has parameters, and serves them as the router would. It takes only requests
-that no middleware would touch, so switching it off changes nothing but speed and memory.
+cost. The stack frames of the middleware and router would also stay in memory for as long as a WebSocket is open. The
+fast path finds these routes in a dictionary, or in a short list if their path has parameters, and serves them as the
+router would. It takes only requests that no middleware would touch, so switching it off changes nothing but speed and
+memory.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.load.queue import Kind
 
 _PERCENT = ord("%")
-"""An integer, because searching bytes for bytes first raises and clears a ``TypeError``."""
+"""An integer, because ``b"%" in data`` is slower: CPython first tries the operand as an integer, which raises and
+clears a ``TypeError``.
+"""
 _KEY_CHARACTERS = len("/v1/kv/")
 """The length of the shortest prefix of a fast route."""
 
@@ -42,11 +45,11 @@ class _FastPattern(NamedTuple):
     """A fast route with path parameters."""
 
     prefix: str
-    """Its full path up to the first parameter."""
+    """The route's full path up to the first parameter."""
     excluded: tuple[str, ...]
-    """The longer prefixes of other routes. The router decides about their paths, whatever the method."""
+    """Prefixes of other routes that extend ``prefix``. Paths under them go to the router, whatever the method."""
     start: int
-    """The length of the path of the mounts above it."""
+    """Offset in the request path at which the route's own pattern begins, after the paths of its mounts."""
     route: ApiRoute
 
 
@@ -86,8 +89,9 @@ class Application(Starlette):
     ) -> None:
         self._probe_port = None if settings.probe_listen is None else settings.probe_listen.port
         handlers = {HTTPException: dispatcher.handle_error, LimitReached: dispatcher.handle_error}
-        # Starlette applies exception handlers inside all middleware. A second instance covers errors of the middleware.
-        # Arguments go by keyword for older versions of Starlette, with which ``artemis.client.testing`` has to work.
+        # Starlette applies exception handlers inside all middleware. An extra ``ExceptionMiddleware`` therefore handles
+        # the errors that our middleware raises. Arguments go by keyword for older versions of Starlette, with which
+        # ``artemis.client.testing`` has to work.
         middleware = [Middleware(NormalizePathMiddleware), Middleware(ExceptionMiddleware, handlers=handlers)]
         if self._probe_port is not None:
             by_path = {route.path: route for route in probes}
@@ -103,9 +107,12 @@ class Application(Starlette):
         self.on_reload: list[Callable[[HttpSettings], None]] = [origins.use]
         self.on_drain: list[Callable[[], None]] = []
         self.before_request: Callable[[], Awaitable[None] | None] | None = None
-        """May return something that the request has to wait for."""
+        """Hook that may return an awaitable to delay a request.
+
+        A worker process uses it to let its replica catch up.
+        """
         self.pending_jwt: Callable[[Scope], Awaitable[object] | None] = lambda _scope: None
-        """May return what has to happen before the JWT of a request can be verified."""
+        """Hook that returns an awaitable if verifying a request's JWT has to wait, as for new signing keys."""
 
         declared = list(walk(tree))
         self.api_routes = {path: route for path, route in declared if isinstance(route, ApiRoute) and "{" not in path}
@@ -117,9 +124,9 @@ class Application(Starlette):
         self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
         self._fast_sockets = self._socket_routes if settings.fast_path else {}
         self._kinds: dict[tuple[str, str], Kind] = {}
-        """By method and path, for routes without path parameters."""
+        """The scheduling class of each route without path parameters, by method and path."""
         self._renewing_routes: dict[str, list[tuple[str, ApiRoute | SocketRoute]]] = {}
-        """By method, the other routes of heartbeats and registrations, each with the path of the mounts above it."""
+        """Heartbeat and registration routes with path parameters, by method, each with its mount prefix."""
         for path, route in declared:
             if isinstance(route, ProtectedRoute):
                 continue
@@ -139,7 +146,7 @@ class Application(Starlette):
         if (verifying := self.pending_jwt(scope)) is not None:
             await verifying
             if self.before_request is not None and (waiting := self.before_request()) is not None:
-                await waiting  # another process has committed the new keys
+                await waiting  # catch up again: another process has committed the new signing keys
         route = self._fast_routes.get(scope["path"]) or self._fast_route_with_parameters(scope)
         if route is not None and scope.get("method") in route.methods:
             request = route.new_request(scope, receive, self.resources)
@@ -197,7 +204,7 @@ class Application(Starlette):
         return normalized_path(path) in self._socket_routes
 
     def kind_of(self, method: str, path: str) -> Kind:
-        """The kind of work that a request is, or the WebSocket that it opens."""
+        """The work queue's scheduling class for a request, or for the WebSocket that the request opens."""
         if (kind := self._kinds.get((method, path))) is not None:
             return kind
         if (normalized := normalized_path(path)) != path:

@@ -1,8 +1,8 @@
 """Takes the credentials from an HTTP request or WebSocket handshake, and passes them to the ``Guard``.
 
-A client sends its token as ``Authorization: Bearer``, as the password of ``Authorization: Basic`` with any user, or as
-``X-Consul-Token``. Below ``/v1/``, Consul clients may also send it as ``?token=``. Queries are never logged.
-A JWT is sent like the secret of a token.
+A JWT is accepted in the same places as a token.
+
+A ``Grant`` is the authorization of a long-running call. It is lost when the client loses the permission.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ def authorize(guard: Guard, scope: MutableMapping[str, Any], operation: Operatio
 def pending_jwt(
     node: ReplicatedRegistry, authenticator: Authenticator, scope: Mapping[str, Any]
 ) -> Awaitable[object] | None:
-    """``Authenticator.pending`` for a request. Without an issuer, the headers are not scanned."""
+    """Return an awaitable if verifying the request's JWT has to wait, as for new signing keys.
+
+    The headers are scanned only if a JWT issuer is configured.
+    """
     return authenticator.pending(credentials_of(scope)) if node.registry.issuers.by_name else None
 
 
@@ -70,7 +73,10 @@ def grant_of(guard: Guard, scope: Mapping[str, Any], operation: Operation) -> Gr
 
 
 async def while_granted(guard: Guard, grant: Grant, call: Awaitable[T]) -> T:
-    """Await ``call``. If ``grant`` is lost meanwhile, cancel it and raise ``HTTPException`` like ``authorize``."""
+    """Await ``call``.
+
+    If ``grant`` is lost meanwhile, cancel the call and raise ``HTTPException`` like ``authorize``.
+    """
     denials: list[ArtemisError] = []
 
     def interrupt(denial: ArtemisError) -> None:

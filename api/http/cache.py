@@ -37,20 +37,20 @@ from artemis.management.routes import Routes
 from artemis.model import Instance, Record
 
 _Key = tuple["ServiceEncoder", str] | tuple["ServiceEncoder", str, int]
-"""An encoder and a service id; for a part of a large service, also its number."""
+"""Cache key: an encoder and a service id, plus the part number if a large service is cached in parts."""
 
 HEADERS_CACHED = 256
 HEADER_BYTES_MAX = 256
 """Longer header values are not cached. Real clients send shorter ones, and 256 long ones would take 8 MB."""
 
 RULES_CACHED = 16
-"""Number of route rules for which an encoder remembers its variant."""
+"""Maximum number of variants, one per route rule, that an encoder caches (see ``with_rule``)."""
 
 EncodeRows = Callable[[Iterable[Record], RoutingTable], bytes]
 """(instances, the routing table of their service) -> the bytes of these instances."""
 EncodeInstance = Callable[[Instance], bytes]
 ListInstances = Callable[[Sequence[Instance], EncodeInstance], orjson.Fragment]
-"""Makes a JSON list of the instances in routes: logical instances, or the members of a group."""
+"""Encodes, as a JSON list, instances that a service's routes name: logical instances, or the members of a group."""
 Frame = Callable[[str, bytes, Routes | None, ListInstances], bytes]
 """(service id, bytes of its instances, routes, how to list their instances) -> the bytes of the service."""
 Wanted = Callable[[Instance], bool]
@@ -69,7 +69,7 @@ def cached_header_test(read: Callable[[bytes], bool]) -> Callable[[bytes], bool]
 
 
 def trimmed(encoded: bytes) -> bytes:
-    """Copy the output of orjson, which occupies at least 4 KiB and up to 16 times its length."""
+    """Copy orjson's output to free spare capacity: orjson allocates at least 4 KiB, and up to 16 times the length."""
     return bytes(memoryview(encoded))
 
 
@@ -79,7 +79,10 @@ def list_at_once(instances: Sequence[Instance], encode: EncodeInstance) -> orjso
 
 
 async def with_members(routes: Routes | None, listed: Sequence[Record]) -> Routes | None:
-    """The routes that a lookup shows with these instances. Yields to the event loop within a large service."""
+    """Return ``routes`` with the zones and group members filled in from the ``listed`` instances.
+
+    Yields to the event loop within a large service.
+    """
     if routes is None:
         return None
     routes = await with_current_zones(routes, listed)
@@ -109,9 +112,12 @@ class ServiceEncoder:
         self.lists_hidden = lists_hidden
         """Whether the format also lists the instances that lookups hide."""
         self.rule = rule
-        """The route rule of the tables that ``rows`` gets."""
+        """The route rule for which the routing table passed to ``rows`` is computed."""
         self.requirement = requirement
-        """The shares of those tables hold among the instances that meet this."""
+        """What the format requires of an instance, such as an IP address.
+
+        The routing table divides the traffic among the instances that meet this requirement.
+        """
         self._base: ServiceEncoder | None = None
         self._variants: dict[str, ServiceEncoder] = {}
 
@@ -125,7 +131,7 @@ class ServiceEncoder:
         if rule == self.rule:
             return self
         if rule not in self._variants:
-            if len(self._variants) >= RULES_CACHED:  # requests choose the names
+            if len(self._variants) >= RULES_CACHED:  # clients choose the rule names, so their number is unbounded
                 self._variants.clear()
             variant = ServiceEncoder(
                 self.rows, self.frame, lists_hidden=self.lists_hidden, rule=rule, requirement=self.requirement
@@ -164,8 +170,8 @@ class ServiceEncoder:
 async def framed(frame: Frame, service_id: str, parts: Sequence[bytes], routes: Routes | None) -> bytes:
     """Wrap the encoded ``parts`` of a service's instances, and encode the instances of its routes in slices.
 
-    The frame is encoded with a number between NUL bytes in place of each list, because JSON never contains that byte.
-    So the lists are copied only once.
+    ``frame`` first encodes the service with a placeholder for each list: the list's index between NUL bytes, which JSON
+    never contains. The lists are then spliced in, so they are copied only once.
     """
     lists: list[Iterable[bytes]] = [parts]
 
@@ -180,7 +186,7 @@ async def framed(frame: Frame, service_id: str, parts: Sequence[bytes], routes: 
         for row in filter(None, rows):
             pieces += separator, row if rows is parts else trimmed(row)
             separator = b","
-            if rows is not parts:  # those are encoded and counted already
+            if rows is not parts:  # ``parts`` are already encoded, and their memory is counted
                 hold(len(row))
                 await slicer.spend(1 + len(row) // INSTANCE_BYTES)
         pieces.append(following)
@@ -260,7 +266,7 @@ class EncodedServices:
                 if wanted is None:
                     self._entries.put(key, (version, fragment))
             yield fragment
-            await pause()  # also after a cached part: finding the next one weighs each of its records
+            await pause()  # also after a cache hit: ``chunks`` computes the weight of each record of the next part
 
     async def visible_records(
         self, service: ServiceView, wanted: Wanted | None, *, with_hidden: bool = False

@@ -1,6 +1,7 @@
 """The steps around every API handler: admission, errors, compression, metrics and audit.
 
-The ``Guard`` decides by the route's ``Operation``. ``Admission`` asks it before the handler, this module afterwards.
+The ``Guard`` makes the access decisions, based on the route's ``Operation``. ``Admission`` consults the guard before
+the handler runs. This module checks again afterwards, in case the client has lost its permission meanwhile.
 
 The steps are one function and not a stack of middleware, because each depends on the matched route, and because the
 fast path runs them too.
@@ -42,7 +43,7 @@ from artemis.errors import ArtemisError
 
 INTERNAL_ERROR = "internal-error"
 _RETRY_AFTER: Headers = [(b"retry-after", RETRY_AFTER.encode())]
-"""For every request that exceeds a rate limit or a resource limit, whatever its protocol and status."""
+"""Added to the response of every request over a rate limit or resource limit, whatever its protocol and status."""
 
 
 class Dispatcher:
@@ -59,8 +60,10 @@ class Dispatcher:
         work_timeout_ms: int,
         repeater: Repeater | None = None,
     ) -> None:
-        """``observe`` gets the operation, the outcome and the seconds of each request. ``work_timeout_ms``: the
-        deadline for the long work of a read."""
+        """``observe`` is called with the operation, the outcome and the duration in seconds of each request.
+
+        ``work_timeout_ms`` limits the time that a read may spend building its response.
+        """
         self._work_timeout_s = work_timeout_ms / 1000
         self.authorize = partial(authorize, guard)
         self._repeater = repeater
@@ -107,7 +110,8 @@ class Dispatcher:
             if may_compress and response.size >= COMPRESSED_BYTES_MIN:
                 await self._compress(response)
 
-            # A read may have waited, if only for this node to catch up with the deletion of its token.
+            # Check the permission again: the token may have been deleted while the handler waited. Even a plain read
+            # can wait for this node to catch up, and the node may apply the deletion during that wait.
             principal = scope.get(PRINCIPAL)
             if grant is not None:
                 verify(grant)
@@ -118,14 +122,14 @@ class Dispatcher:
                 self._repeater.remember(route, request, response, response.renewed)
             self._headers.add_to(response)
             if response.stream is None:
-                work.close()  # the server counts a complete response for as long as it is unread
+                work.close()  # release the reserved memory: the server itself accounts for unread responses
                 await response(scope, empty_receive, send)
             else:
                 await response(scope, empty_receive, self._verifying_send(scope, operation, grant, send))
-            outcome = response.outcome  # a stream may have been broken off
+            outcome = response.outcome  # a stream may have been aborted
         except (HTTPException, LimitReached, WorkStopped) as exc:
-            # No variable may outlive this block with the exception: its traceback refers to this frame and the request
-            # body, a reference cycle of megabytes until the next full garbage collection.
+            # Do not keep the exception in a variable that outlives this block. Its traceback refers to this frame, so
+            # the reference cycle would hold the request body, possibly megabytes, until a full garbage collection.
             failure = self._rejection_response(route, scope, exc)
             outcome = f"http-{failure.status_code}"
             headers = NOT_APPLIED + failure.raw_headers
@@ -198,7 +202,7 @@ class Dispatcher:
     def _error_response(
         self, scope: Scope, error: HTTPException | LimitReached | WorkStopped, headers: Headers
     ) -> Response:
-        """``headers`` are added unless the error has its own."""
+        """Build the response for ``error``. The error's own headers override ``headers`` of the same name."""
         if not isinstance(error, HTTPException) or error.status_code == HTTPStatus.TOO_MANY_REQUESTS:
             headers = headers + _RETRY_AFTER
         if not isinstance(error, HTTPException):
@@ -236,7 +240,7 @@ def _audit(
         **({} if request.call is None else request.call.describe()),
         **request.audit_fields(),
     }
-    if fields.get("dry_run"):  # it changes nothing, even if it succeeds or its outcome is unknown
+    if fields.get("dry_run"):  # a dry run changes nothing, even if it succeeds or its outcome is unknown
         fields["applied"] = dict(NOT_APPLIED)[OUTCOME].decode()
     resource = request.scope["path"][:RESOURCE_CHARACTERS_MAX] if request.path_params else None
     guard.audit(operation, outcome, fields, resource)

@@ -39,7 +39,7 @@ def not_found(path: str) -> HTTPException:
 
 
 def denied_service_header(error: Exception) -> dict[str, str]:
-    """The header that tells a client which of its services it may not read, so that it can go on with the others."""
+    """The header that names the service a client may not read, so that the client can retry without that service."""
     if not isinstance(error, ReadDenied) or len(error.service_id) > DENIED_CHARACTERS_MAX:
         return {}
     encoded = quote(error.service_id, errors="replace")

@@ -1,7 +1,7 @@
-"""The bound that every JSON text from outside passes before it is decoded.
+"""Limits the number of values in untrusted JSON before it is decoded.
 
 Two kilobytes of gzip can hold a million empty objects. Decoding them takes seconds, and only then could they be
-counted. So the bytes are counted first, which takes a few milliseconds for the largest body.
+counted. So the separator bytes are counted first, which takes a few milliseconds for the largest body.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ VALUES_BESIDE_ITEMS = 1_000
 """JSON values allowed outside the list of items. This is the whole allowance of a request without a list."""
 
 _SEPARATORS = b"{[,"
-"""Each value of a document but the first follows one of them."""
+"""Every JSON value except the outermost one is preceded by one of these bytes."""
 _ALL_BUT_SEPARATORS = bytes(set(range(256)) - set(_SEPARATORS))
 _ALL_BUT_SEPARATORS_AND_QUOTES = bytes(set(range(256)) - set(_SEPARATORS + b'"'))
 
@@ -56,6 +56,6 @@ def _has_more_values(content: bytes, most: int) -> bool:
     """Whether ``content`` has more than ``most`` JSON values. Commas in strings do not count. Stops early."""
     parts = (content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES))
     if all(found <= most for found in accumulate(len(part.translate(None, _ALL_BUT_SEPARATORS)) for part in parts)):
-        return False  # as in most requests: the strings need not be found
+        return False  # the usual case: within the limit even if separators inside strings are counted
     outside = outside_strings(content, _ALL_BUT_SEPARATORS_AND_QUOTES)
     return any(found > most for found in accumulate(map(len, outside)))

@@ -24,7 +24,8 @@ def normalized_path(path: str, raw: bytes | None = None) -> str:
     """The path that routes are matched against. ``raw``: the path as it was sent.
 
     Repeated slashes count as one, as in the Java server. Percent escapes stay encoded, because ``/api%2Freplication``
-    would pass a proxy that blocks ``/api/replication``. For the same reason, replication paths have only one spelling.
+    would pass a proxy that blocks ``/api/replication``. For the same reason, repeated slashes in replication paths are
+    not merged.
     """
     if raw is not None and b"%" in raw:
         path = raw.decode("latin-1")
@@ -38,7 +39,7 @@ class NormalizePathMiddleware:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        # A copy, because Starlette's router writes to the scope, and the server and the console read theirs again.
+        # Pass a copy: Starlette's router modifies the scope, and the server and the console read the original later.
         path = normalized_path(scope["path"], scope.get("raw_path"))
         await self._app({**scope, "path": path, "root_path": "", "path_params": {}}, receive, send)
 
@@ -89,7 +90,7 @@ def _with_headers(headers: Headers, send: Send) -> Send:
 
 
 class ProbePortMiddleware:
-    """Serves only the probes on the port of ``probe_listen``, where they need no permission."""
+    """On the port of ``probe_listen``, serves only the health and metrics endpoints, and requires no permission."""
 
     def __init__(self, app: ASGIApp, port: int, probes: Mapping[str, ProtectedRoute], policy: OriginPolicy) -> None:
         self._app = app

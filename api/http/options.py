@@ -101,7 +101,7 @@ class OptionReader:
         return options.by(scope[PRINCIPAL]) if scope.get(PRINCIPAL) is not None else options
 
     def of_view(self, request: ApiRequest) -> ReadOptions:
-        """Parse the options of a read whose default is ``stale``, without its caller. Raises like ``read``."""
+        """Like ``read`` with the default ``stale``, but without attaching the request's principal to the options."""
         return self._read(request, False, "stale")
 
     def _read(self, request: ApiRequest, names_revision: bool, default: Consistency | None) -> ReadOptions:
@@ -124,7 +124,7 @@ class OptionReader:
         consistency = self._consistency(given, unnamed.consistency)
         min_revision = _integer(given, MIN_REVISION, 0, INT64_MAX)
         if min_revision is None and consistency == "session" and CONSISTENCY in given and not names_revision:
-            # Without a revision the response could have any age. Only the client knows which one it has seen.
+            # Without a revision the response could have any age. Only the client knows the last revision it saw.
             raise bad_request(f"{MIN_REVISION.decode()}: is required with session: the last revision seen, or 0")
         return ReadOptions(
             consistency,

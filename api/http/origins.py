@@ -80,7 +80,7 @@ class OriginPolicy:
 
 
 def _name_of(host: str) -> str:
-    """The host without its port, without the brackets of IPv6 and the dot of the root."""
+    """The host without its port, IPv6 brackets and trailing dot."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     return host.partition(":")[0].removesuffix(".")

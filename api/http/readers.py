@@ -1,10 +1,10 @@
 """The clients that have recently read instances from this process over HTTP.
 
-Every lookup records itself here, so it only appends to a list. The reads of a time slot then enter the table in one
-loop, which takes a fraction of the time that the same work takes between requests (``benchmarks/readers.py``).
+Every lookup is recorded, so ``record`` only appends to a list. The reads of each ``SLOT_S`` are then moved into the
+table of readers in one batch, which is much cheaper than an update per request (``benchmarks/readers.py``).
 
 A full table drops new readers and keeps the known ones. Evicting the least recently used would drop exactly the slow
-pollers, which decide how long an instance must drain.
+pollers, which matter most: a removed instance gets traffic until the slowest poller has read again.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ ReaderProtocol = Literal["artemis", "eureka", "consul", "envoy", "traefik", "pro
 
 
 class ReaderIdentity(Struct, frozen=True, array_like=True, gc=False):
-    """What tells one reader from another. Programs that agree in all of it appear as one."""
+    """The fields that identify a reader. Clients that are equal in all fields appear as one reader."""
 
     address: str | None
     token: str | None
@@ -56,16 +56,16 @@ class ReaderIdentity(Struct, frozen=True, array_like=True, gc=False):
     user_agent: str
     protocol: ReaderProtocol
     watching: bool
-    """The reader waits for changes, so the gaps between its reads are no delay."""
+    """The reader watches or long-polls, so the gaps between its reads do not delay its view of changes."""
     passing: bool | None
-    """For Consul's lists of instances: whether the reader asks only for those that get traffic."""
+    """For Consul's instance lists: whether the reader asks only for passing instances."""
     services: tuple[str, ...] | None
-    """The first canonical ids. None for a list of all services."""
+    """Up to ``SERVICES_SHOWN`` canonical ids of the services read. None if the reader lists all services."""
     service_count: int | None
 
 
 class ReaderSample(Struct, gc=False):
-    """A reader with its last reads. They are ages and not times, because the clocks of members differ."""
+    """A reader with the ages of its last reads. Timestamps would not be comparable, because members' clocks differ."""
 
     identity: ReaderIdentity
     ages_ms: list[int]
@@ -100,13 +100,13 @@ _Key = tuple[
     ReaderProtocol,
     bool,  # watching
     bool | None,  # passing
-    tuple[str, ...] | ServiceScope | None,  # the named services, or the read limit that applies to a list of all
+    tuple[str, ...] | ServiceScope | None,  # the named services; for a list of all, those the reader may read
 ]
 """The raw fields of a ``ReaderIdentity``. A plain tuple is the cheapest key to build."""
 
 
 class RecentReaders:
-    """The table of one process."""
+    """The table of the clients that have read from this process within ``WINDOW_S``."""
 
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
@@ -128,7 +128,7 @@ class RecentReaders:
 
     @property
     def is_full(self) -> bool:
-        """Whether a reader was dropped that would still be listed."""
+        """Whether a reader was dropped for lack of space within the last ``WINDOW_S``."""
         return monotonic() - self._dropped_at < WINDOW_S
 
     def record(
@@ -169,7 +169,7 @@ class RecentReaders:
     def _store_slot(self) -> None:
         rows = self._rows
         at = self._slot_start
-        has_room = self._size + ROW_BYTES <= BYTES_MAX  # saves a call for each read of a fleet that does not fit
+        has_room = self._size + ROW_BYTES <= BYTES_MAX  # with a full table, saves an ``_add`` call for each read
         for key in self._slot:
             times = rows.get(key)
             if times is None:
@@ -202,7 +202,10 @@ class RecentReaders:
         self._size_by_address = +self._size_by_address  # drops the addresses without rows
 
     async def samples(self, service_ids: Sequence[str], scope: ServiceScope | None) -> list[ReaderSample]:
-        """The readers of any of these canonical ids, or of any service, as a caller with ``scope`` may see them."""
+        """Return the readers of any of the canonical ``service_ids``, or of any service if none is given.
+
+        Services outside the caller's ``scope`` are left out.
+        """
         self._store_slot()
         wanted = frozenset(service_ids)
         samples: list[ReaderSample] = []

@@ -1,8 +1,8 @@
 """Serves heartbeats that repeat the previous request of their connection byte for byte.
 
-They are nearly all requests of a fleet, and the same bytes always decode to the same renewal. So after a complete
-success, the connection keeps the lease ids and the response body. The repeats of all connections wait in one list, are
-committed together, and share one encoded response.
+Such *repeats* are nearly all requests to a node, and the same bytes always decode to the same renewal. So after a
+complete success, the connection keeps the lease ids and the response body. The repeats of all connections wait in one
+list, are committed together, and share one encoded response.
 
 Only the decoding is reused. Each repeat passes the ``Admission`` of any request, and its response follows the commit.
 A repeat that is refused, or whose lease is gone, has changed nothing, and is passed to its handler after all.
@@ -63,12 +63,12 @@ class RepeatedHeartbeat:
         self.route = route
         self.request = request
         self.deadline = replace(request.call.deadline, elapsed=None)
-        """Counts from ``arrived_at``."""
+        """The deadline of the request, measured from ``arrived_at``."""
         self.leases = leases
         self.body = body
         """The body of the response to a success."""
         self.connection: WaitingConnection | None = None
-        """None unless the heartbeat waits."""
+        """The connection that awaits the response. None while no repeat is pending."""
         self.arrived_at = 0.0
         """When the waiting heartbeat arrived, on the clock of the event loop."""
         self.waited_s = 0.0
@@ -77,7 +77,7 @@ class RepeatedHeartbeat:
         """The position of its first lease in the batch that it has joined."""
 
     def start(self, connection: WaitingConnection, now: float, idle_s: float) -> None:
-        """Implements ``cadence.Repeat``."""
+        """Queue a repeat that arrived after ``idle_s`` of silence on ``connection``. Implements ``cadence.Repeat``."""
         self.connection = connection
         self.arrived_at = now
         # The previous renewal was committed just before the connection became idle.
@@ -85,7 +85,7 @@ class RepeatedHeartbeat:
         self._repeater.wait(self, patience_s(idle_s, self.deadline.timeout_ms, expires_in_ms))
 
     def take_connection(self) -> WaitingConnection:
-        """End the wait. The caller owes the connection a response."""
+        """Mark the repeat as no longer pending, and return its connection, on which the caller must respond."""
         connection = self.connection
         assert connection is not None
         self.connection = None
@@ -115,13 +115,16 @@ class Repeater:
         self._headers = ResponseHeaders(node)
         self._waiting: list[RepeatedHeartbeat] = []
         self.unanswered: dict[RepeatedHeartbeat, None] = {}
-        """The oldest first."""
+        """The repeats that have no response yet, as an ordered set, oldest first."""
         self._loop: asyncio.AbstractEventLoop
         self.is_behind: Callable[[], bool] = lambda: False
-        """Whether another process of this node may know newer tokens."""
+        """Returns whether this process lags behind its node, so that its access tokens may be outdated."""
 
     def remember(self, route: ApiRoute, request: ApiRequest, response: ApiResponse, leases: RenewedLeases) -> None:
-        """Expect a successful heartbeat again, unless middleware or further headers take part in its response."""
+        """Store a successful heartbeat on its connection, so that repeats can skip the handler.
+
+        Does nothing if the response needs extra headers, from the handler or from the CORS middleware.
+        """
         scope = request.scope
         cadence = scope.get(CADENCE)
         if cadence is None or not cadence.request or response.raw_headers or request.summary.is_from_browser:
@@ -130,7 +133,10 @@ class Repeater:
         cadence.repeat = RepeatedHeartbeat(self, route, request, response.body, leases)
 
     def wait(self, heartbeat: RepeatedHeartbeat, patience: float) -> None:
-        """Add a heartbeat to the next proposal. A long list is proposed at once, which bounds the work for it."""
+        """Queue a heartbeat for the next Raft proposal, which may be delayed by up to ``patience`` seconds.
+
+        A full queue is proposed at once, which bounds the work per proposal.
+        """
         if self._account.queue.cpu_share.is_scarce and self._is_beyond_capacity(heartbeat):
             heartbeat.take_connection().shed_repeat()
             return
@@ -140,7 +146,7 @@ class Repeater:
         self._renewals.pacer.defer(self._join, 0.0 if is_full else patience, self._loop)
 
     def _is_beyond_capacity(self, heartbeat: RepeatedHeartbeat) -> bool:
-        """Whether to give up a heartbeat so that the others succeed. Together, all would be just too late."""
+        """Whether to shed a heartbeat, because the backlog is so long that otherwise all heartbeats would time out."""
         if heartbeat.deadline.extension_ms_max or len(self.unanswered) <= self._account.queue.clients_max:
             return False  # a client that names no timeout may wait for much longer
         backlog_s = heartbeat.arrived_at - next(iter(self.unanswered)).arrived_at
@@ -151,8 +157,8 @@ class Repeater:
         waiting = self._waiting
         self._waiting = []
         now = self._loop.time()
-        # A batch ends at its earliest deadline. After a stall, an old heartbeat must not fail the new ones, so they are
-        # grouped by their timeout and by how many thirds of it have passed.
+        # A batch times out at the earliest deadline of its heartbeats. After a stall, an old heartbeat must not fail
+        # the new ones, so they are grouped by their timeout and by how many thirds of it have passed.
         groups = defaultdict[tuple[Deadline, int], list[RepeatedHeartbeat]](list)
         lacks_cpu = self._account.queue.cpu_share.is_scarce
         for heartbeat in waiting:
@@ -169,9 +175,9 @@ class Repeater:
             self._join_batches(group, replace(deadline, timeout_ms=deadline.timeout_ms - waited_ms))
 
     def _admits(self, heartbeat: RepeatedHeartbeat) -> bool:
-        """Whether a repeat can do without its handler. If not, the handler finds the reason again, and responds."""
+        """Whether a repeat may skip its handler. Otherwise the normal path repeats these checks and responds."""
         if not all(map(self._node.registry.with_lease_id, heartbeat.leases.ids)):
-            return False  # before the rate limit, which its handler would charge a second time
+            return False  # checked before the rate limit, or the normal path would count the request twice
         permission = heartbeat.route.operation.permission
         if permission is not None and self._authorizer.checks(permission) and self.is_behind():
             return False  # the handler first waits until this process knows the current tokens
@@ -181,7 +187,7 @@ class Repeater:
             return False
 
     def _join_batches(self, heartbeats: list[RepeatedHeartbeat], left: Deadline) -> None:
-        """Add heartbeats to as many batches as they need, and have each batch respond to its own."""
+        """Add heartbeats to as many batches as needed. When a batch finishes, its heartbeats get their responses."""
         batch = None
         members: list[RepeatedHeartbeat] = []
         for heartbeat in heartbeats:
@@ -203,12 +209,13 @@ class Repeater:
     ) -> None:
         """Respond to some heartbeats of a finished batch.
 
-        ``responses``: those built so far, by the body of a success, which identifies the dialect.
+        ``responses`` caches the responses built for this batch. Its key is a heartbeat's success body, which identifies
+        the client's API dialect.
         """
         try:
             outcome = batch.result()
         except ArtemisError as exc:
-            # Shared like a success: on an overloaded node, failing must not cost more than serving.
+            # Error responses are shared too: on an overloaded node, failing must not cost more than serving.
             for heartbeat in heartbeats:
                 self._record_failure(heartbeat)
                 if heartbeat.body not in responses:

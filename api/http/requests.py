@@ -64,7 +64,10 @@ _INFLATE_SLICE_BYTES = 128 * 1024
 
 
 class HeaderSummary:
-    """What the API derives from the head of a request alone. Requests with the same cached head share one."""
+    """Values derived from a request's head (request line and headers) alone.
+
+    The server caches parsed heads, and requests with the same cached head share one summary.
+    """
 
     __slots__ = (
         "accepts_gzip",
@@ -110,9 +113,9 @@ class ApiRequest(Request):
     nor count its memory."""
 
     call: CallContext | None = None
-    """Set by ``call_context``. The audit line has the fields that the service layer describes in it."""
+    """The service layer's context of a write, which also supplies audit fields. Set by ``call_context``."""
     grant: Grant
-    """Set by the dispatcher, only for an operation that waits."""
+    """The revocable authorization of a long-running call. Set by the dispatcher only if the operation may wait."""
     is_audited = False
     """Whether the request gets an audit line. Set by ``Admission.admit``."""
     audit_fields: Callable[[], Mapping[str, object]] = dict
@@ -127,7 +130,10 @@ class ApiRequest(Request):
             summary = headers.summary = HeaderSummary(headers)
         self.summary: HeaderSummary = summary
         self.raw_headers: Mapping[bytes, bytes] = summary.values
-        """Last value of each header. ``headers`` scans the list and raises for each miss: too slow for lookups."""
+        """Last value of each header.
+
+        Starlette's ``headers`` scans the list and raises for each miss: too slow for lookups.
+        """
         self._resources = resources
 
     @property
@@ -138,7 +144,7 @@ class ApiRequest(Request):
     def parsed(self, parse: Callable[[ApiRequest], T]) -> T:
         """Return ``parse(self)``, which is computed once for all requests with the same cached head.
 
-        So it must depend only on the path, the query, the headers and fixed settings, and nobody may modify it.
+        The result must therefore depend only on the path, query, headers and fixed settings, and must not be modified.
         """
         results = self.summary.parsed
         if parse not in results:
@@ -281,8 +287,8 @@ def query_of(scope: Scope) -> list[tuple[str, str]]:
 
 
 def _too_large(bytes_max: int) -> HTTPException:
-    # The server reads and drops the rest. Closing with unread bytes would reset the connection, and many clients would
-    # never see this response.
+    # The connection stays open, and the server discards the rest of the body. Closing with unread bytes would reset the
+    # connection, and many clients would never see this response.
     return too_large(f"body: must have at most {bytes_max} bytes, both as sent and decompressed")
 
 
@@ -304,7 +310,8 @@ def _inflater(encoding: bytes) -> Callable[[bytes], Iterator[bytes]] | None:
 def _gunzip(data: bytes) -> Iterator[bytes]:
     """Decompress all members of a gzip stream (RFC 1952 allows several).
 
-    Each member costs a copy of the rest: 100,000 members of 20 bytes would copy 200 GB. So their number is limited.
+    The number of members is limited, because zlib copies the remaining input after each one: 100,000 members of 20
+    bytes would copy 200 GB.
     """
     members = 0
     while data:

@@ -6,13 +6,15 @@ version differs. The route checks permissions and waits for consistency first, a
 bodies are shared.
 
 A body is built by the first request that needs it, within the limits of that request, while others wait for the result.
-One of more than ``COLLECTED_BYTES_MAX`` is streamed to that first client, and cached only if a second one asks for the
-same version. It is then compressed as it grows, and decompressed for the clients that do not accept gzip.
+A *long* body, of more than ``COLLECTED_BYTES_MAX``, is streamed to that first client, and cached only if a second
+client asks for the same version. It is then compressed as it grows, and decompressed for the clients that do not accept
+gzip.
 
-A ``SharedList`` differs, because one of 100,000 instances has 100 MB and takes seconds to build. It is built in a task
-of its own, which outlasts a client that gives up. And in a large registry that changes constantly, no list would stay
-current. So a read that accepts any age may get an outdated list, for ``MAX_AGE_FACTOR`` times as long as it took to
-build. That bounds the share of time that a node spends on one list, however many clients start at once.
+A list of the whole registry (``SharedList``) is handled differently, because a list of 100,000 instances has 100 MB and
+takes seconds to build. It is built in a task of its own, which outlasts a client that gives up. And in a large registry
+that changes constantly, no list would stay current. So a read that accepts any age may get an outdated list, for
+``MAX_AGE_FACTOR`` times as long as it took to build. That bounds the share of time that a node spends on one list,
+however many clients start at once.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ from artemis.auth.scopes import ServiceScope
 
 CACHE_BYTES_MAX = 60 * 1024 * 1024
 LISTS_BYTES_MAX = 32 * 1024 * 1024
-"""The part that shared lists may take. Other bodies never evict them, because they cost far more to build."""
+"""The part of ``CACHE_BYTES_MAX`` for shared lists. They cost far more to build, so other bodies never evict them."""
 
 LARGE_REGISTRY = 5_000
 """Number of instances above which outdated lists are served. Smaller lists take a few milliseconds to build."""
@@ -54,20 +56,20 @@ BUILD_S_MAX = 30.0
 
 BODY_BYTES_MAX = 32 * 1024 * 1024
 COMPRESSED_BODY_BYTES_MAX = 2 * 1024 * 1024
-"""Any other body is not cached if it exceeds one of these sizes."""
+"""A body other than a shared list is not cached if it exceeds ``BODY_BYTES_MAX``, or this size when compressed."""
 UNDECLARED_BYTES_MAX = 64 * 1024
-"""Up to this size, a body without a declared version is its own key."""
+"""If a route gives no key and version, a body up to this size serves as the cache key of its compressed form."""
 
 DIGEST_S_MAX = 1.0
 DIGEST_BUILDS_MAX = 32
-"""Bodies that are built at once for their digests. One change can wake thousands of different queries."""
+"""Maximum number of concurrent builds for ``digest``. One change can wake thousands of different blocking queries."""
 
 
 class SharedList(Struct, frozen=True, gc=False):
     """Marks a body as an unfiltered list of the whole registry. There are few of these, and many clients of each."""
 
     regions: tuple[str, ...] = ()
-    """The regions whose imports it lists."""
+    """The remote regions whose imported services the list includes."""
     has_local: bool = True
     """Whether it lists the local services."""
     scope: ServiceScope | None = None
@@ -75,16 +77,22 @@ class SharedList(Struct, frozen=True, gc=False):
     any_age: bool = False
     """Whether this request accepts an outdated list."""
     seconds: float | None = None
-    """For a list that also changes as time passes: how long it is served, only to requests that accept any age."""
+    """Cache lifetime of a list whose content also depends on the time.
+
+    Only ``any_age`` requests get such a list from the cache.
+    """
 
 
 class Content(Struct, frozen=True):
     """What a response body is made from."""
 
     key: Hashable
-    """Everything in the request that selects the body, including the caller's read limit."""
+    """Everything in the request that selects the body, including which services the caller may read."""
     version: Callable[[], Hashable]
-    """Returns everything in the current state that the body depends on. The cache adds the discovery filters."""
+    """Returns everything in the current state that the body depends on.
+
+    The cache adds the generation of the discovery filters.
+    """
     build: Callable[[], AsyncIterator[Piece]]
     """Produces the body. It must capture the state before its first await."""
     shared: SharedList | None = None
@@ -100,11 +108,11 @@ class ResponseBody(Struct, frozen=True):
     revision: int | None = None
     """For a shared list, the revision that it shows."""
     imports: ImportStatuses | None = None
-    """For an outdated list, the status of the imports when it was built. They may have advanced since."""
+    """For an outdated list, the status of the imports from other regions at the time when the list was built."""
 
 
 async def uncached(pieces: AsyncIterator[Piece]) -> ResponseBody:
-    """The body of one request. A long one is streamed."""
+    """Produce a body for a single request, bypassing the cache. A long body is streamed."""
     collected = await collect(pieces)
     return ResponseBody(b"", collected.pieces, collected.stream)
 
@@ -129,7 +137,7 @@ class _Entry(Struct):
     until: float = 0.0
     """Event-loop time until which reads that accept any age may get this list."""
     imports: ImportStatuses = ()
-    """The imports in the list, with their age when it was built."""
+    """The status of each imported region in the list, including the age of its data when the list was built."""
 
 
 class _ListBuild(Struct, frozen=True):
@@ -157,7 +165,7 @@ class ResponseCache:
         return self._bodies.size_bytes + self._lists.size_bytes
 
     async def get(self, content: Content, *, gzip: bool) -> ResponseBody:
-        """Return the body of ``content`` in the current state. ``gzip``: whether the client accepts that."""
+        """Return the body of ``content`` in the current state. ``gzip``: whether the client accepts gzip."""
         if content.shared is not None:
             return await self._get_list(content, content.shared, gzip=gzip)
         version = self._version(content)
@@ -186,7 +194,7 @@ class ResponseCache:
         if entry is not None and entry.version == version and entry.compressed is not None:
             return entry.compressed
         if sum(map(len, pieces)) <= UNDECLARED_BYTES_MAX:
-            compressed = await compress(pieces)  # one step, so no other request can want it meanwhile
+            compressed = await compress(pieces)  # does not yield, so no concurrent request could share it
         else:
             compressed = await self._compressions.run((key, version), partial(compress, pieces))
         if len(compressed) <= COMPRESSED_BODY_BYTES_MAX:
@@ -251,8 +259,11 @@ class ResponseCache:
     # Bodies that requests build
 
     async def _build(self, content: Content, version: Hashable) -> tuple[_Entry, Body | None]:
-        """Build a body, or wait for the request that does. If this one builds it and it turns out not to be cached,
-        its beginning and continuation are returned too."""
+        """Build a body, or wait for the request that is building it.
+
+        Returns the cache entry and, if this request began a long body that was not cached, the partly produced body for
+        streaming.
+        """
         unfinished: Body | None = None
 
         async def build(*, is_long: bool) -> _Entry:
@@ -278,7 +289,8 @@ class ResponseCache:
         return entry, unfinished
 
     async def _build_for_digest(self, content: Content) -> _Entry:
-        # The deadline includes the time in the queue, which delays the queries whose response has changed.
+        # The timeout includes the wait for the semaphore, because that wait also delays a blocking query whose response
+        # has changed.
         async with asyncio.timeout(DIGEST_S_MAX), self._digest_builds:
             if content.shared is not None:
                 return await self._list_entry(content, content.shared)
@@ -319,7 +331,8 @@ class ResponseCache:
             return entry
         build = self._list_builds.get(key)
         if build is not None and not (may_be_outdated or build.version == version):
-            # One build at a time, or every change could start another. Whichever comes next is recent enough.
+            # One build at a time, or every change could start another. The next build starts after this request
+            # arrived, so its result is recent enough.
             await wait_for(build.task)
             build = self._list_builds.get(key)
         if build is None or build.task.done():
@@ -364,7 +377,7 @@ async def _fill_long(entry: _Entry, body: Body, bytes_max: float, compressed_byt
     async for piece in _chained(body.pieces, body.stream):
         await stream.add(piece)
         size += len(piece)
-        # The stream can continue only from the end of the collected pieces.
+        # Give up only after ``body.pieces`` is consumed, because the fallback continues with ``body.stream``.
         if not body.pieces and (size > bytes_max or stream.size > compressed_bytes_max):
             entry.is_too_large = True
             return await collect(_chained([], decompress_in_slices(stream.end()), body.stream))
@@ -383,7 +396,10 @@ async def _chained(first: list[bytes], *streams: AsyncIterator[Piece]) -> AsyncI
 
 
 def _bytes_to_hash(entry: _Entry) -> bytes | None:
-    """Equal bodies give equal bytes, whichever encodings are cached. None if hashing them would take too long."""
+    """The input for an entry's digest, or None if it is too large to hash.
+
+    Equal bodies give equal bytes, whichever encodings are cached.
+    """
     if not entry.is_long:
         return decompress(entry.compressed or b"") if entry.plain is None else entry.plain
     is_hashed = entry.compressed is not None and len(entry.compressed) <= COMPRESSED_BODY_BYTES_MAX

@@ -1,7 +1,7 @@
 """API responses and their headers.
 
 Every response names the state it was computed from and the node that computed it. Most of these headers change only
-with the term, the leader or protection, so they are encoded once.
+with the term, the leader or the state of protection against mass eviction, so their encoding is cached.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ Code = Literal[
     "condition-failed",
     "request-id-reused",
 ]
-"""Result codes (``java-http.md`` 4.1). The last two are ours; strict dialects send ``bad-request`` instead."""
+"""Result codes (``java-http.md`` 4.1).
+
+The Java server lacks the last two, so API dialects that allow only its codes send ``bad-request`` instead.
+"""
 
 OUTCOME = b"x-artemis-outcome"
 NOT_APPLIED: Headers = [(OUTCOME, b"not-applied")]
@@ -72,7 +75,10 @@ class ApiResponse(Response):
     node_headers = b""
     """Encoded headers that precede ``raw_headers``."""
     renewed: RenewedLeases | None = None
-    """The same request gets the same body for as long as renewing these leases succeeds (``repeats.py``)."""
+    """The leases that a successful heartbeat has renewed.
+
+    ``repeats.py`` reuses this body for identical requests for as long as renewing these leases succeeds.
+    """
     identity: tuple[Hashable, Hashable] | None = None
     """The key and the version under which the ``ResponseCache`` keeps the compressed body."""
 
@@ -162,7 +168,7 @@ class Refusal(Exception):
         consistency: Consistency | None = None,
         headers: Headers | None = None,
     ) -> None:
-        """``definite``: as in ``ArtemisError``. ``consistency`` and ``headers``: as in ``ApiResponse``."""
+        """``definite``: the request was certainly not applied. ``consistency``, ``headers``: as in ``ApiResponse``."""
         super().__init__(message)
         self.code = code
         self.message = message
@@ -204,7 +210,10 @@ class ResponseHeaders:
         )
 
     def for_error(self, body: bytes, media_type: bytes) -> Headers:
-        """The headers of an error response. No handler has read any state, so they name the current one."""
+        """The headers of an error response.
+
+        No handler has read any state, so they report the node's current revision.
+        """
         response = ApiResponse(
             body, "", self._node.serving_status(), self._node.registry.revision, media_type=media_type
         )
@@ -219,7 +228,7 @@ def _slowly_changing(status: ServingStatus, protected: str | None) -> Headers:
         (b"x-artemis-node", status.node_id.encode()),
         (b"x-artemis-leader", (status.leader_id or "").encode()),
         (b"x-artemis-known-leader", b"true" if status.known_leader else b"false"),
-        # Also while it is empty: a watcher that knows another id must see that this cluster is a new one.
+        # Sent even while the id is empty: a watcher that knows an earlier id must notice that the cluster is new.
         (b"x-artemis-cluster-id", status.cluster_id.encode()),
     ]
     if protected is not None:

@@ -96,7 +96,8 @@ class ApiRoute(Route):
         ``on_rate_limit``: runs instead of the endpoint when the rate limit is exceeded.
         ``json_only``: reject clients that do not accept JSON.
         ``fast``: serve it on the fast path too.
-        ``may_wait``: for an operation that waits, whether this request asks to. Only then is its grant monitored.
+        ``may_wait``: for an operation that waits, whether this request asks to wait. Only then is the request
+        interrupted if its client loses the permission.
         """
         super().__init__(path, endpoint, methods=methods, name=operation.name)
         self.operation = operation

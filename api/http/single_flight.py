@@ -9,13 +9,16 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 WAIT_S_MAX = 1.0
-"""How long a request waits for another. That one may belong to a client that is being throttled."""
+"""How long a request waits for a shared computation before it computes the result itself.
+
+The computing request may belong to a throttled client.
+"""
 
 
 class SingleFlight(Generic[T]):
     """Runs each computation in the first request that needs it, so the limits and the CPU share of its client apply.
 
-    If that request fails or is cancelled, one of those that wait takes over. They never see its error.
+    If the computing request fails or is cancelled, a waiting request takes over. Waiters never see the error.
     """
 
     def __init__(self) -> None:

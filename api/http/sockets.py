@@ -69,7 +69,10 @@ class ApiSocket(WebSocket):
         self.grant = grant
 
     def verify(self) -> Principal | None:
-        """Return the client as it is now. If it has lost its permission, close and raise ``WebSocketDisconnect``."""
+        """Return the client's current principal.
+
+        If the client has lost its permission, close the socket and raise ``WebSocketDisconnect``.
+        """
         try:
             return self.grant.verify()
         except DENIALS as denial:
@@ -78,7 +81,7 @@ class ApiSocket(WebSocket):
 
     def revoke(self, denial: ArtemisError) -> None:
         """Close the socket because its client has lost its permission."""
-        reason = denial.message.partition(". ")[0]  # a close frame has no room for advice
+        reason = denial.message.partition(". ")[0]  # only the first sentence: a close reason has at most 123 bytes
         self.connection.fail(WS_1008_POLICY_VIOLATION, reason)
 
     async def receive_message(self) -> Message:
@@ -112,10 +115,13 @@ class ApiSocket(WebSocket):
         return self.connection.push_frame(frame)
 
     async def wait_writable(self) -> None:
-        """Wait for room in the send buffer. Encode long messages only afterwards: waiting ones are not counted."""
+        """Wait for room in the send buffer.
+
+        Encode long messages only afterwards, because no memory limit counts a message that waits to be written.
+        """
         if self.connection.writable.is_set():
             return
-        with suppress(TimeoutError):  # as the cause of SocketStalled it would form a reference cycle with the task
+        with suppress(TimeoutError):  # if chained to SocketStalled, the error would form a cycle with the task
             async with asyncio.timeout(SEND_SECONDS):
                 await self.connection.writable.wait()
             return
@@ -158,7 +164,7 @@ class OpenSockets:
             await handler(socket)
         except WebSocketDisconnect as exc:
             self.stalled += isinstance(exc, SocketStalled)
-            clear_frames(exc.__traceback__)  # they may refer to the task that raised it: a reference cycle
+            clear_frames(exc.__traceback__)  # the frames may refer to the task that raised: a reference cycle
         except Exception as exc:
             if isinstance(exc, HTTPException | LimitReached):
                 if socket.application_state is not WebSocketState.CONNECTING:

@@ -13,7 +13,10 @@ from typing import NamedTuple
 from artemis.api.service.work import hold, note_progress, pause
 
 COLLECTED_BYTES_MAX = 1024 * 1024
-"""A longer body is streamed. As much stays reserved until its end, for the batch that is being encoded."""
+"""A longer body is streamed.
+
+This much memory stays reserved until the stream ends, to cover the batch that is being encoded.
+"""
 CHUNK_BYTES = 64 * 1024
 """Smaller pieces of a stream are joined, and larger ones are split."""
 

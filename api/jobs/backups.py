@@ -165,7 +165,8 @@ class BackupSchedule:
     def _files(self) -> list[Path]:
         """Return this member's backups, oldest first.
 
-        A name has the time of a clock that may have been wrong, so names order only the files of earlier processes.
+        File names contain a wall-clock time, which may have been wrong. So only the files of earlier processes are
+        sorted by name. This process's files follow in the order in which they were written.
         """
         found = set(self._directory.glob(f"{self._prefix}????????T??????Z.backup"))
         return sorted(found.difference(self._written)) + [path for path in self._written if path in found]

@@ -1,6 +1,6 @@
-"""Compares the load of the members: warns if they could not carry that of a lost one, and rebalances connections.
+"""Compares the members' load, warns if the cluster could not absorb the loss of a member, and rebalances connections.
 
-Members exchange the usage of their limits with their state digests, so this costs no log entries.
+Members piggyback their resource usage on the state digests that they exchange, so this costs no log entries.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from artemis.leases.overload import Reporter
 
 INTERVAL_S = 1.0
 WARN_FROM = 0.9
-"""Fraction of a limit. Clients do not spread exactly evenly, so 100 % would be too late."""
+"""Warn above this fraction of a limit. Clients do not spread exactly evenly, so 100 % would be too late."""
 MEMORY_SAMPLES = 10
 """One large response can fill ``held_bytes_max`` for a moment, so the lowest of this many samples is reported."""
 PER_CLIENT = " per client"
-"""Ends the name of the share of a limit that one client address may use. Its usage is that of the largest client."""
+"""Suffix that names the per-address quota of a limit. The reported usage is that of the largest client."""
 
 
 class Projection(NamedTuple):
@@ -68,8 +68,8 @@ class Projection(NamedTuple):
 def project(loads: Mapping[str, MemberLoad | None], voters: Collection[str]) -> Iterator[Projection]:
     """Yield the usage of every limit at every member: as it is, and after each loss that leaves a quorum.
 
-    ``loads`` has the members that serve. An older version reports None, and is assumed to have the mean load. The
-    clients of a lost member spread evenly over the remaining voters, since they need not know the learners.
+    ``loads`` has the members that serve. A member of an older version reports None, and is assumed to have the mean
+    load. The clients of a lost member spread evenly over the remaining voters, since they need not know the learners.
     """
     known = {member: load.limits for member, load in loads.items() if load is not None}
     for member, limits in known.items():
@@ -96,7 +96,7 @@ def worst(projections: Sequence[Projection]) -> list[Projection]:
 
 
 class CapacityJob:
-    """Runs in the consensus process."""
+    """Samples the load, reports capacity problems and plans rebalancing. Runs in the node's consensus process."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class CapacityJob:
         self._cpu = CpuUsage()
         self._slow_members = SlowMembers()
         self._findings: list[HealthFinding] = []
-        """What the last step has found."""
+        """The health problems that the last ``step`` found."""
         self.overload = OverloadReporter(node)
         node.report_load(self._own_load)
 
@@ -136,7 +136,7 @@ class CapacityJob:
             await self.step()
 
     async def step(self) -> None:
-        """Carry out the last decision, measure the load, and decide again."""
+        """Move the connections that the previous step planned to move, measure the load, and plan the next move."""
         processes = await self._resources.rebalance_and_measure(self._request)
         self._moved += sum(process.moved for process in processes)
         self._sample(processes)
@@ -153,7 +153,8 @@ class CapacityJob:
         voters = {member.node_id for member in self._node.members().members if member.votes}
         loads = self._node.peer_loads()
         self._projections = list(project({self._node_id: self._own_load(), **loads}, voters))
-        # A loss that ends the quorum moves no clients, and neither do they move to a learner.
+        # Project no extra load if losing a member would lose the quorum, or if this node is a learner. In neither case
+        # would clients fail over to this node.
         survivors = len(voters.intersection(loads))
         if self._node_id not in voters or survivors <= len(voters) // 2:
             survivors = 0
@@ -171,7 +172,10 @@ class CapacityJob:
 
     @property
     def findings(self) -> list[HealthFinding]:
-        """The findings of the last step, and one for each member that is overloaded or has caused a current hold."""
+        """The health problems from the last ``step``, plus one for each overloaded member.
+
+        A member also counts while leases are still kept from expiring because it missed their heartbeats.
+        """
         reporters = self._node.registry.overloaded
         if self.overload.cause is not None:  # a node that lags has not applied its own report
             reporters.append(Reporter(self._node_id, self.overload.cause))

@@ -1,6 +1,8 @@
 """Logs when protection against mass eviction begins and ends.
 
 A node replays old log entries after each start, so it reports only the current state, and only once it is ready.
+
+During protection, overdue leases are *held*: they do not expire.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ class ProtectionLog:
         self._node = node
         self._scope: ProtectedScope | None = None
         self._began_ms = 0
-        """On the lease clock."""
+        """When protection began, on the replicated clock by which leases expire."""
         self._held = 0
         self._ended = 0
         """``_held`` and ``_ended`` are the values of ``lease_stats`` when protection began."""

@@ -1,11 +1,12 @@
-"""Decides how many client connections a node gives back to a member that has returned.
+"""Decides how many client connections a node moves to a member that has restarted.
 
 Clients stay with a node while it works, so a restarted member would remain empty. Each node with more than its share of
-the connections asks some clients to move (``server/mover.py``), until it has its share or the other member has.
+the connections asks some clients to move (``server/mover.py``), until either the node or the restarted member is at the
+mean.
 
-Only connections that are older than the other member's uptime are asked, because the others could have chosen it. So a
-client is asked at most once per restart, even if it comes straight back. That rules out oscillation, and ends the
-process when clients cannot move or are spread unevenly on purpose.
+Only connections that are older than the other member's uptime are asked, because newer connections could already have
+chosen that member. So a client is asked at most once per restart, even if it comes straight back. That rules out
+oscillation, and ends the process when clients cannot move or are spread unevenly on purpose.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ TOLERANCE = 0.05
 TOLERANCE_MIN = 5
 """The lowest tolerance, in connections, so that a small fleet is not rebalanced."""
 MOVED_FRACTION = 0.01
-"""The part of a node's connections that is asked per second. Clients react within 10 s, so the counts lag by little."""
+"""Fraction of a node's connections that is asked to move per second.
+
+Clients react within 10 s, so at this rate the connection counts lag only slightly behind the requests.
+"""
 MOVED_MIN = 2
 MOVED_MAX = 50
-"""Connections per second. Their TLS handshakes take the receiver up to a quarter of its time."""
+"""Maximum connections moved per second. Their TLS handshakes take up to a quarter of the receiving member's time."""
 CONNECTIONS_PER_CLIENT = 2
-"""A Python client that is asked on its watch takes its heartbeats along, so one request may move two connections."""
+"""A Python client that is asked to move its watch also moves its heartbeat connection, so one request may move two."""
 RECEIVER_USAGE_MAX = 0.8
 """A member that uses this fraction of any limit gets no further connections."""
 

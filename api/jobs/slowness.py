@@ -1,4 +1,4 @@
-"""Findings about slow disks, slow links and scarce CPU. They need many samples, so that noise does not cause them."""
+"""Reports slow disks, slow connections between members and CPU shortage, once they persist over many samples."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from artemis.api.service.reports.health import HealthFinding, slow_links
 from artemis.consensus.status import NodeStatus, PeerStatus
 
 SAMPLES = 20
-"""At one per second, this outlasts the 15 s for which a single slow sync shows in a node's status."""
+"""Consecutive samples, one per second, before a problem is reported.
+
+A single slow fsync shows in a node's status for 15 s, and must not be enough.
+"""
 
 
 class SlowMembers:

@@ -24,15 +24,21 @@ STABLE_SECONDS = 5.0
 """Uptime after which the backoff starts again from its minimum."""
 TICK_SECONDS = 1.0
 SILENT_TICKS_MAX = 10
-"""A process is restarted after this silence. It is counted in ticks, so a stalled node does not blame the process."""
+"""A child is restarted after this many ticks without a message.
+
+Counting ticks instead of time keeps a stall of the node itself from counting against the child.
+"""
 START_TICKS_MAX = 60
 REPORTED_SECONDS = 300.0
-"""How long a failure is reported. A process that crashes repeatedly is up most of the time."""
+"""How long a failure is reported after the restart.
+
+Otherwise a crash loop would go unnoticed, because the process is up most of the time.
+"""
 
 
 @dataclass(eq=False)
 class ChildState:
-    """What probes report about a child process."""
+    """The state of a child process, as the node's health endpoints report it."""
 
     name: str
     required: bool
@@ -46,7 +52,7 @@ class ChildState:
     """The total across restarts. Always 0 for a worker, which has metrics of its own."""
     last_failure: str | None = None
     failed_at: float = 0.0
-    """On the monotonic clock, which the processes of a node share."""
+    """The time of the last failure, on the monotonic clock, which the processes of a node share."""
 
     def recent_failure(self) -> str | None:
         """Describe the last failure, unless it is older than ``REPORTED_SECONDS``."""
@@ -74,8 +80,8 @@ class ChildProcess(ChildState):
         # -P keeps the working directory off sys.path, so a stray dns.py there is never imported. -I would also ignore
         # PYTHONPATH and the user's site-packages, where this package or a discovery filter may be installed.
         command = (sys.executable, "-P", "-m", self._module, *arguments)
-        # The child inherits the signal mask and keeps it, which protects it from its first instruction on.
-        # Only the node handles these, although a terminal or a service manager sends them to the whole group.
+        # Block the signals while spawning: the child inherits the mask and keeps it, from its first instruction on.
+        # Only the node should handle them, but a terminal or a service manager signals the whole process group.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
         try:
             self._process = subprocess.Popen(

@@ -147,7 +147,10 @@ class ApiServer:
         self._content(await self._http.request("DELETE", path, json=options, timeout=WRITE_TIMEOUT))
 
     async def wait_while_paused(self) -> None:
-        """Wait for as long as an overloaded server has asked. Reads do so themselves; writers call it first."""
+        """Wait until the server's ``Retry-After`` has passed.
+
+        ``pages`` and ``watch`` call this themselves. Callers of the write methods must call it first.
+        """
         while (left_s := self._paused_until - time.monotonic()) > 0:  # noqa: ASYNC110 - the pause may be extended
             await asyncio.sleep(left_s)
 
@@ -174,7 +177,7 @@ class ApiServer:
 
     def _error(self, status: _Status, header: str | None = None) -> ApiError:
         pause_s = retry_after_s(header or str(status.details.retry_after_seconds if status.details else 0))
-        # These two concern the whole server. Any other status may concern one object, which must not delay others.
+        # 429 and 503 concern the whole server. Any other status may concern one object, which must not delay others.
         if status.code in (429, 503):
             self._paused_until = max(self._paused_until, time.monotonic() + pause_s)
         return ApiError(status.code, status.message, pause_s)

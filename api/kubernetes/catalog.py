@@ -1,7 +1,10 @@
 """A local copy of the exported services, kept current by a watch on Artemis.
 
-An endpoint is ready if the node's routing table gives its instance traffic. A watch shows that table without route
-rules. For a service that has a canary, the shares are therefore read from the node after each change.
+An endpoint is ready if Artemis routes traffic to its instance. A watch does not reflect route rules, so for a service
+with a canary rule, the instances that have a share of the traffic are looked up after each change.
+
+A *hidden* instance is registered but left out of lookups and watches, for example while it is drained. It is exported
+as an endpoint that is not ready.
 """
 
 from __future__ import annotations
@@ -23,11 +26,14 @@ RETRY_S = 2.0
 REBUILT_PAUSE_S = 60.0
 """After the registry has lost its data, clients get this long to register again before their endpoints are removed."""
 RESTORE_JUMP = 1_000_000
-"""A gap of this many revisions is taken for a restore, whose revisions continue from the wall clock in microseconds."""
+"""A revision jump of this size is treated as a restore from a backup.
+
+After a restore, revisions continue from the wall-clock time in microseconds.
+"""
 HIDDEN_RELOAD_S = 60.0
-"""Interval between reads of the hidden instances, which can end without an event."""
+"""Interval between reads of the hidden instances, whose removal causes no watch event."""
 FILTERED_READS_MAX = 10
-"""With more rules than this, one read of all service counts replaces a read for each rule."""
+"""With more ``--export`` rules than this, one unfiltered read of the service list replaces one read per rule."""
 
 
 class Catalog:
@@ -121,7 +127,8 @@ class Catalog:
 
     def _put(self, instance: Instance, *, is_deleted: bool) -> None:
         key = instance.key
-        if key.service_id in self._with_share:  # also for an instance of this cluster, which takes part in the rule
+        # Even for an instance imported from this cluster: the canary rule covers it too.
+        if key.service_id in self._with_share:
             self._on_rules(key.service_id)
         if is_from(instance, self._settings.cluster):
             return
@@ -160,7 +167,8 @@ class Catalog:
                 raise
             self._changed.add(service_id)
         await self._read_shares()
-        # A service that may have got a rule during the reads waits for the next pass, or its canary would be ready.
+        # Defer a service that may have gained a canary rule during the reads above. Otherwise instances that the rule
+        # excludes would be exported as ready.
         changed = self._changed - (self._check_shares - self._with_share.keys())
         self._changed -= changed
         for service_id in changed:

@@ -1,4 +1,4 @@
-"""Creates the client of Kubernetes from the command line. Raises ``click.UsageError``."""
+"""Creates the Kubernetes API client from command-line options. Invalid options raise ``click.UsageError``."""
 
 from __future__ import annotations
 

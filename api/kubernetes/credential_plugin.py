@@ -115,7 +115,7 @@ class CredentialPlugin(httpx2.Auth):
         config = self._config
         loop = asyncio.get_running_loop()
         try:
-            # Its standard error goes to ours, as with kubectl: it may ask the user to log in.
+            # The plugin inherits our stderr, as with kubectl, because it may ask the user to log in.
             transport, plugin = await loop.subprocess_exec(
                 _PluginProtocol,
                 config.command,
@@ -146,7 +146,8 @@ class CredentialPlugin(httpx2.Auth):
         try:
             credential = msgspec.json.decode(output, type=_Output).status
             if credential.client_certificate_data:
-                # OpenSSL reads them only from a path, and on Windows only after the file has been closed.
+                # OpenSSL reads the certificate and key only from a path, and on Windows only after the file has been
+                # closed.
                 with TemporaryDirectory() as directory:
                     path = Path(directory, "client.pem")
                     path.write_text(f"{credential.client_certificate_data}\n{credential.client_key_data}", "utf-8")

@@ -1,4 +1,6 @@
-"""Keeps a Service and its EndpointSlices equal to each exported service. While Artemis is down, nothing changes.
+"""Maintains a Kubernetes Service and its EndpointSlices for each exported Artemis service.
+
+While Artemis is down, nothing changes.
 
 Each pass compares both sides, and starts a task for every name that needs writes. It does not wait for them, so a
 write that is slow or fails delays no other Service.
@@ -60,7 +62,10 @@ class _Attempt:
     retry_at: float = math.inf
     backoff: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_MAX_S))
     not_before: float = -math.inf
-    """Set by ``Retry-After``, which also holds if the state changes."""
+    """Earliest time of the next attempt, from ``Retry-After``.
+
+    Unlike the backoff, it applies even if the state changes.
+    """
 
 
 class Exporter:
@@ -81,13 +86,13 @@ class Exporter:
         self._first_pass: list[_Attempt] | None = None
 
     async def follow(self) -> None:
-        """Keep the copies of both sides current until cancelled. A standby does so too."""
+        """Keep the caches of Kubernetes and Artemis current until cancelled. Also runs on a standby replica."""
         async with asyncio.TaskGroup() as tasks:
             for source in (self.services, self.slices, self._catalog):
                 tasks.create_task(source.run())
             while True:
                 await asyncio.sleep(HIDDEN_RELOAD_S)
-                # A standby makes no pass, and would otherwise remember every service that has ever existed.
+                # A standby replica never reconciles, so refresh here to drop the services that no longer exist.
                 if self._status.role == "standby":
                     with suppress(ArtemisError):
                         await self._catalog.refresh()
@@ -120,8 +125,8 @@ class Exporter:
         return min((HIDDEN_RELOAD_S, *waiting))
 
     async def _reconcile(self, tasks: asyncio.TaskGroup) -> bool:
-        """Make one pass, if both sides are known. Return False if Artemis failed."""
-        if self.services.is_forbidden or self.slices.is_forbidden:  # no pass will come
+        """Make one pass, if the caches of Kubernetes and Artemis are current. Return False if Artemis failed."""
+        if self.services.is_forbidden or self.slices.is_forbidden:  # no first pass is possible, so end the startup
             self._status.starting -= {"export"}
         self._report_hidden()
         if not self._is_current:
@@ -137,7 +142,7 @@ class Exporter:
         return True
 
     def _report_hidden(self) -> None:
-        # A deleted namespace is forbidden too, but its slices have gone with it.
+        # A deleted namespace also returns 403, but has no slices left. So report a problem only if slices remain.
         problems = []
         if (self.services.is_forbidden or self.slices.is_forbidden) and self.slices.objects:
             namespace = self._settings.export_namespace
@@ -206,7 +211,7 @@ class Exporter:
         else:
             if attempt.state != state:
                 attempt.retry_at = attempt.not_before
-            attempt.state = state  # the new objects, which compare by identity next time
+            attempt.state = state  # even if equal: identical objects make the next comparison fast
             if now < attempt.retry_at:
                 return attempt
         attempt.is_running = True
@@ -231,13 +236,16 @@ class Exporter:
         else:
             attempt.problem, attempt.failures = None, 0
             attempt.backoff.reset()
-            # After a write, the same state can only recur because somebody has undone it.
+            # After a write, allow a retry for an equal state: seeing it again means that somebody has undone the write.
             attempt.retry_at = time.monotonic() + RETRY_S if has_written else math.inf
         attempt.is_running = False
         self._wakeup.set()
 
     async def _export(self, name: str, state: _State) -> bool:
-        """Write what differs, and return whether anything did."""
+        """Create, update or delete the Service ``name`` and its slices as needed.
+
+        Return whether anything was written.
+        """
         service_id, exported, service, slices = state
         writer = self._writer
         if service is not None and meta_of(service).deletionTimestamp:

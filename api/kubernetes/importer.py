@@ -26,7 +26,7 @@ from artemis.client import ArtemisError, Instance
 from artemis.model import InstanceKey
 
 RELOAD_S = 300.0
-"""Interval between reads of the registered instances, which repair what others have changed."""
+"""Interval between full reads of the registered instances, which detect changes made by other clients."""
 
 
 class Namespace(NamedTuple):
@@ -41,7 +41,7 @@ class Namespace(NamedTuple):
 
     @property
     def is_pending(self) -> bool:
-        """True while a list is awaited that has not failed yet."""
+        """Whether an informer is waiting for a list request that has not failed yet."""
         return any(not each.is_current and each.failing_since is None for each in (self.services, self.slices))
 
     @property
@@ -60,7 +60,10 @@ class _CacheEntry(NamedTuple):
 
 
 class Importer:
-    """The import. It writes only instances that carry its cluster's name and one of its namespaces."""
+    """Registers Kubernetes endpoints in Artemis.
+
+    It writes only instances that carry its cluster's name and one of its namespaces.
+    """
 
     def __init__(self, settings: Settings, server: ApiServer, registry: Registry, status: Status) -> None:
         self._settings = settings
@@ -77,13 +80,13 @@ class Importer:
         self._active: frozenset[str] = frozenset()
         """The namespaces whose leases are renewed: all but those whose outage has lasted too long."""
         self._hidden: set[str] = set()
-        """The namespaces that had instances when they became forbidden, and still are."""
+        """The namespaces that currently return 403, and had registered instances when that began."""
         self.reconciler = Reconciler(registry, status, "import", settings.ttl_s)
         self._cache: dict[ServiceRef, _CacheEntry] = {}
         self._reload_at = float("-inf")
 
     async def follow(self) -> None:
-        """Keep the copies of the namespaces current until cancelled. A standby does so too."""
+        """Keep the informers of all namespaces current until cancelled. Also runs on a standby replica."""
         async with asyncio.TaskGroup() as tasks:
             for namespace in self.namespaces.values():
                 tasks.create_task(namespace.services.run())
@@ -115,7 +118,8 @@ class Importer:
                 if self.reconciler.is_outdated or time.monotonic() >= self._reload_at:
                     await self._reload()
                 await self.reconciler.renew()
-            # Name conflicts show only when every namespace has had its first chance to be listed.
+            # At startup, write nothing until every namespace's first list has succeeded or failed. Conflicts over a
+            # service id would otherwise go unnoticed.
             is_starting = "import" in self._status.starting
             if not (is_starting and any(namespace.is_pending for namespace in self.namespaces.values())):
                 current = {name: each for name, each in self.namespaces.items() if each.is_current}
@@ -138,9 +142,10 @@ class Importer:
 
     @contextmanager
     def _distrusting_copies_after_a_loss(self) -> Iterator[None]:
-        """If the block finds an instance removed or replaced, list its namespace before it is registered again.
+        """If the block finds an instance removed or replaced in Artemis, relist its namespace before restoring it.
 
-        This process may be cut off from the API server without knowing it yet, while somebody else knows better.
+        This process may be cut off from the API server without knowing it yet, so whoever changed the instance may have
+        newer information.
         """
         before = dict(self.reconciler.owned)
         try:
@@ -169,7 +174,7 @@ class Importer:
         cluster, found = self._settings.cluster, []
         async for row in self._registry.rows("instances", text=id_prefix(cluster)):
             if row.get("imported_from"):
-                continue  # a failover has added it, and the sync of that region may use the same cluster name
+                continue  # a failover copied it from another region, whose sync may use the same cluster name
             instance = instance_of(row)
             if is_from(instance, cluster) and entry_of(instance, NAMESPACE_KEY) in self._active:
                 found.append(Owned(instance, row["lease_epoch"], row["lease_ttl_ms"]))
@@ -177,7 +182,10 @@ class Importer:
         self._reload_at = time.monotonic() + RELOAD_S
 
     def _desired(self, namespaces: Mapping[str, Namespace]) -> dict[InstanceKey, Instance]:
-        """Return the instances of ``namespaces``. Those of the others are only renewed."""
+        """Return the desired instances of ``namespaces``.
+
+        Instances of other namespaces only get their leases renewed.
+        """
         registered = {key: each.instance for key, each in self.reconciler.owned.items()}
         holders: dict[str, set[str]] = {}
         by_ref: dict[tuple[str, str], list[Instance]] = {}
@@ -207,11 +215,12 @@ class Importer:
     def _import(self, spec: ImportSpec, slices: Sequence[EndpointSlice]) -> _CacheEntry:
         entry = self._cache.get(spec.ref)
         if entry is not None and (entry.spec, entry.slices) == (spec, slices):
-            return _CacheEntry(spec, slices, entry.imported)  # the new objects, which compare by identity next time
+            # Store the new objects: comparing identical objects next time is fast.
+            return _CacheEntry(spec, slices, entry.imported)
         return _CacheEntry(spec, slices, instances_of(spec, slices, self._settings))
 
     def _report_hidden(self) -> None:
-        # A deleted namespace is forbidden too, but its instances have gone with its Services.
+        # A deleted namespace also returns 403, but has no instances left. So report only namespaces with instances.
         forbidden = {name for name, each in self.namespaces.items() if each.is_forbidden}
         self._hidden &= forbidden
         if forbidden:

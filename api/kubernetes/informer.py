@@ -22,7 +22,10 @@ WATCH_MIN_S = 1.0
 WATCH_LIMIT_S = 40.0
 """The server ends a watch before this time. If it does not, the connection may be dead."""
 RELIST_S = 300.0
-"""Interval between lists. After a restore of etcd, a watch from a later version would stay silent forever."""
+"""Interval between lists.
+
+After a restore of etcd, a watch from a ``resourceVersion`` newer than the backup would stay silent forever.
+"""
 BACKOFF_MIN_S = 0.25
 BACKOFF_MAX_S = 5.0
 
@@ -59,7 +62,7 @@ class Informer(Generic[R]):
         self._subject = f"{kind.__name__}s in namespace {namespace}"
         self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
         self._version = ""
-        """Of the last list or event."""
+        """The ``resourceVersion`` of the last list or event."""
         self._watch_limit: asyncio.Timeout | None = None
         self._lists_requested = self._lists_served = 0
         self.objects: dict[str, R] = {}
@@ -90,7 +93,7 @@ class Informer(Generic[R]):
             self._watch_limit.reschedule(0)
 
     def store(self, resource: R) -> None:
-        """Keep the result of a write without waiting for its event, unless that and later ones have come already."""
+        """Cache the result of a write before its watch event arrives, unless the watch has reached its version."""
         version = meta_of(resource).resourceVersion or ""
         if not (version.isdecimal() and self._version.isdecimal()) or int(version) > int(self._version):
             self.objects[name_of(resource)] = _trimmed(resource)
@@ -176,6 +179,9 @@ class Informer(Generic[R]):
 
 
 def _trimmed(resource: R) -> R:
-    """Drop ``managedFields`` to save memory, except those that show a takeover. An update without any leaves them."""
+    """Drop ``managedFields`` to save memory, except entries that show another manager editing an exported Service.
+
+    This is safe for updates: the API server keeps the stored entries if an update has none.
+    """
     meta_of(resource).managedFields = foreign_managers(resource) or None
     return resource

@@ -76,10 +76,12 @@ def instances_of(spec: ImportSpec, slices: Sequence[EndpointSlice], settings: Se
 
 
 def assign_ids(found: Iterable[Instance], registered: Mapping[InstanceKey, Instance]) -> dict[InstanceKey, Instance]:
-    """Return one instance for each id and destination in ``found``. Those that share an id get a suffix, except one.
+    """Return one instance per id and destination (address, port and protocol) in ``found``.
 
-    An id names a pod and the name of a port, which can stand for several port numbers. Whatever is ``registered`` keeps
-    its id, because pull-outs and route rules refer to it.
+    If several destinations share an id, all but one get a suffix.
+
+    An id consists of a pod and a port name, and one port name can map to several port numbers. A ``registered``
+    instance keeps its id, because pull-outs (drains) and route rules refer to that id.
     """
     candidates: dict[InstanceKey, list[Instance]] = {}
     for instance in found:
@@ -99,7 +101,10 @@ def assign_ids(found: Iterable[Instance], registered: Mapping[InstanceKey, Insta
 
 
 def _tell_apart(group: Sequence[Instance], holders: Sequence[Instance]) -> Iterator[Instance]:
-    """Yield the distinct instances among those of one id. ``holders`` have that id now, with or without a suffix."""
+    """Yield one instance, with a unique id, for each destination in ``group``, whose instances all have the same id.
+
+    ``holders`` are the instances that are registered under that id now, with or without a suffix.
+    """
     # A pod is listed twice while it moves between slices, or while its successor starts. The ready entry wins.
     ordered = sorted(group, key=lambda each: (each.status == "up", each.url))
     distinct = {_destination(each): each for each in ordered}
@@ -126,7 +131,8 @@ def _without_suffix(instance: Instance) -> Instance:
 def retained(instances: Iterable[Instance], slices: Sequence[EndpointSlice]) -> list[Instance]:
     """Return what remains of the instances of a Service that can no longer be imported.
 
-    A mistyped annotation must not take a service down, so they stay, and follow the readiness of their endpoints.
+    A mistyped annotation must not take a service down, so the instances stay registered, and follow the readiness of
+    their endpoints.
     """
     ready: dict[tuple[str, str], bool] = {}
     for _, endpoint in _endpoints(slices):

@@ -45,7 +45,7 @@ def in_cluster() -> Target:
 
 
 def from_files(paths: Sequence[Path], context: str | None) -> Target:
-    """Merge kubeconfigs: the first file that has a name, or a current context, wins.
+    """Merge kubeconfigs. For each named entry and for ``current-context``, the first file that defines it wins.
 
     Raises ``ConfigError``, ``OSError``, or for an invalid file whatever its parsers raise.
     """
@@ -107,7 +107,7 @@ def http_client(target: Target) -> httpx2.AsyncClient:
         headers=_impersonation_headers(user),
         proxy=cluster.get("proxy-url") or None,
         timeout=TIMEOUT,
-        # Every watch keeps a connection. Their number is fixed, and ``writer`` limits that of the writes.
+        # No limit is needed: the number of watches is fixed, and ``writer.py`` limits the concurrent writes.
         limits=httpx2.Limits(max_connections=None, max_keepalive_connections=20),
         event_hooks={"request": [name_the_server]},
         trust_env=False,

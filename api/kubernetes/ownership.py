@@ -38,10 +38,10 @@ def exported_from(service: Service, cluster: str) -> str | None:
 
 
 def takeover_of(service: Service) -> str | None:
-    """Return what shows that somebody has taken over a Service that the sync created, or None if nobody has.
+    """Describe the evidence that somebody else now manages a Service that the sync created, or return None.
 
-    ``kubectl apply`` leaves the sync's labels in place, so they do not tell. Other people's labels and annotations are
-    no takeover: controllers add them to every Service.
+    The sync's labels prove nothing, because ``kubectl apply`` leaves them in place. Foreign labels and annotations do
+    not count as a takeover, because controllers add them to every Service.
     """
     if service.spec is not None and service.spec.selector:
         return "it has a selector"
@@ -49,7 +49,7 @@ def takeover_of(service: Service) -> str | None:
         return f"{managers[0].manager!r} has changed its spec"
     if owners := meta_of(service).ownerReferences:
         return f"{owners[0].kind} {owners[0].name} owns it"
-    # A client-side apply does not become the manager of fields that already have its values.
+    # A client-side apply leaves no ``managedFields`` entry for values that it does not change, so check its annotation.
     try:
         is_applied = msgspec.json.decode(annotations_of(service).get(LAST_APPLIED, "{}"), type=_Applied).spec
     except (msgspec.DecodeError, RecursionError):

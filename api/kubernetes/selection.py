@@ -87,7 +87,10 @@ def select(services: Iterable[Service], holders: Mapping[str, Set[str]], *, impo
 
 
 def _resolve_claims(specs: Sequence[ImportSpec], holders: Set[str], selection: Selection) -> None:
-    """Keep namespaces from sharing a service id by accident. A newcomer does not displace the one that has it."""
+    """Accept or refuse the Services that claim one service id, so that namespaces do not share an id by accident.
+
+    A new namespace does not displace one that already has instances under the id.
+    """
     namespaces = {spec.ref.namespace for spec in specs} | set(holders)
     is_agreed = len(namespaces) == 1 or all(spec.is_explicit for spec in specs)
     holders_agree = len(holders) == 1 or all(spec.is_explicit for spec in specs if spec.ref.namespace in holders)

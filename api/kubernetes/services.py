@@ -1,4 +1,4 @@
-"""Names the Service of each exported service, and builds it. No IO."""
+"""Names and builds the Kubernetes Service for each exported Artemis service. No IO."""
 
 from __future__ import annotations
 
@@ -28,8 +28,11 @@ from artemis.api.kubernetes.status import Problem
 
 NAME_CHARACTERS_MAX = 63
 RESERVED_NAMES = re.compile("kubernetes(-service|-port-[0-9]+-tcp)?")
-"""The kubelet gives each pod variables for the Services of its namespace. Those of these names would replace the ones
-that point to the API server, such as ``KUBERNETES_SERVICE_HOST`` and ``KUBERNETES_SERVICE_PORT``."""
+"""Service names that would override the environment variables by which pods find the API server.
+
+The kubelet gives each pod variables named after the Services of its namespace, and these names would collide with
+``KUBERNETES_SERVICE_HOST``, ``KUBERNETES_SERVICE_PORT`` and the like.
+"""
 
 
 def service_name(service_id: str) -> str:
@@ -43,8 +46,9 @@ def assign_names(
 ) -> tuple[dict[str, str], list[Problem]]:
     """Return the service id for each Service that should exist, by name, and the conflicts.
 
-    ``service_ids`` have endpoints. A service without any keeps its Service, and thus its cluster IP, for as long as the
-    settings choose it. Of several services with one name none is exported, except one that has the Service already.
+    ``service_ids`` are the services that have endpoints or a configured port. Any other service keeps an existing
+    Service, and thus its cluster IP, for as long as an export rule matches it. If several services map to one name,
+    only the one that already owns the Service is exported, if any.
     """
     holders = {name: exported_from(service, settings.cluster) for name, service in existing.items()}
     claims: dict[str, list[str]] = {}
@@ -76,8 +80,9 @@ def desired_service(
 ) -> Service | None:
     """Return the Service as it should be, or None if no port is known for it.
 
-    Callers depend on its port, so that is chosen once, unless the settings name one. Fields that the sync does not set
-    stay as they are. If the result has no ``uid`` although the Service exists, it must be deleted and created again.
+    Clients depend on the Service's port, so an existing port changes only if the export rule names another. Fields that
+    the sync does not set stay as they are. If the result has no ``uid`` although the Service exists, it must be deleted
+    and created again.
     """
     spec = existing.spec if existing else None
     rule = settings.export_rule(service_id)
@@ -104,11 +109,15 @@ def desired_service(
 
 
 def _with_families(spec: ServiceSpec, families: Set[str]) -> ServiceSpec:
-    """Give a Service cluster IPs of just the ``families`` that have endpoints. A connection to any other would fail."""
+    """Give a Service cluster IPs only for the address ``families`` that have endpoints.
+
+    Connections to a cluster IP of another family would fail.
+    """
     if not families:
         return spec
     if len(families) > 1 or (spec.ipFamilies and not families <= set(spec.ipFamilies)):
-        # The server adds the missing family if the cluster has it. Only then is it safe to give up the present one.
+        # Go dual-stack first: the API server adds the missing family if the cluster supports it. Only then is it safe
+        # to drop the current family.
         return replace(spec, ipFamilyPolicy="PreferDualStack")
     (family,) = families
     address = dict(zip(spec.ipFamilies or (), spec.clusterIPs or (), strict=False)).get(family)

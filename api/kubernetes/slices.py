@@ -52,7 +52,10 @@ class Exported(NamedTuple):
 
 
 class SliceWrites(NamedTuple):
-    """The writes that bring the slices of a Service up to date. No endpoint moves, so their order does not matter."""
+    """The writes that bring the slices of a Service up to date.
+
+    No endpoint moves between slices, so the writes can run in any order.
+    """
 
     create: list[EndpointSlice]
     update: list[EndpointSlice]
@@ -69,7 +72,8 @@ def endpoints_of(service_id: str, ready: Iterable[Instance], not_ready: Iterable
     groups: dict[Group, dict[str, Endpoint]] = {}
     skipped: dict[Reason, list[str]] = {}
     candidates = [*((each, False) for each in not_ready), *((each, True) for each in ready)]
-    # Of several instances at one address the last wins. The order does not depend on that of their arrival.
+    # Of several instances at one address, the last wins. Sorting prefers a ready instance, and makes the result
+    # independent of the input order.
     for instance, is_ready in sorted(candidates, key=lambda pair: (pair[1], pair[0].zone_id or "")):
         if is_from(instance, cluster):
             continue

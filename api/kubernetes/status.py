@@ -41,5 +41,9 @@ class Status(BaseStatus):
 
     @property
     def is_ready(self) -> bool:
-        """A standby that could not work, or a sync without any of its Roles, must not replace one that works."""
+        """Readiness also requires a successful list from Kubernetes.
+
+        Otherwise a rollout could replace a working replica with one that cannot reach the API server or lacks all its
+        Roles.
+        """
         return super().is_ready and self.has_listed()

@@ -30,10 +30,11 @@ STEP_DOWN_S = 15.0
 
 
 def lock_name(settings: Settings) -> str:
-    """Return the lock of the replicas of one sync.
+    """Return the name of the Artemis lock with which the replicas of one sync elect their leader.
 
-    Syncs of different namespaces may share a cluster name, and must not wait for each other. Two cannot export into one
-    namespace, so where there is an export, the name stays the same when an upgrade changes the imports.
+    Syncs of different namespaces may share a cluster name, and must not wait for each other. Only one sync may export
+    into a namespace, so that namespace alone identifies an exporting sync. Its lock name then stays the same when an
+    upgrade changes the imported namespaces.
     """
     if settings.exports:
         return f"artemis-kubernetes/{settings.cluster}/export/{settings.export_namespace}"
@@ -89,7 +90,8 @@ class Sync:
 
     async def run(self) -> None:
         """Sync until cancelled. Instances and Services then stay as they are."""
-        # The copies outlive a tenure. They know how long an outage has lasted, and whether Artemis has lost its data.
+        # The informers and the Artemis watch run whether or not this replica leads. So a new leader knows how long an
+        # outage has lasted, and whether Artemis has lost its data.
         async with self._closing(), asyncio.TaskGroup() as tasks:
             for direction in self._directions:
                 tasks.create_task(direction.follow())
@@ -108,7 +110,8 @@ class Sync:
                 await direction.run_once()
 
     async def _work(self) -> None:
-        # A standby may have been cut off unnoticed, and must not undo what its predecessor knew better.
+        # Relist on becoming leader. The caches may have gone stale unnoticed, and acting on them would undo the
+        # previous leader's newer writes.
         for informer in self._informers:
             if informer.is_listed:
                 informer.invalidate()

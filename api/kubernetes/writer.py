@@ -26,7 +26,10 @@ logger = logging.getLogger("artemis.kubernetes")
 CONCURRENCY = 8
 """Writes of one operation and kind that are sent at a time."""
 SLOW_S = 1.0
-"""After this time a write no longer counts against ``CONCURRENCY``. With its timeout, this bounds the slow ones."""
+"""After this time a write no longer counts against ``CONCURRENCY``.
+
+The request timeout still bounds how many slow writes can pile up.
+"""
 
 
 class Writer:

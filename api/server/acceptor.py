@@ -1,12 +1,13 @@
-"""Accepts connections in batches, and leaves it to the work queue when each is admitted.
+"""Accepts connections in batches. The work queue decides when each is *admitted*, which starts reading from it.
 
 A mass redeploy, or the loss of a member, is a storm of new connections. Accepting one is cheap, but serving its first
-request costs as much as ten heartbeats. One that has waited for ``OVERDUE_S`` is shed: it gets HTTP 503 with
-``Retry-After``, without being parsed, or is closed if it uses TLS.
+request costs as much as ten heartbeats. A connection that has waited ``OVERDUE_S`` for admission is shed: it gets HTTP
+503 with ``Retry-After``, without being parsed, or is closed if it uses TLS.
 
 With little CPU, even shedding can take all of it. So when more clients wait than can be admitted in time, the acceptor
 applies *backpressure*: it shortens the kernel's backlog, and accepts only when no connection waits. The kernel ignores
-further attempts, at no cost to this process. But it cannot tell a probe or a flood from other connections.
+further attempts, at no cost to this process. The drawback is that the kernel treats health probes, floods and ordinary
+clients alike.
 """
 
 from __future__ import annotations
@@ -30,13 +31,16 @@ logger = logging.getLogger(__name__)
 BATCH_SIZE: Final = 128
 """Connections that are accepted or shed at once: a few milliseconds of work."""
 WAITING_MIN: Final = 8
-"""This many connections may always wait, so that probes get in at ``connections_max``."""
+"""This many connections may always wait, so that health probes are served even at ``connections_max``."""
 WAITING_MAX: Final = 4_096
 """Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
 KERNEL_BACKLOG: Final = 2048
 SILENT_SECONDS: Final = 1
-"""How long Linux holds back a connection that has sent nothing. Silent connections cost little, so hundreds would be
-admitted in a moment. Their requests could then fill one iteration for longer than an election timeout."""
+"""How long Linux delays the accept of a connection that has sent nothing (``TCP_DEFER_ACCEPT``).
+
+Such connections are cheap to admit, so hundreds would be admitted at once. Their requests could then block one
+event-loop iteration for longer than an election timeout.
+"""
 REVIEW_S: Final = 0.25
 """The interval at which overdue connections are shed, and a paused listener is tried again."""
 
@@ -57,7 +61,7 @@ class Acceptor:
     def __init__(
         self, listener: socket.socket, config: ServerConfig, connect: Callable[[float], asyncio.Protocol], *, tls: bool
     ) -> None:
-        """``connect`` creates the protocol of a connection that its client made after the given time."""
+        """``connect`` creates a connection's protocol, given the earliest time when the client can have connected."""
         self._listener = listener
         self._config = config
         self._connect = connect
@@ -65,7 +69,7 @@ class Acceptor:
         self._loop = asyncio.get_running_loop()
         self._queue = config.resources.queue
         self._waiting = OrderedDict[socket.socket, WaitingConnection]()
-        """The oldest first."""
+        """The connections that wait for admission, oldest first."""
         self._waiting_of = Counter[Account]()
         self._has_backpressure = False
         self._emptied_at = self._refilled_at = 0.0
@@ -114,7 +118,8 @@ class Acceptor:
         else:
             self._set_listening(True)
             self._accept_batch()
-        # The poll reports neither the end of a storm, nor that another worker has emptied the kernel's backlog.
+        # A timer is needed, because no socket event signals that a connection storm has ended, or that another worker
+        # has emptied the kernel's backlog.
         is_settled = self._is_listening and not (self._waiting or self._has_backpressure or self in tracker.backlogged)
         if self._timer is None and not is_settled:
             self._timer = self._loop.call_later(REVIEW_S, self._review)
@@ -124,7 +129,7 @@ class Acceptor:
         tracker.backlogged.add(self)
         now = tracker.now()
         made_after = tracker.accepted_to
-        if self._has_backpressure:  # the backlog refills so soon that the tracker hardly ever finds it empty
+        if self._has_backpressure:  # the short backlog is hardly ever empty at a tick, so ``accepted_to`` lags
             made_after = max(made_after, min(self._emptied_at, tracker.read_to))
         if len(self._waiting) > WAITING_MAX - BATCH_SIZE:
             self._shed_flood()
@@ -146,19 +151,24 @@ class Acceptor:
         self._update_backpressure(len(clients), now)
 
     def _update_backpressure(self, new_clients: int, now: float) -> None:
-        """Clients count rather than connections, so that a flood from one address cannot lock others out."""
+        """Turn backpressure on or off.
+
+        This counts clients rather than connections, so that a flood from one address cannot lock others out.
+        """
         share = self._queue.cpu_share
         if not self._has_backpressure:
-            # The less CPU a process gets, the larger the part of it that Raft takes. So the share counts twice.
+            # The less CPU a process gets, the larger the part of it that Raft takes. So ``clients_max``, which is
+            # already proportional to the CPU share, is multiplied by the share again.
             admissible = WAITING_MIN if share.is_scarce else max(BATCH_SIZE, self._queue.clients_max * share.value)
             if len(self._waiting_of) > admissible:
                 self._has_backpressure = True
                 self._refilled_at = now
-                # A connection waits in the kernel until those before it are admitted, and must not be stale by then.
+                # Keep the backlog short: a connection waits there until all earlier ones are admitted, and its request
+                # must not have timed out by then.
                 self._listener.listen(2 if share.is_scarce else WAITING_MIN)
-        elif new_clients > 1:  # the backlog has refilled while the previous ones waited
+        elif new_clients > 1:  # the kernel's backlog refilled while the previous batch waited for admission
             self._refilled_at = now
-            for _ in range(new_clients):  # they stand for those that the kernel has turned away, which are unknown
+            for _ in range(new_clients):  # an estimate: the kernel does not report the clients it turned away
                 self._config.resources.pressure.on_turned_away(None)
         elif now - self._refilled_at >= LATE_S:
             self._has_backpressure = False
@@ -181,7 +191,7 @@ class Acceptor:
             self._open(connection, made_after)
             return account
         kind = self._peek(connection)
-        if kind == "probe" and not self._waiting:  # as on a port of its own; a flood must not get this priority
+        if kind == "probe" and not self._waiting:  # prioritize a health probe, unless it may be part of a flood
             account = accounts["probe"]
         elif kind in ("probe", "renewal"):
             account = accounts["urgent-connection"]
@@ -200,7 +210,7 @@ class Acceptor:
         return waiting
 
     def _peek(self, connection: socket.socket) -> Kind:
-        """The kind of the first work that a connection brings."""
+        """Peek at a connection's first bytes, and return their scheduling class in the work queue."""
         try:
             data = connection.recv(1024, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except OSError:
@@ -240,7 +250,7 @@ class Acceptor:
             self._shed(connection)
 
     def _shed_flood(self) -> None:
-        """Make room at the cost of the client with most connections, which would keep others in the kernel."""
+        """Shed connections of the client with the most waiting, so that other clients can leave the kernel backlog."""
         ((largest, _),) = self._waiting_of.most_common(1)
         connections = [connection for connection, each in self._waiting.items() if each.account is largest]
         for connection in connections[:BATCH_SIZE]:

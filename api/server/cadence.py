@@ -1,11 +1,18 @@
-"""What a connection remembers of its latest request, so that a repeated heartbeat needs no parser and no handler."""
+"""What a connection remembers of its latest request, so that a repeated heartbeat needs no parser and no handler.
+
+A *repeat* is a request whose bytes equal those of the previous request on its connection.
+"""
 
 from __future__ import annotations
 
 from typing import Final, Protocol
 
 REPEAT_IDLE_S_MIN: Final = 0.25
-"""Repeats are not charged to their client (``load/queue.py``), so each connection gets only a few per second."""
+"""Minimum idle time before a request is served as a repeat.
+
+The fair scheduler (``load/queue.py``) does not charge repeats to their client, so each connection gets only a few per
+second.
+"""
 
 
 class WaitingConnection(Protocol):
@@ -15,7 +22,7 @@ class WaitingConnection(Protocol):
         """Send the response. ``head``: header lines, each ended by CRLF, including content-length."""
 
     def shed_repeat(self) -> None:
-        """Refuse the request and close the connection, whenever there is time for that."""
+        """Refuse the request and close the connection, as low-priority work."""
 
     def serve_repeat(self) -> None:
         """Pass the request to the application like any other."""
@@ -25,7 +32,7 @@ class Repeat(Protocol):
     """The application's shortcut for one request of one connection (``http/repeats.py``)."""
 
     def start(self, connection: WaitingConnection, now: float, idle_s: float) -> None:
-        """The request has arrived again, at the event loop's time ``now``."""
+        """Handle a repeat that arrived at event-loop time ``now``, after ``idle_s`` of silence on the connection."""
 
 
 class Cadence:
@@ -39,9 +46,9 @@ class Cadence:
         self.request = b""
         """The raw request if it is small, came in a single read, and was the first or followed an idle period."""
         self.repeat: Repeat | None = None
-        """Set by the application while it handles the request."""
+        """The shortcut for repeats of ``request``. The application sets it while it handles the request."""
         self.is_counted = False
-        """The request has passed its rate limit as a repeat, and is now on its way to the handler after all."""
+        """The rate limit has counted this repeat, and must not count it again when it falls back to the handler."""
 
     def begin(self, request: bytes, *, is_first: bool = False) -> None:
         """Record that another request has arrived."""

@@ -23,7 +23,7 @@ class NodeApplication(Protocol):
         """Whether a WebSocket is served at ``path``, which is given as it was sent."""
 
     def kind_of(self, method: str, path: str) -> Kind:
-        """The kind of work that a request is, or the WebSocket that it opens."""
+        """The work queue's scheduling class for a request, or for the WebSocket that the request opens."""
 
     def drain(self) -> None:
         """Complete requests that wait for an event, because the server is about to close."""
@@ -40,16 +40,16 @@ class ServerConfig(uvicorn.Config):
     header_cache: ParsedHeaderCache
 
     def accounts_at(self, peer: Peer) -> Accounts:
-        """The accounts of the client at the other end of a connection."""
+        """The work queue's accounts, one per scheduling class, to which the work for the client ``peer`` is charged."""
         return self.resources.queue.accounts(self.resources.client_at(peer))
 
     def kind_of(self, method: str, path: str) -> Kind:
-        """The kind of work that a request is, or the WebSocket that it opens."""
+        """The work queue's scheduling class for a request, or for the WebSocket that the request opens."""
         if path in ALWAYS_SERVED:
             return "probe"
         return "request" if self.node_app is None else self.node_app.kind_of(method, path)
 
     def kind_of_unparsed(self, data: bytes) -> Kind:
-        """The kind of the request that begins with ``data``."""
+        """The scheduling class of the request that begins with ``data``."""
         method, _, rest = data[:1024].decode("latin-1").partition(" ")
         return self.kind_of(method, rest.partition(" ")[0].partition("?")[0])

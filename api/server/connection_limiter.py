@@ -1,13 +1,14 @@
 """Limits the number of connections, and the memory that is buffered for them.
 
-Whether a connection is served is decided when it opens and never changes. So connected clients keep their place.
+Whether a connection is served is decided when it opens and never changes. So new connections never displace a client
+that has sent a request.
 
 *Silent connections are evicted.* At the limit, a new connection replaces the oldest one that has sent no request, so
 connections that only wait lock nobody out.
 
 *Refusals.* If there is no silent connection, the new one is refused: its request gets HTTP 503 with the name of the
-setting. Up to ``REFUSED_MAX`` refused connections stay open for that. Then the oldest is aborted, so that a probe
-always gets in.
+setting. Up to ``REFUSED_MAX`` refused connections stay open to receive that response. Beyond that number the oldest is
+aborted, so that a health probe can always connect.
 
 *Memory.* Unread responses, those that are being built, and unparsed requests count towards ``held_bytes_max``. At that
 limit the oldest unread response is dropped. If that is not enough, a large read gets 503, and a client that pipelines
@@ -29,9 +30,15 @@ from artemis.api.server.mover import ConnectionMover
 from artemis.api.server.statuses import status_at
 
 REFUSED_MAX: Final = 100
-"""More would use up the file descriptors that the journal and the connections between members need."""
+"""Maximum number of refused connections kept open.
+
+More would use up the file descriptors that the journal and the connections between members need.
+"""
 ALWAYS_SERVED: Final = frozenset(("/livez", "/health", "/readyz", "/metrics", "/artemis/api/status/node.json"))
-"""Paths of probes. Clients and members of version 0.1.0 call the last one."""
+"""Health and metrics paths, served even on a refused connection.
+
+Clients and members of version 0.1.0 use ``node.json`` as their health probe.
+"""
 
 RETRY_AFTER: Final = "1"
 """Seconds after which a client that was refused for a lack of capacity should try this node again."""
@@ -92,12 +99,12 @@ class ConnectionLimiter:
 
     @property
     def free_connections(self) -> int:
-        """How many more connections would be served, after those that wait."""
+        """How many more connections fit into ``connections_max``, once the waiting ones are admitted."""
         return self._connections.capacity - self._connections.used - self.waiting
 
     @property
     def free_files(self) -> int:
-        """How many more connections this process has file descriptors for, after those that wait."""
+        """How many more connections this process has file descriptors for, once the waiting ones are admitted."""
         return self._process_max - len(self._served) - self.waiting
 
     def add(self, transport: Transport, peer: Peer) -> str | None:
@@ -136,7 +143,7 @@ class ConnectionLimiter:
             self.memory.release(*before)
         if not size or transport.is_closing():
             return
-        # Capped as in ``stalled``, together with what the connection has yet to write.
+        # Cap the reservation plus the unread bytes at the client's limit, so that a single larger response can be sent.
         unread = self._unread.get(transport)
         size = min(size, self.memory.client_capacity - (0 if unread is None else unread.amount))
         allocation = Allocation(self._resources.client_at(peer), size)

@@ -27,7 +27,10 @@ class WholeResponse(TypedDict):
 
 
 class ClientConnection:
-    """What the application may know of a connection: ``work.Connection``."""
+    """The application's handle on a client connection.
+
+    Implements the ``Connection`` protocol of ``service/work.py``.
+    """
 
     is_half_closed = False
     is_streaming = False

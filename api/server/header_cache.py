@@ -1,4 +1,4 @@
-"""A cache of parsed request heads.
+"""A cache of parsed request heads (request line and headers).
 
 Clients send the same head again and again. Looking its bytes up takes a tenth of the time that the parser needs with
 its callback for each header. The application runs the same code on a hit and a miss.
@@ -16,7 +16,7 @@ TOKEN_HEADERS: Final = (b"authorization", b"x-consul-token")
 CACHED_HEAD_BYTES_MAX: Final = 1024
 """Longer heads are parsed each time."""
 CACHE_BYTES_MAX: Final = 5 * 1024 * 1024
-"""Room for about 1,300 heads. Each content length makes a different one."""
+"""Room for about 1,300 heads. Heads that differ only in ``Content-Length`` are separate entries."""
 _HEADER_OVERHEAD_BYTES: Final = 200
 _SCOPE_OVERHEAD_BYTES: Final = 1800
 _VALUE_OVERHEAD_BYTES: Final = 250
@@ -38,7 +38,7 @@ class CachedHeaders(list[tuple[bytes, bytes]]):
     """The headers in the scopes of all requests with one cached head."""
 
     summary: Any = None
-    """What the application has derived from them. The size of a cache entry includes an estimate for it."""
+    """What the application has derived from these headers. The size of a cache entry includes an estimate for it."""
 
 
 class ParsedHead(NamedTuple):
@@ -58,8 +58,10 @@ def size_of(sent: bytes, head: ParsedHead) -> int:
 
 
 def is_head_and_body(data: bytes, body_bytes: int) -> bool:
-    """Whether all that follows the first head in ``data`` is its body. The head alone then says where a request ends,
-    which excludes chunked encoding."""
+    """Whether ``data`` is exactly one head followed by ``body_bytes`` of body.
+
+    False for chunked encoding, where the head alone does not determine the length of the request.
+    """
     return data.find(HEAD_END) + len(HEAD_END) + body_bytes == len(data)
 
 

@@ -35,7 +35,7 @@ class BoundedFlowControl(FlowControl):
     response_bytes = 0
     """Length of the last long response. uvloop keeps all of it in memory until the client has read its end."""
     drains = 0
-    """How often the client has caught up."""
+    """How many times the write buffer has drained after writing was paused."""
 
     def __init__(self, transport: asyncio.Transport, stalled: Callable[[int], None]) -> None:
         """``stalled`` accounts for the bytes that wait for a client which does not read."""
@@ -107,7 +107,7 @@ class RequestCycle(RequestResponseCycle):
         self.on_response()
 
     def _avoid_chunks(self, message: dict[str, Any]) -> None:
-        """HTTP/1.0 has no chunked encoding, but uvicorn would use it. The end of the connection ends such a body."""
+        """Make uvicorn end a body of unknown length by closing the connection: HTTP/1.0 has no chunked encoding."""
         if message["type"] == "http.response.start":
             self._ends_by_closing = all(name.lower() != b"content-length" for name, _ in message.get("headers", ()))
         if self._ends_by_closing:

@@ -1,7 +1,7 @@
 """uvicorn's HTTP protocol with limits that it lacks, fair scheduling, and a cache of parsed heads.
 
-*Refused connections.* Over the connection limit, requests get 503 and never reach the application. Probes are still
-served: otherwise a platform would restart a busy node and send its clients to other busy nodes.
+*Refused connections.* Over the connection limit, requests get 503 and never reach the application. Health probes are
+still served: otherwise a platform would restart a busy node and send its clients to other busy nodes.
 
 *Bounded pipelining.* One packet may contain 14,000 requests, which take 0.2 s and 40 MB to parse. So a client's next
 bytes are buffered until its last request has a response.
@@ -17,6 +17,12 @@ a WebSocket handshake at the path of a WebSocket.
 
 *One keep-alive timer.* uvicorn sets a timer after each response and cancels it at the next request, which is 5% of the
 cost of a lookup. Here a response only records the idle deadline, and a single timer checks it.
+
+*Repeats.* A heartbeat whose bytes equal the previous request of its connection skips the parser and the handler
+(``cadence.py``).
+
+*Fair scheduling.* The time spent on a request is charged to its client's ``Account`` in the work queue, which delays
+work while the process is busy.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ HEAD_BYTES_MAX: Final = 32 * 1024
 """Limit for the URL and all headers of a request. Web servers usually allow 8 to 64 KiB."""
 
 PART_BYTES_MIN: Final = 256
-"""The least that is fed to the parser at once. It may contain up to 14 requests."""
+"""Minimum number of bytes fed to the parser at once. That many bytes hold at most 14 pipelined requests."""
 SMALL_BYTES: Final = 1024
 """Data up to this size is parsed at once, which costs less than queueing it."""
 PARTS_PER_ITERATION: Final = 64
@@ -84,7 +90,10 @@ class HttpProtocol(HttpToolsProtocol):
     scope: Any
     """ASGI scope of the latest request. Untyped because we add keys to uvicorn's ``HTTPScope``."""
     made_after = float("inf")
-    """If the client can have sent a request before the connection was opened: the earliest time of that."""
+    """The earliest time at which the client can have sent its first request, which may have waited in the backlog.
+
+    Infinite if no request can predate ``connection_made``, as with TLS.
+    """
     _chunks = 0
     """Body chunks parsed in this iteration."""
     _head_bytes = 0
@@ -92,10 +101,10 @@ class HttpProtocol(HttpToolsProtocol):
     _idle_deadline: float | None = None
     """When to close the connection, on the event loop's clock; None unless ``idle``."""
     _repeated_at: float | None = None
-    """The arrival of a repeated heartbeat that waits without a cycle (``cadence.py``), on the age tracker's clock."""
+    """When the pending repeat arrived, on the age tracker's clock; None without one. A repeat has no ``cycle``."""
     _closes_after_repeat = False
     _between_requests = True
-    """The parser has reached the end of every request."""
+    """Whether the parser is not in the middle of a request."""
     _age_token = 0.0
     """The result of ``RequestAgeTracker.start`` at the first byte of the request."""
     _age: RequestAge
@@ -107,10 +116,13 @@ class HttpProtocol(HttpToolsProtocol):
     _withdraw_parse: Callable[[], None] | None = None
     """Set while parsing waits in the work queue."""
     _turn: Turn | None = None
-    """Set while a request waits to start."""
+    """The request's place in the work queue, while it waits to start."""
     _last_parsed: tuple[bytes, ParsedHead] | None = None
-    """The last parsed request, unless it had a body. Each Eureka client names itself in the head of its polls, and
-    thousands of those would evict each other from the shared cache."""
+    """The bytes and parsed head of the last parsed request, unless it had a body.
+
+    This is a per-connection cache: the polls of each Eureka client have a unique head, and thousands of such heads
+    would thrash the shared cache.
+    """
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -165,7 +177,7 @@ class HttpProtocol(HttpToolsProtocol):
             self._account = self.accounts[self.config.kind_of_unparsed(data)]
         if self._buffer or self._repeated_at is not None or (is_large and self._account.must_wait):
             self._add_to_buffer(data, 0)
-        elif not self._serve_cached(data):  # too short to be worth charging; the handler is charged
+        elif not self._serve_cached(data):  # a cache hit is too cheap to charge; its handler is charged
             self._account.run(self._parse, data, 0)
         if self._buffer:
             self._schedule_parse()
@@ -175,10 +187,11 @@ class HttpProtocol(HttpToolsProtocol):
         cadence = self._cadence
         if cadence.repeat is None or cadence.idle_s < REPEAT_IDLE_S_MIN:
             return False
-        # Only an ordinary response can ask the client to move, or wait for it to read.
+        # Only the normal response path can redirect the client to another member, or wait for the write buffer.
         if self._connection.move_to is not None or self.flow.write_paused:
             return False
-        # A stall ages a repeat, but must not make it more expensive: the node is then short of CPU.
+        # Time lost in an event-loop stall adds to the repeat's age. The repeat still takes the shortcut, because a
+        # stalled node is short of CPU.
         read_at = self._age_tracker.now()
         stalled_s = self._age_tracker.stalled_s(read_at)
         self._repeated_at = read_at - stalled_s
@@ -186,7 +199,7 @@ class HttpProtocol(HttpToolsProtocol):
         return True
 
     def answer_repeat(self, status: int, head: bytes, body: bytes) -> None:
-        """Implements ``cadence.WaitingConnection``."""
+        """Send the response to the pending repeat. Implements ``cadence.WaitingConnection``."""
         if self._eof:  # the client has most likely given up
             self.accounts["close"].run_later(partial(self._send_repeat, status, head, body))
         else:
@@ -206,9 +219,9 @@ class HttpProtocol(HttpToolsProtocol):
         self.on_response_complete()
 
     def shed_repeat(self) -> None:
-        """Implements ``cadence.WaitingConnection``."""
+        """Refuse the pending repeat because of overload. Implements ``cadence.WaitingConnection``."""
         self.config.resources.pressure.on_turned_away(self.accounts.client)
-        self.transport.pause_reading()  # even noticing that the client gives up would cost half as much as serving it
+        self.transport.pause_reading()  # handling the client's disconnect costs half as much as serving the repeat
         self.accounts["close"].run_later(self._refuse_repeat)
 
     def _refuse_repeat(self) -> None:
@@ -218,18 +231,18 @@ class HttpProtocol(HttpToolsProtocol):
             self._close()
 
     def _close(self) -> None:
-        self._account.queue.spend(CONNECTION_S / 3)  # the event loop does the work later
+        self._account.queue.spend(CONNECTION_S / 3)  # charged now, although the event loop closes the socket later
         self.transport.close()
 
     def serve_repeat(self) -> None:
-        """Implements ``cadence.WaitingConnection``."""
+        """Pass the pending repeat to its normal handler. Implements ``cadence.WaitingConnection``."""
         repeated_at = self._repeated_at
         assert repeated_at is not None
         self._repeated_at = None
         if self.transport.is_closing():
             return
         request = self._cadence.request
-        self._cadence.idle_s = 0.0  # its patience is used up
+        self._cadence.idle_s = 0.0  # the heartbeat was delayed for batching once, and must not be delayed again
         self._buffered_elapsed = lambda: self._age_tracker.now() - repeated_at
         if not self._serve_cached(request):
             self._parse(request, 0)
@@ -297,13 +310,15 @@ class HttpProtocol(HttpToolsProtocol):
         """Cache the head of the request that was just parsed from ``data``, if it is an ordinary one."""
         cycle = self.cycle
         assert cycle is not None
-        # A refused connection parses WebSocket handshakes as plain requests, which is wrong for other connections.
+        # Do not cache from a refused connection: it parses WebSocket handshakes as plain requests, and other
+        # connections would reuse that result.
         is_ordinary = cycle.keep_alive and not cycle.waiting_for_100_continue and self._refusal is None
         if not is_ordinary:
             return
         head = self._header_cache.find(data) or self._header_cache.put(data, cycle.scope, len(cycle.body))
         self._last_parsed = None if head is None or cycle.body else (data, head)
-        # Only a single small request can be repeated. Its token does not count: a JWT alone exceeds the limit.
+        # Only a single small request can be repeated. Token headers are left out of the size, because a JWT alone
+        # exceeds ``SMALL_BYTES``.
         size = len(data)
         if size > SMALL_BYTES:
             size -= sum([len(value) for name, value in cycle.scope["headers"] if name in TOKEN_HEADERS])
@@ -389,7 +404,10 @@ class HttpProtocol(HttpToolsProtocol):
         self.parser = None  # type: ignore[assignment]
 
     def eof_received(self) -> bool:  # type: ignore[override]
-        """Return whether the connection stays open for now. On a busy process, closing it waits for its turn."""
+        """Return whether the connection stays open for now.
+
+        On a busy process, the close goes through the work queue.
+        """
         self._eof = True
         account = self.accounts["close"]
         if not account.must_wait:
@@ -487,7 +505,7 @@ class HttpProtocol(HttpToolsProtocol):
         super().on_message_complete()
 
     def _elapsed(self) -> Callable[[], float]:
-        """The age clock of the request whose head or last byte has just been parsed."""
+        """Return a function that gives the age in seconds of the request whose head or last byte was just parsed."""
         elapsed = self._age_tracker.elapsed(self._age_token)
         buffered = self._buffered_elapsed
         return buffered if buffered is not None and buffered() > elapsed() else elapsed
@@ -498,7 +516,7 @@ class HttpProtocol(HttpToolsProtocol):
         self._runner.start(self._serve(cycle, app, account))
 
     async def _serve(self, cycle: RequestResponseCycle, app: Any, account: Account) -> None:
-        """Run the application when it is the request's turn, or refuse the request."""
+        """Run the application once the work queue schedules the request, or refuse the request."""
         scope: Any = cycle.scope
         refusal = self._refusal
         if account.must_wait:
@@ -513,10 +531,11 @@ class HttpProtocol(HttpToolsProtocol):
                 return
             waited_s = account.queue.clock() - queued_at
             if self._eof or self.transport.is_closing():
-                if waited_s >= OVERDUE_S:  # the client has most likely given up; otherwise it learns the outcome
+                if waited_s >= OVERDUE_S:  # the client has probably given up; if not, the refusal informs it
                     refusal = OVERLOADED
             elif waited_s >= LATE_S and account.kind == "renewal" and not cycle.more_body:
-                # Its client still waits, so it is alive. A refusal would cost as much, and bring a retry.
+                # The client is still connected, so it is alive: do not count the queueing time against the heartbeat's
+                # timeout. Refusing would cost as much as serving, and cause a retry.
                 elapsed = scope[ELAPSED]
                 scope[ELAPSED] = lambda: elapsed() - waited_s
         if refusal is not None and account.kind != "probe":
@@ -582,7 +601,8 @@ class HttpProtocol(HttpToolsProtocol):
         super().connection_lost(exc)
         self._unset_keepalive_if_required()
         self._limiter.remove(self.transport)
-        if self.cycle is None and self._is_handshake_delayed:  # behind TLS, this is all that a missed heartbeat shows
+        # The client left during a delayed TLS handshake, which may mean a missed heartbeat.
+        if self.cycle is None and self._is_handshake_delayed:
             waited_s = self._age_tracker.now() - min(self.made_after, self._opened_at)
             if waited_s >= LATE_S:
                 self.config.resources.pressure.on_turned_away(self.accounts.client)

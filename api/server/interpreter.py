@@ -15,31 +15,38 @@ from artemis.api.config.machine import TLS_CONNECTION_BYTES
 SWITCH_INTERVAL_S = 0.0002
 GC_THRESHOLDS = (50_000, 2, 1_000_000)
 DIGITS_MAX = 640
-"""The least that Python allows."""
+"""The lowest limit that ``sys.set_int_max_str_digits`` accepts."""
 
 YOUNG_OBJECTS_MAX = 5_000
-"""The objects of some dozens of new connections. Collecting them soon keeps pauses short under a CPU limit too."""
+"""Number of young objects above which the periodic check collects them.
+
+A few dozen new connections create this many. Collecting early keeps pauses short, even under a CPU limit.
+"""
 YOUNG_GROWTH_BYTES = 16 * 1024 * 1024
 FULL_GROWTH_BYTES_MIN = 256 * 1024 * 1024
 MEASURE_INTERVAL_S = 1.0
 MEASURE_CPU_SHARE = 0.0005
-"""Measuring takes longer on a large, fragmented heap. It is then done less often, to stay within this share."""
+"""Maximum share of CPU time for ``allocated_bytes``.
+
+On a large, fragmented heap it is slower, so it runs less often.
+"""
 SMALL_OBJECT_BYTES = 64
 """Assumed size of the objects in Python's own allocator, which only counts them. They have 16 to 512 bytes."""
 
 
 def tune_interpreter() -> None:
     """Apply the settings. Call this once, after all imports."""
-    # The disk thread needs the interpreter for a moment after each fsync. By default a busy loop gives it up only
-    # every 5 ms, and each commit waits for that.
+    # The disk thread needs the GIL for a moment after each fsync. By default a busy loop gives it up only every 5 ms,
+    # and each commit waits for that.
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # Converting a number takes time quadratic in its digits: 2 MB of numbers with 4,300 digits each cost 0.1 s.
     sys.set_int_max_str_digits(DIGITS_MAX)
     # The registry is large and has no cycles: a full collection would walk 100,000 instances (50 ms) to find nothing.
     # The first threshold exceeds the objects of all requests in flight, so reference counting frees them before a
-    # collection walks them. With 10,000, heartbeats of 100 instances on 128 connections cost 1.4 times as much.
-    # The second is low, because a collection of the middle generation walks all that has survived since the last one:
-    # while thousands of clients connect, that must not add up to a pause as long as an election timeout.
+    # collection walks them. With a threshold of 10,000, heartbeats of 100 instances on 128 connections cost 1.4 times
+    # as much. The second threshold is low, because a collection of the middle generation walks all that has survived
+    # since the last one: while thousands of clients connect, that must not add up to a pause as long as an election
+    # timeout.
     gc.set_threshold(*GC_THRESHOLDS)
     gc.freeze()
 
@@ -80,8 +87,8 @@ def _connection_bytes() -> int:
 class GrowthCollector:
     """Collects garbage when memory has grown, so that an overlooked reference cycle cannot fill it.
 
-    Python's thresholds count objects, so they miss a few large ones, and ours all but rule out a full collection.
-    Frozen objects need no collection: they are frozen once, so there never are more of them.
+    Python's thresholds count objects, so they miss a few large ones, and ``GC_THRESHOLDS`` all but rules out a full
+    collection. Frozen objects need no collection: they are frozen once, so there never are more of them.
     """
 
     def __init__(self) -> None:

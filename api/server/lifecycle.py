@@ -101,9 +101,15 @@ class Parts(Generic[N]):
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the node begins to stop. Setting it stops the node as a signal does."""
     drain: Callable[[], Awaitable[None]] | None = None
-    """Completes the requests of other processes, before the node is closed. Raises their ``StartError``."""
+    """Waits for the worker processes to complete their requests before the node closes.
+
+    Raises the ``StartError`` of a worker.
+    """
     on_wake: Callable[[N, Callable[[], None]], None] | None = None
-    """Lets the node call a function whenever it wakes the event loop anyway."""
+    """Registers a callback that the node runs whenever it wakes the event loop.
+
+    The stall monitor uses this to measure without a wakeup of its own.
+    """
     backlog_empty_at: Callable[[], float] | None = None
     """For sockets that listened before this process began: when their backlog was last empty, on ``CLOCK``."""
 
@@ -228,7 +234,7 @@ async def serve(parts: Parts[N]) -> int:
     # Not add_signal_handler: removing such a handler restores the default action, which would kill the process.
     previous_hangup = signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(stop.on_hangup))
     signal.siginterrupt(signal.SIGHUP, False)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # delivers one that arrived during the imports
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # delivers a SIGHUP that arrived during startup
     age_tracker = RequestAgeTracker()
     resources: ResourceLimits | None = None
 

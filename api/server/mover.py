@@ -2,7 +2,8 @@
 
 An HTTP connection is closed after its next response, which names the other member in ``x-artemis-move-to``. A streamed
 watch ends with a line that names it. A watch over a WebSocket is closed with 1013, after which clients resume at
-another node. The WebSockets of Java and Rust clients stay: the former would return here, and the latter not reconnect.
+another node. The WebSockets of Java and Rust clients stay open: a Java client would reconnect to this node, and a Rust
+client would not reconnect at all.
 
 ``jobs/rebalancing.py`` decides how many connections move, and where to.
 """
@@ -21,20 +22,23 @@ class Movable(Protocol):
     """The protocol of a client connection."""
 
     def ask_to_move(self, url: str | None) -> bool:
-        """Ask the client to use the member at ``url``; None withdraws that. False if this client cannot be asked."""
+        """Ask the client to use the member at ``url``; None cancels the request.
+
+        Returns False if this client cannot be asked.
+        """
 
 
 class ConnectionMover:
     """Selects the connections of one process that are asked to move, the oldest first."""
 
     def __init__(self, connections: ResourceLimit, clock: Callable[[], float] = time.monotonic) -> None:
-        """``connections`` counts those of all processes of the node."""
+        """``connections`` counts the client connections of all processes of the node."""
         self._connections = connections
         self._clock = clock
         self._opened_at: dict[Transport, float] = {}
         self._asked: set[Transport] = set()
         self._owed = 0.0
-        """The fraction of a connection that rounding has left of this process's part of the requests."""
+        """The fractional remainder of this process's share of connections to move, carried over to the next request."""
         self._moved = 0
 
     def add(self, transport: Transport) -> None:

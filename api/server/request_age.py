@@ -5,7 +5,8 @@ clients have given up and may have written the opposite at another node. So a wr
 after it was sent, or never: the timeout starts when the request can have arrived, not when the node reads it.
 
 ``RequestAgeTracker`` maintains ``read_to``: every byte that arrived before that time has been read, so whatever is read
-now arrived later. Proof, for a mark at m that is confirmed at t:
+now arrived later. A *mark* is a timestamp that becomes ``read_to`` once it is confirmed. A *gap* is an interval of more
+than ``GAP_SECONDS`` between confirmed marks. Proof of the invariant, for a mark taken at m and confirmed at t:
 
 - ``tick`` runs in a timer, or early in a quiet loop, and ``_mark`` in the ready queue. A mark is confirmed two
   iterations later, or by the next timer. The event loop polls all sockets in between, so what was in the buffer of an
@@ -18,7 +19,7 @@ now arrived later. Proof, for a mark at m that is confirmed at t:
 
 A request may start before a stall and end after it. Its last bytes then waited in the client's kernel, because the
 buffers here were full. So all gaps since its first byte count. Without a gap the timeout starts at the last byte: a
-slow upload is not an old one.
+slow upload does not use up the timeout.
 
 Known limits: data that the network delayed looks new, because only the client's kernel knows its age. So does a
 pipelined request that arrived while an earlier one kept reading paused. Gaps of up to ``GAP_SECONDS`` do not count.
@@ -42,7 +43,7 @@ ELAPSED: Final = "artemis.elapsed"
 """Key of ASGI scopes and WebSocket messages. Its value returns the seconds since the request was sent."""
 
 CADENCE: Final = "artemis.cadence"
-"""Key of ASGI scopes. Its value is the ``Cadence`` of the connection."""
+"""Key of ASGI scopes. Its value is the connection's ``Cadence``: its latest request and idle time."""
 
 CERTIFICATE: Final = "artemis.certificate"
 """Key of ASGI scopes. Its value has the names in the client's certificate; absent without one."""
@@ -95,7 +96,7 @@ class RequestAgeTracker:
     def _mark(self, call_soon: CallSoon) -> None:
         now = self._marked_at = self._clock()
         if now - self._read_to <= GAP_SECONDS:
-            # Two steps, because asyncio runs what is ready before the callbacks of its poll.
+            # Defer twice, because asyncio runs already queued callbacks before the I/O callbacks of the same iteration.
             call_soon(partial(call_soon, partial(self._confirm, now)))
 
     def _confirm(self, marked_at: float) -> None:
@@ -125,8 +126,8 @@ class RequestAgeTracker:
     def start(self, opened_at: float, made_after: float = float("inf")) -> float:
         """Return the token that ``elapsed`` needs for a request. Call this at the request's first byte.
 
-        ``opened_at``: ``now`` when the loop began to read the connection. The request may have waited with it since
-        ``made_after``, the value of ``accepted_to`` at its accept.
+        ``opened_at``: the value of ``now`` when the loop began to read the connection. ``made_after``: the value of
+        ``accepted_to`` when the connection was accepted. The first request may have been waiting since that time.
         """
         if opened_at < self._read_to or self._clock() - made_after <= GAP_SECONDS:
             return self.gaps

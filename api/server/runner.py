@@ -16,7 +16,7 @@ class RequestRunner:
     """Keeps at most one idle task, from the first request of a connection until ``close``."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tasks: set[asyncio.Task[None]]) -> None:
-        """``tasks``: those that the server waits for, and then cancels, when it shuts down."""
+        """``tasks``: the server's set of tasks, which it waits for and then cancels when it shuts down."""
         self._loop = loop
         self._tasks = tasks
         self._idle: asyncio.Future[Work | None] | None = None
@@ -44,7 +44,8 @@ class RequestRunner:
         assert task is not None
         while work is not None:
             await work
-            # uvicorn swallows a cancellation. Another task is idle if pipelined requests have overlapped.
+            # uvicorn swallows ``CancelledError``, so check ``cancelling``. Also exit if another task is already idle,
+            # which happens after pipelined requests have overlapped.
             if self._closed or task.cancelling() or self._idle is not None:
                 return
             self._idle = self._loop.create_future()

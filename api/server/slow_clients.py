@@ -31,7 +31,7 @@ class SlowClientMonitor:
         self._waiting: dict[HttpProtocol, RequestResponseCycle | None] = {}
         """Connections that waited for bytes at the last check, and their latest request."""
         self._unread: dict[HttpProtocol, tuple[int, int]] = {}
-        """Connections with unwritten bytes at the last check: their number, and ``flow.drains``."""
+        """For each connection that had unwritten bytes at the last check: the byte count, and ``flow.drains``."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -50,7 +50,7 @@ class SlowClientMonitor:
             if not isinstance(connection, HttpProtocol):
                 continue
             unread = connection.transport.get_write_buffer_size()
-            # A stream refills the buffer, often to the same size.
+            # The size alone does not show progress: a streamed response often refills the buffer to the same size.
             progress = unread, connection.flow.drains
             if unread and unread_before.get(connection) == progress:
                 connection.transport.abort()

@@ -57,7 +57,7 @@ ROUND_TRIP = b"artemis"
 """Payload of the pings of ``round_trip``. Keep-alive pings of uvicorn have four random bytes."""
 
 COUNTED_BYTES_MIN = 8 * 1024
-"""Shorter messages cost less than the socket itself."""
+"""Incoming data below this size is not charged to the memory limit: it takes less memory than the socket itself."""
 
 _GOLDEN = 0.618033988749895
 _phases = itertools.count()
@@ -120,7 +120,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._continue_reading()
 
     def _continue_reading(self) -> None:
-        """Parse buffered bytes, or resume reading if there are none and neither side is behind."""
+        """Parse buffered bytes, or resume reading if there are none. Both wait until ``_may_read``."""
         if self.transport.is_closing():
             self._unparsed = b""
         elif self._unparsed:
@@ -140,7 +140,10 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     @property
     def _is_handshake_pending(self) -> bool:
-        """Whether the handshake lacks its response. Frames wait: until then the parser can neither reply nor close."""
+        """Whether the handshake response has yet to be sent.
+
+        Until then, incoming frames stay buffered, because the parser could neither reply to them nor close.
+        """
         if self.initial_response is not None:
             return True  # a rejection: uvicorn sets handshake_complete before the response is written
         return self.handshake_initiated and not self.handshake_complete
@@ -185,7 +188,10 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             last.data = b""  # the parser keeps this frame until the next one is complete
 
     def handle_cont(self, event: Frame) -> None:
-        """Join fragments in one buffer. A list takes 40 bytes for each, even if empty, without a limit."""
+        """Join fragments in one buffer.
+
+        uvicorn's list would grow without limit, by 40 bytes even for an empty fragment.
+        """
         begun: object = self.frames[0]
         assert isinstance(begun, bytes | bytearray)
         whole = begun if isinstance(begun, bytearray) else bytearray(begun)
@@ -198,7 +204,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def send_receive_event_to_app(self) -> None:
         if self.curr_msg_data_type == "text" and not self.close_sent and not _is_utf8(self.frames[0]):
-            # uvicorn would log a traceback for each.
+            # Reject invalid UTF-8 here, because uvicorn would log a traceback for each such message.
             self.frames = []
             self.conn.fail(CloseCode.INVALID_DATA)
             self.handle_parser_exception()
@@ -276,7 +282,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self.request.headers.clear()
             self.response.headers.clear()
         if self._unparsed or message["type"] == "websocket.accept":
-            self._continue_reading()  # a close has made uvicorn read again, or reading was paused for the handshake
+            self._continue_reading()  # uvicorn resumes reading on a close, and an accept ends the handshake's pause
 
     def _abort_later(self) -> None:
         if self._abort_timer is None and not self.disconnected:

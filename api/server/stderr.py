@@ -25,10 +25,11 @@ BACKLOG_BYTES_MAX = 1024 * 1024
 """Beyond this, the older half of the backlog is dropped. The newest lines are those that explain an exit."""
 WAIT_S_MAX = 0.05
 WAIT_SHARE = 0.01
-"""Callers wait for their lines for at most ``WAIT_S_MAX`` in a row, and for this share of the time in the long run."""
+"""``write`` waits for the thread for at most ``WAIT_S_MAX`` at a time, and for this share of the time overall."""
 DRAIN_S = 1.0
 LAST_BYTES = 16 * 1024
-"""The end of the backlog, which gets another ``DRAIN_S`` at exit if the reader is too slow for all of it."""
+"""If the backlog is not written within ``DRAIN_S`` at exit, only its last bytes are kept, and get another ``DRAIN_S``.
+"""
 
 
 class BackgroundWriter(io.FileIO):
@@ -70,7 +71,7 @@ class BackgroundWriter(io.FileIO):
                 self._changed.wait_for(lambda: self._is_idle, DRAIN_S)
 
     def _wait_briefly(self) -> None:
-        """Let a reader that keeps up have the line before the caller goes on, so that a crash cannot lose it."""
+        """Wait briefly for the thread to write the line, so that a crash right afterwards cannot lose it."""
         began = time.monotonic()
         credit_s = min(WAIT_S_MAX, self._wait_credit_s + WAIT_SHARE * (began - self._credited_at))
         if credit_s > 0:

@@ -26,7 +26,7 @@ async def report(address: str, status: Callable[[], str]) -> None:
             while True:
                 text = status()
                 news = "" if text == reported else f"READY=1\nSTATUS={text}\n"
-                # Addressed anew each time and never given up: without these messages the watchdog kills the node.
+                # Use an unconnected socket, and keep trying after errors: without pings the watchdog kills the node.
                 try:
                     manager.sendto(f"{news}WATCHDOG=1".encode(), target)
                 except OSError as exc:

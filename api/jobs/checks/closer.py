@@ -16,7 +16,7 @@ class Closer:
     def __init__(self, closing_max: int = CLOSING_MAX) -> None:
         self._closing_max = closing_max
         self._timers: dict[Stream, asyncio.TimerHandle] = {}
-        """Oldest first."""
+        """The abort timer of each closing stream, oldest first."""
 
     def add(self, stream: Stream, timeout_s: float) -> None:
         """Take over a stream after its ``finish``, and abort it unless it closes in time."""

@@ -1,4 +1,7 @@
-"""Opens the connections of probes. No other code in this package connects, so the address rule is applied here only."""
+"""Opens the connections of health-check probes.
+
+No other code in this package connects, so the ``check_networks`` allowlist is enforced only here.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,10 @@ class Connector:
         self._connect = connect
         self._contexts: dict[tuple[bool, bool], TlsContext] = {}
         self.sessions = SessionCache()
-        """It is replaced with the connector, so no session outlives the CAs that verified it."""
+        """TLS sessions for resumption.
+
+        New CAs mean a new connector, so no session outlives the CAs that verified it.
+        """
 
     async def open(
         self, target: CheckTarget, addresses: Sequence[str], deadline: float, resumption: Resumption | None = None
@@ -101,7 +107,11 @@ class Connector:
 
 
 def _precedence(error: OSError) -> int:
-    """Rank overload first, because the address that was not tried may work; then a response, then silence."""
+    """Sort key that chooses which error to report when all addresses fail.
+
+    Local overload comes first, because the address that could not be tried may work. An active rejection is next, and
+    the lack of any response is last.
+    """
     reason = failure_reason(error)
     if reason is None:
         return 0

@@ -1,4 +1,8 @@
-"""Decides which checks one member probes, and which of its results it reports. Does no IO and reads no clock."""
+"""Decides which checks one member probes, and which of its results it reports. Does no IO and reads no clock.
+
+A check fails in two stages. The first member that reports a failure is recorded in ``Check.suspect``. A second member
+then probes too, and confirms or overrules that *suspicion*.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from artemis.health.table import Check
 
 
 class ClusterFacts(NamedTuple):
-    """What decides, besides the check itself, whether a result would change the state."""
+    """The cluster state that, together with a check, determines whether reporting a result would change anything."""
 
     clock_ms: int
     alone: bool
@@ -40,7 +44,10 @@ class Progress:
 
 
 class Coordinator:
-    """The assignments of one member. Counts of results live here only, so they restart when a check moves."""
+    """Tracks the checks that one member probes.
+
+    Streaks of results are not replicated, so they restart when a check moves to another member.
+    """
 
     def __init__(self, node_id: str, resolve: Callable[[Check], CheckTarget | None]) -> None:
         self._node_id = node_id
@@ -49,7 +56,7 @@ class Coordinator:
         self._to_consider: dict[int, None] = {}
         """Ids of the checks that may have something to report, oldest first."""
         self.assigned: dict[int, Progress] = {}
-        """Read only."""
+        """The checks that this member probes, by id. Callers must not modify the dictionary."""
 
     def review(self, check_id: int, check: Check | None, probers: Sequence[str]) -> Assign | Release | None:
         """Take note of a check's state, or of its removal. Returns the instruction for the probing process, if any."""
@@ -67,7 +74,7 @@ class Coordinator:
         if former.step == check.step:
             return None
         if is_healthy(former) != is_healthy(check):
-            # Results from before another member saw the instance recover would put it under suspicion again.
+            # Discard earlier results: after another member saw a recovery, old failures would raise a new suspicion.
             progress.latest, progress.streak = None, 0
         progress.is_fresh = False
         self._to_consider[check_id] = None
@@ -81,7 +88,7 @@ class Coordinator:
         return released
 
     def observe(self, observation: Observation) -> None:
-        """Count a finished probe. One without a result neither extends nor ends a streak."""
+        """Count a finished probe. A probe without a result neither extends nor ends a streak."""
         progress, result = self.assigned.get(observation.check_id), observation.result
         if progress is None or progress.token != observation.token or result is None:
             return

@@ -1,4 +1,4 @@
-"""How a probe ends without a pass, and which errors of the operating system mean what."""
+"""The exception for a failed probe, and the mapping from operating-system errors to failure reasons."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The HTTP probe: one HTTP/1.1 request per connection.
 
-Only the status decides, so the response is not given to an HTTP parser. Those reject ambiguous headers, because a
-proxy or a reused connection could be misled by them, and a probe is neither.
+Only the status code matters, so no HTTP parser is used. Parsers reject ambiguous headers to protect proxies and reused
+connections, but a probe neither forwards the response nor reuses its connection.
 """
 
 from __future__ import annotations

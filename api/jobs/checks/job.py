@@ -1,4 +1,7 @@
-"""The node's job for health checks: follows the applied state, assigns probes, and proposes reports."""
+"""The node's job for health checks: follows the applied state, assigns probes, and proposes reports.
+
+A failure that one member reports is a *suspicion* until a second member confirms or overrules it.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +25,19 @@ logger = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.05
 REPORT_SECONDS = 2.0
-"""Longest pause between two reports. A member counts as a prober for three times as long."""
+"""Maximum interval between two reports. A member counts as a prober for three such intervals after its last report."""
 REPORT_TIMEOUT_MS = 2_000
 REVIEW_BATCH_SIZE = 200
 """Checks reviewed in one event-loop iteration. A new assignment takes some tens of microseconds."""
 
 
 class CheckJob:
-    """Makes this node a prober while it votes, is current, has ``check_networks``, and its probing process responds."""
+    """Makes this node a prober while it is an up-to-date voter with ``check_networks`` and a live probing process."""
 
     def __init__(self, node: ReplicatedRegistry, process: ProbingProcess) -> None:
         self.process = process
         self.overruled: Counter[str] = Counter()
-        """By member, how many of its suspicions this node has overruled."""
+        """The number of suspicions that this node has overruled, by the member that raised them."""
         self._node = node
         self._node_id = node.status().node_id
         self._coordinator = Coordinator(self._node_id, self._target_of)
@@ -44,9 +47,12 @@ class CheckJob:
         self._version = 0
         self._probers: list[str] = []
         self._changed: set[int] = set()
-        """Ids of changed checks. They are reviewed before ``_backlog``, because a suspicion may be waiting."""
+        """Ids of changed checks.
+
+        They are reviewed before ``_backlog``, because a suspicion may be waiting for confirmation.
+        """
         self._backlog: list[int] = []
-        """Ids that remain of a review of all checks."""
+        """Ids of the checks that a full review of the table has yet to visit."""
         self._reporting: asyncio.Task[None] | None = None
         self._reported_at = -math.inf
         self._has_checks = asyncio.Event()
@@ -61,7 +67,7 @@ class CheckJob:
 
     @property
     def probers_required(self) -> int:
-        """How many probers it takes for a check to fail. 0 while no check needs probes."""
+        """The number of members that must see a failure before a check fails. 0 while no check needs probes."""
         return min(2, len(self._voters())) if self._node.registry.health.table.probed_count else 0
 
     async def run(self) -> NoReturn:
@@ -127,7 +133,7 @@ class CheckJob:
         instance = self._node.registry.subject_of(check)
         try:
             return None if instance is None else resolve_target(check.definition, instance)
-        except InvalidInput as exc:  # a node of another version has accepted it
+        except InvalidInput as exc:  # a node of another version accepted a definition that is invalid here
             logger.warning("a check of instance %r cannot be probed: %s", check.key.instance_id, exc)
             return None
 

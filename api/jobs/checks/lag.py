@@ -18,7 +18,10 @@ class LagMonitor:
         self._schedule()
 
     def read(self) -> float:
-        """The total in seconds, including an overdue tick: after a stall, a probe's timer may fire before this one."""
+        """Return the accumulated lag in seconds.
+
+        An overdue tick counts too, because after a stall a probe's timer may fire before the monitor's timer.
+        """
         return self._total_s + max(0.0, self._loop.time() - self._due - JITTER_SECONDS)
 
     def close(self) -> None:
@@ -46,7 +49,7 @@ class ProbeTimer:
         self._lag_at_start_s = lag.read()
         self._is_extended = False
         self.deadline = self._loop.time() + timeout_s
-        """On the event loop's clock, without any extension."""
+        """The deadline on the event loop's clock, before any extension for lag."""
         self._timer = self._loop.call_later(timeout_s, self._on_due)
 
     @property
@@ -61,7 +64,7 @@ class ProbeTimer:
         now, lag_s = self._loop.time(), self.lag_s
         remaining_s = self.deadline + lag_s - now
         if lag_s > 0 and not self._is_extended:
-            # A stall is measured from the next tick on, so it may have been a tick longer.
+            # The monitor misses the part of a stall before its next tick was due, so allow one extra tick.
             remaining_s, self._is_extended = max(remaining_s, 0.0) + TICK_SECONDS, True
         if remaining_s > JITTER_SECONDS:
             self._timer = self._loop.call_later(remaining_s, self._on_due)

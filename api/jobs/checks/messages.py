@@ -24,7 +24,7 @@ class Assign(msgspec.Struct, frozen=True, tag=True, array_like=True, gc=False):
     target: CheckTarget
     interval_ms: int
     is_healthy: bool
-    """Probes of other checks tend to run into their timeouts, so they may use only half of the sockets."""
+    """Probes of unhealthy checks tend to time out, so they may use only half of the sockets."""
     immediately: bool
     """Probe now, unless a probe is running."""
 
@@ -67,4 +67,4 @@ class ResultBatch(msgspec.Struct, array_like=True):
     skipped: int = 0
     """Probes that were left out since the last batch, because the process does not keep up."""
     dropped_log_lines: int = 0
-    """Since the process started."""
+    """The number of log lines that the probing process has dropped since it started."""

@@ -20,7 +20,7 @@ from artemis.api.service.checks.results import PASS, ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
 
 STALL_SECONDS = 1.0
-"""A server may drop a client that is this slow, so a failure after so much lag says nothing about the server."""
+"""A failure after this much event-loop lag is discarded, because the server may have dropped us as a slow client."""
 
 
 class Prober:
@@ -35,7 +35,8 @@ class Prober:
     async def probe(self, target: CheckTarget, check_id: int | None = None) -> ProbeResult | None:
         """Return the result, or None if this process was too overloaded to get one.
 
-        With ``check_id``, the probe may resume the TLS session of the last probe with that id, which had this target.
+        With ``check_id``, the probe may resume the TLS session of that check's previous probe. The target must be the
+        same.
         """
         resumption = None
         if target.tls:
@@ -61,7 +62,8 @@ class Prober:
             if reason is None:
                 return None
             result = ProbeResult("fail", reason)
-        # The timer has made up for lag. Other failures may be its result: an address was given up, or a server left.
+        # A timeout is reliable, because the timer was extended by the lag. Other failures may be caused by lag: the
+        # connect to one address timed out early, or the server dropped the slow connection.
         is_doubtful = not scope.expired() and timer.lag_s > min(STALL_SECONDS, timeout_s / 2)
         return None if is_doubtful else result
 

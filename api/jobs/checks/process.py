@@ -19,7 +19,7 @@ from artemis.api.service.checks.targets import CheckTarget
 from artemis.errors import Unavailable
 
 RESPONSIVE_SECONDS = 2.0
-"""After this silence the member stops reporting, so that other members take over its checks."""
+"""If the probing process is silent for this long, the member stops reporting, so other members take over its checks."""
 REQUESTS_MAX = 64
 """Concurrent probes that operators have asked for."""
 REQUEST_GRACE_SECONDS = 5.0
@@ -45,7 +45,10 @@ class ProbingProcess:
         self.generation = 0
         """Counts the processes that have started. A new process has no assignments."""
         self.probes: Counter[tuple[str, str]] = Counter()
-        """Periodic probes since the node started, by type and outcome. The outcome ``none`` is no result."""
+        """Periodic probes since the node started, by type and outcome.
+
+        The outcome ``none`` counts probes without a result.
+        """
         self.skipped = 0
         """Periodic probes that were left out since the node started, because the process did not keep up."""
         self.delay_ms = 0
@@ -91,7 +94,10 @@ class ProbingProcess:
         self._wanted.set()
 
     def send(self, instructions: Sequence[Instruction]) -> None:
-        """Send instructions to the current process. Without one they are dropped; see ``generation``."""
+        """Send instructions to the probing process, or drop them if none runs.
+
+        Callers detect a restart by ``generation``, and then assign their checks again.
+        """
         if instructions and self._writer is not None and not self._writer.is_closing():
             self._writer.write(frame(instructions))
 
@@ -104,7 +110,7 @@ class ProbingProcess:
         self.start()
         request_id = next(self._request_ids)
         self._requests[request_id] = asyncio.create_task(self._request(request_id, target))
-        # If the caller is cancelled, the probe goes on, and so it must count towards the bound until it ends.
+        # If the caller is cancelled, the probe goes on, and so it must count towards ``REQUESTS_MAX`` until it ends.
         result = await asyncio.shield(self._requests[request_id])
         if result is None:
             raise Unavailable("the probing process of this node is overloaded or restarting", definite=True)

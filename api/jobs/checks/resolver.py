@@ -26,7 +26,10 @@ class Resolver:
         self._running: dict[str, asyncio.Future[Sequence[str]]] = {}
 
     async def start(self, name: str) -> Awaitable[Sequence[str]]:
-        """Wait for a free thread, and return the running lookup. Only the latter counts towards a probe's timeout."""
+        """Wait for a free thread, and return the running lookup.
+
+        The wait for a thread does not count towards a probe's timeout, but the lookup does.
+        """
         if name not in self._running:
             await self._free_threads.acquire()
             if name in self._running:
@@ -38,5 +41,5 @@ class Resolver:
         return asyncio.shield(self._running[name])
 
     def _finish(self, name: str) -> None:
-        self._running.pop(name).exception()  # marks it as retrieved: every probe that waited may have timed out
+        self._running.pop(name).exception()  # marks any exception as retrieved: all waiters may have timed out
         self._free_threads.release()

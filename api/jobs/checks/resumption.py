@@ -1,7 +1,7 @@
-"""Decides when a periodic probe may resume the TLS session of the one before it. Does no IO.
+"""Decides when a periodic probe may resume the TLS session of its check's previous probe. Does no IO.
 
 A resumed handshake has no certificate to parse and verify, which makes it much cheaper. For the same reason it does not
-show that the certificate was replaced, so each check regularly makes a full one.
+show that the certificate was replaced, so each check regularly makes a full handshake.
 """
 
 from __future__ import annotations
@@ -15,9 +15,12 @@ from OpenSSL import SSL
 from artemis.api.jobs.checks.tls import TlsConnection
 
 FULL_HANDSHAKE_SECONDS = 60
-"""No session is resumed for longer after its full handshake."""
+"""Maximum time after a full handshake for which its session is resumed."""
 SESSIONS_MAX = 10_000
-"""Further checks make full handshakes. Checks are probed in rotation, so evicting a session would make all miss."""
+"""Maximum number of cached sessions; further checks make full handshakes.
+
+There is no eviction: checks are probed round-robin, so every session would be evicted before its next use.
+"""
 HANDSHAKE_BYTES_MAX = 16 * 1024
 """A session keeps the server's certificates and ticket in memory, so it is not cached if they are larger."""
 _GOLDEN_RATIO = 0.6180339887498949
@@ -55,7 +58,7 @@ class Resumption:
 
 
 class SessionCache:
-    """At most one session for each check. A probe takes it out, and only one that passes puts a session back."""
+    """Holds at most one TLS session per check. A probe removes the session, and stores one again only if it passes."""
 
     def __init__(
         self,

@@ -29,7 +29,7 @@ class ProbeSchedule:
         self._running: set[int] = set()
         self._running_unhealthy: set[int] = set()
         self.skipped = 0
-        """Probes that were left out, because an earlier one had to wait for a whole interval."""
+        """The number of probes skipped because their check was overdue by a whole interval."""
 
     def assign(self, assignment: Assign, now_ms: int) -> None:
         """Add a check, or update one that is assigned."""
@@ -44,7 +44,8 @@ class ProbeSchedule:
             first = self._earliest(only_healthy=False)
             entry.due_ms = min(entry.due_ms, now_ms)
             if assignment.is_healthy and first is not None and first.due_ms < now_ms:
-                # Another member waits for this confirmation, and the instance gets traffic meanwhile.
+                # Jump the queue: another member has reported a failure, and the instance gets traffic until this probe
+                # confirms it.
                 entry.due_ms = min(entry.due_ms, first.due_ms - 1)
         self._enqueue(check_id)
 
@@ -114,6 +115,9 @@ def _until_phase_ms(assignment: Assign, now_ms: int) -> int:
 
 
 def _first_delay_ms(assignment: Assign, now_ms: int) -> int:
-    """Checks taken over from another member are spread out, but each has its first result within one period."""
+    """Delay of a newly assigned check's first probe.
+
+    The delays are spread out, but short enough that even a probe that times out ends within one interval.
+    """
     window_ms = assignment.interval_ms - assignment.target.timeout_ms
     return _until_phase_ms(assignment, now_ms) % window_ms if window_ms > 0 else 0

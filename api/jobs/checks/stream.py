@@ -13,10 +13,10 @@ from artemis.api.service.checks.results import TlsCause
 RESPONSE_BYTES_MAX = 64 * 1024
 """How much of a response a probe examines."""
 RECEIVED_BYTES_MAX = 4 * 1024 * 1024
-"""The connection is reset when it has received more, counting what is discarded."""
+"""The connection is reset once it has received more than this, including discarded bytes."""
 
 IsComplete = Callable[[bytes], bool]
-"""Is given each further piece of a response, and returns whether the response has ended."""
+"""A callback that receives each further piece of a response, and returns whether the response has ended."""
 
 
 class Stream(asyncio.Protocol):
@@ -33,7 +33,7 @@ class Stream(asyncio.Protocol):
         self._read = 0
         self._failure: ProbeFailed | None = None
         self._is_complete: IsComplete | None = None
-        """Set by ``finish``."""
+        """Detects the end of the response that is being discarded. None until ``finish`` is called."""
         self._has_shut_down = False
         self._waiter: asyncio.Future[None] | None = None
 
@@ -65,7 +65,10 @@ class Stream(asyncio.Protocol):
 
     @property
     def is_connected_to_itself(self) -> bool:
-        """A connection to a closed port of this machine succeeds if the kernel happens to pick it as the local port."""
+        """Whether this is a TCP self-connection.
+
+        Connecting to a closed local port succeeds if the kernel happens to pick the same port as the source port.
+        """
         peer = self._transport.get_extra_info("peername")
         return peer is not None and peer == self._transport.get_extra_info("sockname")
 
@@ -103,7 +106,7 @@ class Stream(asyncio.Protocol):
         return data
 
     def finish(self, is_complete: IsComplete, rest: bytes = b"") -> None:
-        """Discard the response up to its end, then close in good order. ``rest``: what was read of it but not used.
+        """Discard the remaining response, then close gracefully. ``rest``: response bytes already read but not used.
 
         Closing a socket with unread data resets the connection, and the server logs an error for that.
         """

@@ -3,9 +3,9 @@
 Every probe makes a handshake, because a reused connection would not show that the listener has stopped accepting.
 
 To afford that, probes use pyOpenSSL, and so the current OpenSSL that comes with ``cryptography``. The ``ssl`` module
-uses the system's, which is often 3.0 and takes about twice as long, and it cannot state a preference among groups.
-pyOpenSSL has no methods for groups and host names, so those calls go to its bindings, as in mitmproxy. So do reads,
-for each of which it would allocate a buffer and raise an exception.
+uses the system's, which is often 3.0 and takes about twice as long, and it cannot rank the key exchange groups.
+pyOpenSSL has no methods for groups and host names, so those calls go to its bindings, as in mitmproxy. Reads use the
+bindings too, because pyOpenSSL would allocate a buffer and raise an exception for each read.
 """
 
 from __future__ import annotations
@@ -26,10 +26,13 @@ from artemis.api.jobs.checks.errors import ProbeFailed
 from artemis.api.service.checks.results import TlsCause
 
 GROUPS = b"X25519:P-256:P-384:P-521:X448:ffdhe2048:ffdhe3072:ffdhe4096"
-"""Key exchange groups. A share is computed only for the first, which is the cheapest. Some systems prefer P-384, which
-triples the cost of a handshake."""
+"""Key exchange groups.
+
+A key share is computed only for the first, which is the cheapest. Some systems prefer P-384, which triples the cost of
+a handshake.
+"""
 CIPHER_SUITES = b"TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
-"""Those of TLS 1.3, cheapest first: processors have instructions for SHA-256."""
+"""TLS 1.3 cipher suites, cheapest first: processors have instructions for SHA-256."""
 _READ_BYTES = 32 * 1024
 """More than a TLS record holds."""
 _buffer = ffi.new("char[]", _READ_BYTES)
@@ -62,11 +65,11 @@ _ERROR_CAUSES = {
     "alert handshake failure": TlsCause.REJECTED,
     "alert insufficient security": TlsCause.REJECTED,
 }
-"""By a part of OpenSSL's error message."""
+"""Failure causes, keyed by a substring of OpenSSL's error message."""
 
 
 class TlsContext:
-    """What many probes share: the trusted CAs, and what they offer to a server."""
+    """The TLS configuration that probes share: trusted CAs, protocol versions, ciphers and ALPN."""
 
     def __init__(self, *, verify: bool, ca_pem: str | None, http2: bool) -> None:
         """``ca_pem``: the certificates of trusted CAs, or None for those of the system."""
@@ -111,7 +114,7 @@ def _trust(context: SSL.Context, ca_pem: str | None) -> None:
 def _accepts(connection: SSL.Connection, certificate: crypto.X509, error: int, _depth: int, is_valid: int) -> bool:
     """OpenSSL's verdict, except that a certificate without DNS names may have the host as its common name.
 
-    curl and OpenSSL 3 accept those, and private CAs still issue them.
+    curl and OpenSSL 3 accept such certificates, and private CAs still issue them.
     """
     if is_valid or error != _Codes.ERR_HOSTNAME_MISMATCH:
         return bool(is_valid)
@@ -132,7 +135,7 @@ class TlsConnection:
     """One connection. ``receive`` takes bytes from the socket, and ``take_output`` returns bytes for it."""
 
     def __init__(self, context: TlsContext, server_name: str, session: SSL.Session | None = None) -> None:
-        """``session``: one to offer for resumption, from a connection with the same context and name."""
+        """``session``: a session to offer for resumption, from a connection with the same context and server name."""
         self.is_established = False
         self.has_ended = False
         """Whether the server has sent close_notify."""

@@ -105,7 +105,8 @@ class Worker:
             limit = 1 if after - before > BUSY_ITERATION_SECONDS else min(2 * limit, STARTS_PER_ITERATION_MAX)
 
     def _start(self, assignment: Assign) -> None:
-        # Only a full handshake may confirm a failure or end one.
+        # A resumed TLS session skips certificate verification, so a probe that may confirm a failure or a recovery
+        # makes a full handshake.
         is_routine = assignment.is_healthy and not assignment.immediately
         may_resume = is_routine and assignment.interval_ms < FULL_HANDSHAKE_SECONDS * 1000
         probe = asyncio.create_task(self._prober.probe(assignment.target, assignment.check_id if may_resume else None))
@@ -148,7 +149,10 @@ class Worker:
 
 
 def _result_of(probe: ProbeTask) -> ProbeResult | None:
-    """A bug in a probe says nothing about the instance, and must not stop the other probes."""
+    """Return a probe's result, or log its exception and return None.
+
+    A bug in a probe says nothing about the instance, and must not stop the other probes.
+    """
     error = probe.exception()
     if error is None:
         return probe.result()

@@ -1,4 +1,8 @@
-"""Turns what an exporter has sent into changes for the log, and finds those that make the copy equal to it."""
+"""Converts the instances that another region exports into changes for the local Raft log.
+
+For a full resync, it computes the difference between the whole export and the *copy*: this cluster's replica of that
+region's instances.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +23,12 @@ RESYNC_BATCH_CHANGES = 250
 RESYNC_BATCH_BYTES = 256 * 1024
 
 _Step = tuple[RemoteChange | None, int]
-"""One comparison: the change that it has found, if any, and the bytes that it has handled."""
+"""The result of one comparison: the change that is needed, if any, and the number of bytes compared."""
 _put_decoder = msgspec.msgpack.Decoder(RemotePut)
 
 
 class Converter:
-    """Validates received instances. One that is too large for this cluster counts as deleted."""
+    """Validates received instances. An instance that is too large for this cluster counts as deleted."""
 
     def __init__(self, instance_bytes_max: int) -> None:
         self._instance_bytes_max = instance_bytes_max
@@ -49,7 +53,7 @@ class Converter:
 
 
 class ReceivedExport:
-    """A whole export in memory, within the bounds of its import."""
+    """A complete export in memory, limited to the import's quota of instances and bytes."""
 
     def __init__(self, converter: Converter, instances_max: int) -> None:
         self._converter = converter
@@ -109,7 +113,7 @@ class ReceivedExport:
                 yield from self._deletes(node, region, service_id)
 
     def _puts(self, node: ReplicatedRegistry, region: str, service_id: str) -> Iterator[_Step]:
-        is_new = node.registry.whole_service(f"{service_id}@{region}") is None  # saves comparisons in a first copy
+        is_new = node.registry.whole_service(f"{service_id}@{region}") is None  # a new service needs no comparisons
         for packed in self._services[service_id].values():
             put, imports = _put_decoder.decode(packed), node.registry.imports
             differs = is_new or (region in imports.by_name and imports.would_change(region, put))

@@ -1,7 +1,10 @@
-"""Requests to one exporter. It is another system, so every response is bounded in time and size, and validated.
+"""HTTP client for an *exporter*: the cluster of another region, from which this cluster imports services.
+
+The exporter is a separate system, so every response is bounded in time and size, and validated.
 
 The client uses an httpx transport directly. That leaves out redirects, cookies, proxies from the environment and
-decompression, none of which a link may have. Functions import httpx when they run: see ``transport``.
+decompression, none of which a link between regions may use. httpx is imported lazily, because it takes megabytes of
+memory and most clusters import nothing.
 """
 
 from __future__ import annotations
@@ -25,13 +28,13 @@ if TYPE_CHECKING:
     import httpx
 
 SILENCE_SECONDS = 2.0
-"""How long an exporter may take to connect, and how long it may send nothing beyond the wait that it was asked for."""
+"""Connect timeout, and read timeout in addition to the requested long-poll wait."""
 WHOLE_SILENCE_SECONDS = 10.0
-"""The pause that a whole export may have. It is longer, because starting over costs more."""
+"""Read timeout during a whole export. It exceeds ``SILENCE_SECONDS``, because starting over costs more."""
 PAGE_SECONDS = 15.0
 WHOLE_SECONDS = 600.0
 WHOLE_BYTES_MAX = 512 * 1024 * 1024
-"""The JSON of a whole export. Only the encoded instances stay in memory, and the caller bounds those."""
+"""Maximum size of the JSON of a whole export. Only the encoded instances stay in memory, and the caller limits them."""
 ERROR_BYTES_MAX = 4_096
 MESSAGE_CHARACTERS_MAX = 400
 
@@ -115,14 +118,17 @@ class ExporterClient:
             return _decode(content, Resync) if body.status_code == HTTPStatus.CONFLICT else self._head(content)
 
     async def marks(self, url: str, after: int) -> MarksPage:
-        """A page of the exporter's marks. ``after``: 0, or the ``next`` of the page before."""
+        """Fetch a page of the instances that the exporter marks as ``held`` (lease overdue) or ``warning``.
+
+        ``after``: 0, or the ``next`` of the previous page.
+        """
         async with self._get(url, {"marks": str(after)}, SILENCE_SECONDS, PAGE_SECONDS, LINE_BYTES_MAX) as body:
             return _decode(await body.start(LINE_BYTES_MAX), MarksPage)
 
     async def whole(self, url: str, consume: Callable[[Chunk], None], on_progress: Callable[[], None]) -> Head:
         """Read the whole export, and pass each of its chunks to ``consume``.
 
-        ``on_progress`` is called whenever bytes arrive. Both may raise to end the request.
+        ``on_progress`` is called whenever bytes arrive. Either callback may raise to end the request.
         """
         async with self._get(url, {}, WHOLE_SILENCE_SECONDS, WHOLE_SECONDS, WHOLE_BYTES_MAX) as body:
             body.on_piece = on_progress
@@ -170,7 +176,7 @@ class ExporterClient:
                     await response.aclose()
         except (LinkError, httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as exc:
             reason, text = _explain(exc)
-            # Without the cause, which may quote what the exporter has sent.
+            # Do not chain the original exception: it may quote unsanitized text from the exporter.
             raise LinkError(reason, self._safe(f"{url}: {text}")) from None
 
     async def _open(self, url: str) -> httpx.AsyncBaseTransport:
@@ -194,7 +200,10 @@ class ExporterClient:
         return head
 
     def _safe(self, text: str) -> str:
-        """Make text from the exporter fit for logs and terminals. A proxy's error page may repeat the request."""
+        """Hide the token, truncate, and drop control characters, so that text from the exporter is safe to log.
+
+        The token can appear because a proxy's error page may echo the request.
+        """
         text = text.replace(self._endpoint.secret, "(hidden)")[:MESSAGE_CHARACTERS_MAX]
         return "".join(character if character.isprintable() else " " for character in text)
 
@@ -211,7 +220,7 @@ async def _check_status(response: httpx.Response, body: _Body, *, may_resync: bo
         error = _ErrorBody()
     text = ": ".join(filter(None, (f"HTTP {status_code}", error.message or error.error)))
     if status_code == HTTPStatus.UNAUTHORIZED:
-        text = f"HTTP {status_code}"  # the exporter's advice is about admin tokens, which a link cannot use
+        text = f"HTTP {status_code}"  # omit the exporter's message: it suggests admin tokens, which a link cannot use
     if status_code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
         raise LinkError("token", f"the token is refused, so the link needs a new invitation ({text})")
     raise LinkError("unavailable" if status_code == HTTPStatus.SERVICE_UNAVAILABLE else "http", text)

@@ -1,8 +1,9 @@
-"""Follows one exporter from one node.
+"""Polls another region's cluster (the *exporter*), and commits its changes to the local *copy* of its services.
 
-The member that committed the last batch polls. When no batch is applied for a while, the voters begin one after the
-other. A batch names the ``step`` of the import that it continues, so of several members that poll at once only one
-succeeds, and the others stop. This needs no leader of its own, and one member with a route to the exporter is enough.
+The member that committed the last batch of changes polls. When no batch is applied for a while, the voters start
+polling one after the other. Each batch is a compare-and-set on the import's version, ``step``. So if several members
+poll at once, only one succeeds and the others stop. This needs no separate election, and one member with a route to the
+exporter is enough.
 """
 
 from __future__ import annotations
@@ -35,7 +36,11 @@ WAIT_MS = 2_000
 OUTDATED_MARKS_WAIT_MS = 500
 TAKEOVER_SECONDS = 5.0
 FIRST_COPY_TAKEOVER_SECONDS = 10.0
-"""Longer, because the first voter reads the whole export before its first batch. Others would only slow it down."""
+"""Takeover delay before the initial sync.
+
+It is longer, because the first voter reads the whole export before it commits a batch, and other voters reading too
+would only slow it down.
+"""
 TAKEOVER_STAGGER_SECONDS = 1.0
 """Additional takeover delay of a voter, for each voter that ranks before it."""
 TICK_SECONDS = 0.25
@@ -43,7 +48,10 @@ BACKOFF_SECONDS_MIN = 0.25
 BACKOFF_SECONDS_MAX = 5.0
 QUOTA_RETRY_SECONDS = 60.0
 RESTORED_PAUSE_SECONDS = 30.0
-"""A restored exporter lists the instances of its backup until the dead ones expire and the others register again."""
+"""Delay of the resync after the exporter was restored from a backup.
+
+The exporter lists the backup's instances until the dead ones expire and the missing ones register again.
+"""
 COMMIT_TIMEOUT_MS = 5_000
 BATCHES_PER_SECOND = 20
 CHANGES_PER_SECOND = 5_000
@@ -89,14 +97,14 @@ class Follower:
         self._node = environment.node
         self._loop = asyncio.get_running_loop()
         self._step = -1
-        """The import's step as this follower last saw or made it. The next four fields last until it changes."""
+        """The import's ``step`` as this follower last saw or committed it. A change resets the next four fields."""
         self._step_seen_s = 0.0
         self._failure: LinkFailure | None = None
         self._resync_reason: str | None = None
         self._is_continuing = False
-        """Whether this follower made that step with a page, so that the copy is fresh and the next request may wait."""
+        """Whether ``_step`` comes from this follower's own successful poll, so that the next request may long-poll."""
         self._url: str | None = None
-        """The URL in use. None: draw one, so that importers spread over the exporter's members."""
+        """The URL in use. None: choose one at random, so that importers spread over the exporter's members."""
         self._client: ExporterClient | None = None
         self._backoff = ExponentialBackoff(
             BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX, jitter=0.25, random=self._environment.rng.random
@@ -169,10 +177,14 @@ class Follower:
             await self._pause(QUOTA_RETRY_SECONDS if exc.reason == "quota" else self._backoff.next_delay_s())
 
     async def _poll(self, current: Import, cursor: str, client: ExporterClient, url: str) -> None:
-        """Commit the next page of changes. Also an empty one, because it confirms the copy."""
-        # Ask just in time for the next batch. A page that has to wait for the throttle delays the changes after it.
+        """Fetch and commit the next page of changes.
+
+        An empty page is committed too, to record that the copy is current.
+        """
+        # Send the request one round trip before the rate limit allows the next commit. A page fetched earlier would
+        # have to wait, and would lack the changes made meanwhile.
         await self._throttle(early_s=self._round_trip_s)
-        if not self._is_continuing:  # after an error, a resync or a takeover, any mark of the copy may be wrong
+        if not self._is_continuing:  # after an error, resync or takeover, recheck all held and warning marks
             self._marks = MarkFollower(self._node, self._name)
         sent = self._clocks()
         head = await client.changes(url, cursor, self._wait_ms())
@@ -245,9 +257,13 @@ class Follower:
         confirmed: Confirmation | None = None,
         urls: tuple[str, ...] = (),
     ) -> None:
-        """Commit a batch that continues the step of this follower. ``head``: the position that it reaches."""
+        """Commit a batch, provided that the import is still at ``_step``.
+
+        ``head`` has the exporter's cursor and revision after the batch. It is None for all but the last batch of a
+        resync.
+        """
         await self._throttle()
-        # A resync makes up for a late batch, so that it reaches the full rate.
+        # During a resync, a late batch shortens the next pause, so that the average rate reaches the limit.
         due_s = max(self._next_batch_s, self._loop.time() - (CATCH_UP_SECONDS if head is None else 0))
         self._next_batch_s = due_s + max(1 / BATCHES_PER_SECOND, len(changes) / CHANGES_PER_SECOND)
         cursor, revision = (None, 0) if head is None else (head.cursor, head.revision)
@@ -276,14 +292,17 @@ class Follower:
         return _RequestClocks(self._loop.time(), self._node.registry.clock_ms, self._environment.now_ms())
 
     def _confirmation(self, sent: _RequestClocks, head: Head) -> Confirmation | None:
-        """The moment up to which ``head`` has all writes. It compares only durations, never the two regions' clocks."""
+        """The local time up to which ``head`` includes all of the exporter's writes; None if more pages follow.
+
+        Only durations are compared, never the clocks of the two regions.
+        """
         if head.more:
             return None
         current_ms = min(head.current_ms, int((self._loop.time() - sent.loop_s) * 1000))
         return Confirmation(sent.clock_ms + current_ms, sent.at_ms + current_ms)
 
     def _learned(self, announced: Sequence[str], in_use: str) -> tuple[str, ...]:
-        """The URLs to store. The one in use stays, because the announced ones may be unreachable from here."""
+        """The exporter URLs to store. ``in_use`` is kept, because the announced URLs may be unreachable from here."""
         usable = [url for text in announced if (url := self._usable(text, Url(in_use))) is not None]
         if not usable:
             return ()
@@ -291,7 +310,7 @@ class Follower:
         return tuple(urls if in_use in urls else [*urls[: URLS_MAX - 1], in_use])
 
     def _usable(self, text: str, in_use: Url) -> str | None:
-        """An announced URL, unless it would expose the token more than the one in use, or leads to this machine."""
+        """Return an announced URL, or None if it is invalid, less secure than ``in_use``, or points to this machine."""
         try:
             url = Url(text)
         except ValueError:

@@ -21,11 +21,14 @@ from artemis.errors import InvalidInput, Unavailable
 logger = logging.getLogger(__name__)
 
 _TRANSIENT = ("connect", "timeout", "unavailable")
-"""Failures that another node, or a later attempt, may not have."""
+"""Failure reasons that may not recur on another node or in a later attempt."""
 
 
 class ImportJob:
-    """All time comes from the event loop and ``now_ms``, and all traffic goes through ``connect``."""
+    """Starts and restarts the followers.
+
+    It reads time only from the event loop and ``now_ms``, and reaches the network only through ``connect``.
+    """
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class ImportJob:
     ) -> None:
         """``now_ms``: the wall clock. ``insecure``: allow ``http://`` to other machines."""
         self.followers: dict[str, Follower] = {}
-        """By region. Read only."""
+        """The running followers by region. Callers must not modify the dictionary."""
         self._node = node
         self._environment = Environment(node, connect, now_ms, rng, insecure)
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -46,7 +49,7 @@ class ImportJob:
         node.on_applied(self._on_applied)
 
     async def run(self) -> None:
-        """Start a follower for each import, until cancelled. A follower ends by itself with its import."""
+        """Start a follower for each import, until cancelled. A follower exits when its import is removed."""
         try:
             while True:
                 self._has_work.clear()

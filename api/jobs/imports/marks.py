@@ -1,4 +1,9 @@
-"""Keeps the marks of a copy equal to the exporter's (``api/service/regions/marks.py``)."""
+"""Replicates instance marks from another region's cluster (the *exporter*) to the local *copy* of its instances.
+
+A *mark* is ``held`` (the lease is overdue, but protected from eviction) or ``warning`` (a health check warns). Marks
+are not part of the change stream. Each page of changes carries a digest of all marks, and the importer reads the marks
+again when the digest differs. The exporting side is ``api/service/regions/marks.py``.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +40,17 @@ class MarkFollower:
         self._unchecked: set[InstanceKey] = set()
         """The instances whose mark in the copy may differ from ``_marks``."""
         self.is_outdated = False
-        """The exporter has other marks, and it is too early to read them again."""
+        """The exporter's digest differs from ``_digest``, but ``READ_INTERVAL_S`` does not allow another read yet."""
 
     @property
     def has_work(self) -> bool:
         return bool(self._unchecked)
 
     async def follow(self, head: Head, client: ExporterClient, url: str, instances_max: int, now_s: float) -> None:
-        """Take note of a page of changes that has been committed. Raises ``LinkError``."""
+        """Process a committed page of changes, and read the marks again if their digest differs.
+
+        Raises ``LinkError``.
+        """
         if self._node.registry.log_format < MarkImported.since_format:
             return
         if self._marks:  # a put replaces the record, and so drops its mark
@@ -61,7 +69,10 @@ class MarkFollower:
             self._unchecked.update([exported_key(record.key) for record in some])
 
     async def next_batch(self) -> list[RemoteMark]:
-        """Some of the marks that differ in the copy. The caller commits them, or discards this object."""
+        """Return the next batch of marks that the copy has wrong.
+
+        They are not returned again, so the caller must commit them or discard this object.
+        """
         batch: list[RemoteMark] = []
         slicer, characters = Slicer(MEDIUM_BATCH_SIZE), 0
         while self._unchecked and len(batch) < BATCH_MARKS_MAX and characters < BATCH_CHARACTERS_MAX:
@@ -75,7 +86,7 @@ class MarkFollower:
 
 
 async def _read(client: ExporterClient, url: str, instances_max: int) -> tuple[dict[InstanceKey, Mark], str | None]:
-    """Read all marks, and their digest. That is None if they changed between two pages."""
+    """Read all marks and their digest. The digest is None if the marks changed between two pages."""
     marks: dict[InstanceKey, Mark] = {}
     digests: set[str] = set()
     after = characters = 0

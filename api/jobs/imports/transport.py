@@ -1,4 +1,4 @@
-"""The HTTP connections of a link.
+"""The HTTP transport of a link, through which this cluster imports the services of another region.
 
 httpx is imported with the first connection, because it takes megabytes of memory and most clusters have no link.
 """

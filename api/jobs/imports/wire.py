@@ -5,11 +5,14 @@ of which the last has ``end``. A response to ``marks`` is one ``MarksPage``. A w
 last line is discarded.
 
 The cursor holds the cluster id, a checksum of the prefixes and the revision; ``now`` starts at the current revision. If
-one of the three does not fit, the response is 409 with ``resync`` set to ``history``, ``scope`` or ``compacted``. A
-node whose state may be older than 5 s responds with 503.
+the cluster id differs, the exported prefixes have changed, or the revision is no longer retained, the response is 409
+with ``resync`` set to ``history``, ``scope`` or ``compacted``, respectively. A node whose state may be older than 5 s
+responds with 503.
 
 The importer adds ``current_ms`` to the time at which it sent the request, and counts the age of its copy from there, so
 the regions compare no clocks. When the digest in ``marks`` changes, it reads the marks, at most once a second.
+
+A *mark* flags an instance as ``held`` (its lease is overdue, but protected from eviction) or ``warning``.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from artemis.regions.commands import RemotePut
 VERSION = 1
 PATH = "/api/export"
 LINE_BYTES_MAX = 2 * 1024 * 1024
-"""Holds a page even if JSON spells each of its bytes with six."""
+"""Large enough for a page of changes even if JSON expands every byte to a six-byte escape."""
 
 _INT64_MAX = 2**63 - 1
 _Id = Annotated[str, Meta(min_length=1)]
@@ -81,7 +84,7 @@ class Head(Versioned, omit_defaults=True):
     revision: _Count
     more: bool
     current_ms: _Signed
-    """Without ``more``: no write is missing that was acknowledged up to this long after the request arrived."""
+    """Unless ``more`` is set, the page includes all writes acknowledged up to this long after the request arrived."""
     urls: Annotated[list[str], Meta(max_length=100)]
     changes: Annotated[list[ExportChange], Meta(max_length=PAGE_CHANGES_MAX)]
     marks: _Digest = ""
@@ -95,7 +98,7 @@ class MarksPage(Struct):
     held: Annotated[list[ExportedInstance], Meta(max_length=PAGE_MARKS_MAX)]
     warning: Annotated[list[ExportedInstance], Meta(max_length=PAGE_MARKS_MAX)]
     next: _Count | None
-    """The value of ``marks`` for the next page. None on the last."""
+    """The value of the query parameter ``marks`` for the next page. None on the last page."""
 
 
 class Chunk(Struct, omit_defaults=True):
@@ -120,7 +123,7 @@ def exported(stored: Exported) -> ExportedInstance:
 
 
 def exported_key(key: InstanceKey) -> ExportedInstance:
-    """The instance of a ```delete```."""
+    """An ``ExportedInstance`` with only the key fields, as sent in a ``delete``."""
     return ExportedInstance(key.service_id, key.instance_id, key.region_id or None)
 
 
