@@ -1,7 +1,7 @@
 """Artemis: a Raft-replicated, strongly consistent service registry.
 
 This package is the pure domain. It knows no clock, no randomness, no IO, no thread, no event loop, no consensus
-library and no web framework; a test enforces it. Arrows go one way::
+library and no web framework; a test enforces it. Imports go in one direction::
 
     artemis.api -> artemis.consensus -> artemis        artemis.client -> artemis (model and errors only)
 

@@ -1,7 +1,7 @@
-"""How the rows of histories store the actor of a change (``formats.ACTORS``).
+"""How history rows store the actor (authenticated author) of a change, since log format ``formats.ACTORS``.
 
-A row without an actor must keep the bytes and the size that it had in earlier formats. Members of older versions read
-those bytes, and all members must drop the same rows from a full history.
+A row without an actor must keep the encoding and the size that it had in earlier formats: members on older versions
+must be able to decode it, and all members must evict the same rows from a size-bounded history.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _ACTOR_OVERHEAD_BYTES = 8
 
 
 def actor_size(actor: Actor | None) -> int:
-    """The bytes that an actor adds to an event in a ring. Part of the log format."""
+    """The bytes that an actor adds to an event in a history's ring buffer. Part of the log format."""
     if actor is None:
         return 0
     return _ACTOR_OVERHEAD_BYTES + len(actor.token.encode()) + len((actor.subject or "").encode())

@@ -1,18 +1,18 @@
 """Backups: a labelled snapshot in a file, and the initial state of a cluster that is restored from it.
 
-A backup is a magic with the format number, a 4-byte big-endian length and that many bytes of msgpack (the label), the
-snapshot, and 16 bytes of BLAKE2b over everything before.
+A backup consists of magic bytes with the format number, a 4-byte big-endian length and that many bytes of msgpack (the
+label), the snapshot, and 16 bytes of BLAKE2b over everything before.
 
-A restored cluster must not be mistaken for the former one, which went on after the backup. Clients have seen its later
-revisions, and one of its members may return with its data. So every counter continues far above the backup:
+A restored cluster must not be mistaken for the original cluster, which kept running after the backup. Clients have seen
+its later revisions, and one of its members may return with its data. So every counter continues far above the backup:
 
 - Revisions: every watch and cache notices the gap and reads everything again.
-- Lease ids: nobody renews the lease of a later registration that was lost.
+- Lease ids: a client that registered after the backup cannot renew someone else's lease by accident.
 - Log indexes: a returning member appears to have lost entries that it acknowledged, and stops before it takes part.
-- Terms: the first one depends on the backup, so only members that were restored from the same file bootstrap together.
+- Terms: the first term depends on the backup, so only members that were restored from the same file bootstrap together.
 
-The first entry of the new cluster moves revisions and lease ids again, to tell it from other restores of the same
-backup (``Registry._rebase``).
+The first entry of the new cluster advances revisions and lease ids again, to distinguish this cluster from other
+restores of the same backup (``Registry._rebase``).
 """
 
 from __future__ import annotations
@@ -63,10 +63,10 @@ class Backup(NamedTuple):
 
 
 class Summary(msgspec.Struct, frozen=True):
-    """Describes a backup. A node sends it along, so that the receiver need not hold the state in memory.
+    """Describes a backup. A node sends it with the backup, so that the receiver need not decode the state.
 
-    Released commands save backups of any log format by reading only this summary and the file's checksum. So fields may
-    be added here, but the existing ones, ``Label`` and the checksum must not change.
+    Already released CLI versions save backups of any log format by reading only this summary and the file's checksum.
+    So fields may be added here, but the existing ones, ``Label`` and the checksum must not change.
     """
 
     label: Label
@@ -152,7 +152,7 @@ def summarize(label: Label, registry: Registry) -> Summary:
 def digest(registry: Registry) -> str:
     """A digest of what a restore must bring back: instances, checks, imports, keys, tokens and operators' settings."""
     kept: tuple[int, ...] = (registry.digest, registry.management.checksum, registry.tokens.digest)
-    if registry.health.table.by_id:  # without checks, the digest is that of earlier versions
+    if registry.health.table.by_id:  # omitted if there are no checks, so the digest matches earlier versions
         kept += (registry.health.table.definitions_digest,)
     if registry.imports.by_name:
         kept += (registry.imports.records_digest, registry.failover.policies_digest)
@@ -168,10 +168,11 @@ def digest(registry: Registry) -> str:
 def initial_state(backup: Backup, hold: int | None = None) -> InitialState:
     """The state with which all members of a new cluster start. Consumes ``backup``.
 
-    ``hold``: the log format of the members' upgrade hold.
+    ``hold``: the log format at which the setting ``upgrade_hold`` pins the cluster, or None.
     """
     log_format = capped_format(hold, backup.registry.log_format)
     backup.registry.start_new_cluster(log_format, backup.label.at_ms)
     state = backup.registry.freeze()
-    # Versions restore differently, so the format is part of the term: their members do not bootstrap together.
+    # The restored state depends on the log format. Including the format in the term keeps members that restored into
+    # different formats from bootstrapping together.
     return InitialState(state, JUMP + (int.from_bytes(backup.checksum[:4]) + log_format) % JUMP)

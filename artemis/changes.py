@@ -1,7 +1,7 @@
-"""Changes of services, and the rings of the most recent ones from which watches and deltas are served.
+"""Changes of services, and the ring buffers of recent changes from which watches and deltas are served.
 
 Every event has its own revision. Each ``Source`` has its own ring, so that the changes of other regions, however many,
-do not push out those of this one. Other parts keep their events in rings of their own (``artemis.ring``).
+do not evict local changes. Other parts keep their events in rings of their own (``artemis.ring``).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from artemis.ring import Compacted as Compacted
 from artemis.ring import Ring
 
 CHANGE_OVERHEAD_BYTES = 64
-"""Size that each change counts in addition to its encoded instance, and each of its checks besides its texts."""
+"""Fixed overhead that counts towards a ring's size limit, once per change and once per check status in the change."""
 
 InstanceChangeType = Literal["new", "change", "delete"]
 
@@ -43,7 +43,7 @@ Sources = tuple[Source, ...]
 OWN: Sources = ("own",)
 """The changes that a cluster exports."""
 LOCAL: Sources = ("own", "failover")
-"""The changes of the services with ordinary ids."""
+"""The changes of local services, whose ids have no ``@region`` suffix."""
 IMPORTED: Sources = ("import",)
 ALL_SOURCES: Sources = ("own", "failover", "import")
 
@@ -59,7 +59,7 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
     encoded: bytes
     """The instance, as in ``Record.encoded``."""
     clock_ms: int
-    """Lease time of the log entry."""
+    """Time of the log entry on the replicated lease clock."""
     because: Cause | None = None
     """None for an ordinary registration, and for every change before log format 4."""
     address: str | None = None
@@ -69,7 +69,7 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
     at_ms: int = 0
     """Wall clock of the log entry, in milliseconds since 1970. 0 before log format 4."""
     native: NativeRegistration | None = None
-    """The native registration that belongs to ``encoded``."""
+    """The instance's registration in the format of the protocol that received it, such as Consul or Eureka."""
     health: InstanceHealth | None = None
     """The verdicts after the change, or before a removal. None if no check is involved."""
     source: Source = "own"
@@ -82,7 +82,10 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def removed(self) -> bool:
-        """Whether the instance is no longer registered. After another ``delete`` it is only hidden."""
+        """Whether the instance is no longer registered.
+
+        A ``delete`` caused by a drain or a failed check only hides it.
+        """
         return self.type == "delete" and self.because not in ("pulled-out", "check-failed")
 
     @property
@@ -165,7 +168,10 @@ class ChangeRing(Ring[Change]):
             self.append(change)
 
     def append(self, change: Change) -> None:
-        """Add a change with a later revision than all others. Does not call ``add``: every registration comes here."""
+        """Add a change with a later revision than all others.
+
+        Inlines ``add``, because this runs for every registration.
+        """
         if isinstance(change, InstanceChange) and change.native is None and change.health is None:
             size = len(change.encoded) + CHANGE_OVERHEAD_BYTES + actor_size(change.actor)
         else:
@@ -214,7 +220,10 @@ class ChangeHistory(Part):
         return max([self.rings[source].oldest for source in sources])
 
     def since(self, revision: int, sources: Sources, *, hidden: bool = True) -> Sequence[Change] | Compacted:
-        """The changes of ``sources`` after ``revision``, in order. Those of hidden instances only with ``hidden``."""
+        """The changes of ``sources`` after ``revision``, in order.
+
+        Hidden changes are included only if ``hidden`` is true.
+        """
         merged: Sequence[Change] = ()
         for source in sources:
             ring = self.rings[source]
@@ -228,7 +237,7 @@ class ChangeHistory(Part):
         return merged
 
     def changed_in_entry(self, service_ids: Collection[str], state: State) -> list[str]:
-        """Those of ``service_ids`` whose own instances may have changed so far in the current entry, sorted."""
+        """The sorted subset of ``service_ids`` whose local instances may have changed so far in this log entry."""
         if not service_ids:
             return []
         changes = self.ring.since(state.revision_before_entry)
@@ -323,7 +332,10 @@ def _new_ring(state: State, oldest: int, changes: Iterable[Change] = ()) -> Chan
 
 
 def _later_sources(state: State) -> Sources:
-    """The rings that follow the own one in a snapshot. Each starts with a row that has its ``oldest`` and length."""
+    """The sources whose rings follow the ``own`` ring in a snapshot.
+
+    Each of these rings starts with a row that holds its ``oldest`` and its length.
+    """
     return ("failover", "import") if state.log_format >= formats.RING_PER_SOURCE else ()
 
 

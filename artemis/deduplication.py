@@ -33,7 +33,7 @@ class LastProposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 class CachedOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The outcome of a request, with the lease time of its log entry."""
+    """The outcome of a request, with the lease-clock time of its log entry."""
 
     id: str
     fingerprint: bytes
@@ -64,7 +64,7 @@ class Deduplication(Part):
     """The part that holds the last proposal of each node, and recent outcomes within ``StateLimits``."""
 
     name = "sessions"
-    """Released snapshots and digests have this name."""
+    """Cannot be renamed: the snapshots and digests of released versions use this name."""
 
     def __init__(self, state: State) -> None:
         self.by_origin: dict[str, LastProposal] = {}
@@ -75,7 +75,10 @@ class Deduplication(Part):
         self._weight = 0
 
     def outcome_of(self, request: RequestId, revision: int) -> Outcome | None:
-        """The cached outcome of a request, or None. A refusal at ``revision`` if another request has its id."""
+        """The cached outcome of a request, or None.
+
+        If a different request used the same id, a refusal at ``revision``.
+        """
         cached = self._by_id.get(request.id)
         if cached is None:
             return None
@@ -92,7 +95,7 @@ class Deduplication(Part):
             self._drop_oldest()
 
     def expire(self, clock_ms: int) -> None:
-        """Drop the outcomes that are older than the request window at this lease time."""
+        """Drop the outcomes that are older than the request window at ``clock_ms`` on the lease clock."""
         while self._oldest_first and self._oldest_first[0].clock_ms + self._limits.request_window_ms < clock_ms:
             self._drop_oldest()
 

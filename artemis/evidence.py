@@ -1,7 +1,8 @@
 """What a member knows about the heartbeats that it has missed, and which leases and checks that concerns.
 
 Evidence names instances by key, because a member that lags may not know an instance, or know an outdated lease id. The
-leader translates it into the subjects of a report (``leases/overload.py``). So unknown instances never reach the log.
+leader translates the keys into lease and check ids, the *subjects* of an overload report (``leases/overload.py``),
+which are then kept from expiring. Unknown instances therefore never reach the log.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from artemis.state import RegistryState
 
 
 class Renewal(NamedTuple):
-    """What a request would have renewed of one instance, or of one node (``node_key``)."""
+    """The lease and TTL checks that a missed heartbeat would have renewed, for one instance or Consul node."""
 
     key: InstanceKey
     lease: bool = True
@@ -27,7 +28,7 @@ class Renewal(NamedTuple):
     """Limits ``checks`` to the TTL check with this name."""
 
     def subjects(self, registry: RegistryState) -> Iterator[Subject]:
-        """Yield those of its leases and TTL checks that exist."""
+        """Yield a subject for each lease and TTL check that this renewal covers and that still exists."""
         statuses: list[CheckStatus] = []
         if (record := registry.find(self.key)) is not None:
             if self.lease and not record.permanent:
@@ -42,21 +43,22 @@ class Renewal(NamedTuple):
 
 
 class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What one member may have missed in the last few seconds."""
+    """The heartbeats that one member may have missed in the last few seconds."""
 
     cause: Cause
     renewals: tuple[Renewal, ...] = ()
     origins: tuple[int, ...] = ()
-    """The clients (``origin_of``) of which it may have missed any heartbeat."""
+    """Client addresses (``origin_of``) from which the member may have missed any heartbeat."""
     everything: bool = False
 
     def subjects(self, registry: RegistryState) -> Iterator[Subject]:
-        """Yield what has to be held."""
+        """Yield the subjects that must be kept from expiring."""
         if self.everything:
             yield ALL
         for origin in self.origins:
             yield "origin", origin
-        # An instance of unknown origin may be at any address. But one that floods a healthy member must not hold it.
+        # Instances whose client address is unknown could belong to any of these origins, so include them. Not for
+        # throttling, though: a client that floods a healthy member must not keep them from expiring.
         if self.origins and self.cause != "throttled":
             yield "origin", None
         for renewal in self.renewals:

@@ -2,10 +2,13 @@
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
 the same index (``State.log_format``), so members of different versions can run side by side. Old entries must replay as
-their release applied them, so code keeps both sides of each rule: ``if state.log_format >= formats.QUOTA``.
+their release applied them, so code keeps both the old and the new behaviour: ``if state.log_format >= formats.QUOTA``.
 
 A snapshot has the log format of its state. New commands and parts have no constant here: they declare their
 ``since_format``. ``commands.LOG_FORMAT`` is the newest format.
+
+A *pull-out* is an operator's drain: it hides instances from lookups. A *held* lease or check has timed out, but
+self-preservation (*protection*) or an overload keeps its instance listed.
 """
 
 from typing import Final
@@ -17,11 +20,11 @@ from typing import Final
 QUOTA: Final = 3
 """Registrations are checked against the quota, which a second header row of the snapshot stores."""
 PROTECTION_NEEDS_RENEWAL: Final = 3
-"""Only leases that were renewed count for protection."""
+"""Only leases that were renewed at least once count towards the threshold of protection."""
 BOUNDED_OUTCOMES: Final = 3
 """The cached outcomes of requests are bounded in size, not only in number."""
 DURABLE_DIGESTS: Final = 3
-"""A member sends a digest only after its entries are on disk."""
+"""A member sends a state digest only after the log entries that it covers are on disk."""
 
 # Format 4 adds tokens, tombstones and the management plane.
 
@@ -34,7 +37,7 @@ CHANGE_DETAILS: Final = 4
 HIDDEN_IN_DIGEST: Final = 4
 """The digest covers the number of hidden records."""
 MEMBER_CHANGES: Final = 4
-"""The log may have configuration entries. Older versions close a connection that carries a change request."""
+"""The log may have configuration entries. Older versions close a connection that carries a membership change."""
 
 # Format 5 spreads a pull-out of very many instances over several entries (``management.sweep``).
 
@@ -49,7 +52,8 @@ BATCHED_PULL_OUT_EXPIRY: Final = 5
 QUOTA_OF_RESULT: Final = 6
 """The quota applies to the result of a command. Before, duplicates and items that fail their condition counted too."""
 MANAGEMENT_LIMIT_OF_RESULT: Final = 6
-"""The size limit of the management plane includes what a command may add. Before, only the size before it counted."""
+"""The size limit of the management plane includes what a command may add. Earlier formats checked only the existing
+size."""
 WIDE_TARGETS: Final = 6
 """A pull-out may cover a zone of all services, or a machine by the host of a URL (``management.model``)."""
 MACHINE_IN_TOMBSTONE: Final = 6
@@ -57,7 +61,8 @@ MACHINE_IN_TOMBSTONE: Final = 6
 RING_PER_SOURCE: Final = 6
 """A snapshot has two more rings of changes, for failover records and for imports."""
 RESTORED_FLAG: Final = 6
-"""A snapshot stores whether its state was just restored. The next entry then moves revisions and lease ids."""
+"""A snapshot stores whether its state was just restored. The next entry then advances revisions and lease ids to an
+unused range."""
 NAMED_SECTIONS: Final = 6
 """Each section of a snapshot starts with a row that has its name."""
 EXPORT_TOKENS: Final = 6
@@ -73,15 +78,17 @@ CLUSTER_IDENTITY: Final = 6
 # - the objects that each set of ``artemis apply`` owns.
 
 TARGET_ALIASES: Final = 7
-"""A pull-out matches a missing region with that of the members, and covers the workers of a configured id."""
+"""In a pull-out, an empty region is equivalent to the members' region, and an instance id also covers its worker
+processes (``worker_ids``)."""
 SEPARATE_NATIVE_QUOTA: Final = 7
-"""The quota of one instance applies to the instance and to its native registration separately, not to their sum."""
+"""The per-instance quota applies separately to an instance and to its Consul or Eureka registration, not to their
+sum."""
 REGISTRATION_DELAYS_REMOVAL: Final = 7
 """A registration restarts the time until a failing check removes its instance."""
 FAILOVER_WITHOUT_ROLE: Final = 7
 """A failover record does not keep the role that its instance has in the election of another region."""
 REVISIONS_WITHOUT_CHANGES: Final = 7
-"""Events of sessions, locks, primaries and keys draw revisions that belong to no service."""
+"""Events of sessions, locks, primaries and keys consume revisions that belong to no service."""
 TWO_TOKEN_SECRETS: Final = 7
 """An export token may have two secrets."""
 SCOPED_OPERATE_TOKENS: Final = 7
@@ -95,11 +102,12 @@ PREFIX_ONLY_TOKENS: Final = 7
 # - ``UpdateSet``: the objects that sets of ``artemis apply`` share, and the fields that came from variables.
 
 HELD_PRIMARY_REPLACED: Final = 8
-"""A living instance replaces a primary that protection holds."""
+"""A live instance replaces a held primary."""
 RESTORE_GRACE_MIN: Final = 8
 """After a restore, locks are blocked for a minimum time, even if the backup has no session."""
 COPIES_REWRITTEN: Final = 8
-"""A write of a key that the bridge has copied gets a revision even if the value stays (``keys.model.RECEIPTS``)."""
+"""Writing a key that ``artemis bridge`` copied from Consul gets a new revision even if the value is unchanged
+(``keys.model.RECEIPTS``)."""
 
 # Format 9, written by version 0.6.0, adds:
 # - ``Detach``: a tenure that outlasts the registration of its instance;
@@ -109,7 +117,8 @@ COPIES_REWRITTEN: Final = 8
 # - ``ReportMissed``: the report of an overloaded member names its cause, and what is to be held.
 
 EXPIRY_GRACE: Final = 9
-"""An entry may carry a grace, which delays the expiry of everything that is renewed (``State.expiry_clock_ms``)."""
+"""An entry may carry a grace period, which delays the expiry of leases, sessions and TTL checks
+(``State.expiry_clock_ms``)."""
 LOCKS_NEVER_HELD: Final = 9
 """For sessions, locks and primaries, a held lease has expired and a held check has failed (``coordination.holds``)."""
 STORED_LOSSES: Final = 9
@@ -128,11 +137,14 @@ QUERIES: Final = 9
 # Format 10, written by version 0.7.0, adds ``ManageWithMinimum`` and ``RestoreKeys``.
 
 SUCCESSOR_PASSES_TEST: Final = 10
-"""A held holder or primary yields only to a successor that passes a test which it failed (``coordination.holds``)."""
+"""A held lock holder or primary is replaced only by a successor that passes a liveness test which the held instance
+failed (``coordination.holds``)."""
 RETENTION_ON_LEASE_CLOCK: Final = 10
 """Versions of keys and losses age on the lease clock, not on the wall clock. Snapshots store their lease times."""
 VERSIONS_BY_CONTENT: Final = 10
-"""An identical put is not one of a key's ten versions, and no conflict for an undo. A version shares its value with a
-later write of the same content. Snapshots store that, and the gaps of sessions' keys and identical puts separately."""
+"""A put that changes nothing does not count towards a key's ten retained versions, and does not block an undo. A
+version can refer to a later write for its value instead of storing a copy. Snapshots store these references, and keep
+separate records of the dropped versions of session-owned keys and of such puts."""
 EXPORT_ACTORS: Final = 10
-"""An export token may be an ``ExtendedToken``. Version 0.6.0 would change one with an unreadable ``PutToken``."""
+"""An export token may be an ``ExtendedToken``. Version 0.6.0 would update such a token with a ``PutToken`` that cannot
+be decoded."""

@@ -1,10 +1,12 @@
 """Retains what each write of keys has replaced, so that it can be read and restored.
 
-The ring of changes cannot serve for that: it lacks a value that was written long ago and deleted today, and any writer
+The bounded change history is not enough: it lacks a value that was written long ago and deleted today, and any writer
 can flush it. Here every write leaves a ``Version`` for each of its keys. ``keys.version_table`` stores them,
 ``keys.past`` reads them, and ``keys.reversals`` plans undos and restores.
 
-Versions never cause a write to be refused. Those beyond the budget are dropped at the end of the log entry.
+Versions never cause a write to be refused. Versions beyond the memory budget are dropped at the end of the log entry.
+Each write's versions are charged to an *account*, usually the writer's token, and the largest account is evicted from
+first.
 """
 
 from __future__ import annotations
@@ -35,9 +37,10 @@ from artemis.sorted_names import common_prefix
 UNDO_KEYS_MAX = 20_000
 """A write of more keys gets no versions, because an undo has to fit into one iteration of the event loop."""
 ENTRY_VERSIONS_MAX = 60_000
-"""Bounds the work of a log entry with several large deletions. The default budget would hardly hold more."""
+"""Maximum number of versions per log entry, which bounds the work of several large deletions. The default budget holds
+about this many."""
 _SMALL_WRITE_KEYS = 128
-"""Writes up to this size get their versions in any entry."""
+"""Writes of at most this many keys are exempt from ``ENTRY_VERSIONS_MAX``."""
 PURGE_VERSIONS_MAX = 80_000
 """Versions below a prefix that one purge may visit. The default budget holds fewer."""
 SESSION_KEYS_NAMED = 100
@@ -46,7 +49,8 @@ _WRITE_BYTES = 750
 """The memory that a ``Write`` takes, plus ``_SLOT_BYTES`` for each version that it ever had."""
 _SLOT_BYTES = 32
 _SHARED_BYTES_MIN = 2 * VERSION_BYTES
-"""A smaller version keeps its value when that is restored, because sharing would save little."""
+"""When a value is restored, a version above this size drops its copy and refers to the new write instead. For smaller
+versions the saving is negligible."""
 _RESTORES_MAX = 100
 
 Missing = Literal[Unknown, "restored"]
@@ -87,14 +91,18 @@ class UndoKeys(Command, frozen=True, tag=181):
         return True
 
     def covers(self, key: str) -> bool:
-        """Whether the undo concerns a key. Receipts are the bridge's own bookkeeping, and stay as they are."""
+        """Whether the undo applies to a key.
+
+        It never touches ``RECEIPTS``, the bookkeeping keys of ``artemis bridge``.
+        """
         return key.startswith(self.prefix) and not key.startswith(RECEIPTS)
 
 
 class RestoreKeys(Command, frozen=True, tag=183):
-    """Return the keys that start with ``prefix`` to their content at ``revision``, except those of sessions.
+    """Return the keys that start with ``prefix`` to their content at ``revision``, except session-owned keys.
 
-    Refused with ``conflict`` if a version is missing, with ``too-large`` if it could not be undone, or ``key-quota``.
+    Refused with ``conflict`` if a version is missing, with ``too-large`` if the restore would be too large to undo, or
+    ``key-quota``.
     """
 
     since_format = 10
@@ -141,7 +149,7 @@ class KeyVersions(Part):
         self._has_begun = False
         """Whether an entry was applied in a format that has versions."""
         self._restores: list[tuple[int, int]] = []
-        """For each restore, the last revision of the backup and the first of the new cluster."""
+        """For each restore from a backup: the backup's last revision, and the new cluster's first revision."""
 
     # Queries
 
@@ -163,7 +171,7 @@ class KeyVersions(Part):
         return next((last for last, first in self._restores if last < revision < first), None)
 
     def undo_of(self, command: UndoKeys, state: State) -> Undo | None:
-        """The unprepared plan of an undo, or None if the write is not retained."""
+        """The plan of an undo, on which the caller must run ``prepare``. None if the write is not retained."""
         write = self.table.writes.get(command.revision)
         if write is None:
             return None
@@ -171,7 +179,7 @@ class KeyVersions(Part):
         return Undo(self._keys, self.table, write, command.covers, by_content=by_content)
 
     def restore_of(self, command: RestoreKeys) -> Restore:
-        """The unprepared plan of a restore."""
+        """The plan of a restore, on which the caller must run ``prepare``."""
         return Restore(self._keys, self.table, command.prefix, command.revision, UNDO_KEYS_MAX)
 
     def has_current_value(self, command: PurgeKey) -> bool:
@@ -179,7 +187,7 @@ class KeyVersions(Part):
         return any(map(command.covers, self._keys.names.with_prefix(command.key, most=1)))
 
     def version_of(self, write: KeyEntry | str, replaced: KeyEntry | None, revision: int, position: int) -> Version:
-        """The version that an element of ``KeysChanged.writes`` leaves."""
+        """Build the version for one element of ``KeysChanged.writes``."""
         key, written_bytes = (write, None) if isinstance(write, str) else (write.key, len(write.value))
         if replaced is None:
             return Version(key, revision, position, written_bytes, None, None, VERSION_BYTES + len(key.encode()))
@@ -193,7 +201,8 @@ class KeyVersions(Part):
         return Version(key, revision, position, written_bytes, replaced.without_value(), withheld, size)
 
     def _is_from_variable(self, key: str) -> bool:
-        # An apply records origins after it has written its keys, so this is the origin of the replaced value.
+        # ``artemis apply`` records which values came from environment variables only after writing its keys, so this
+        # origin still describes the replaced value.
         origin = self._ownership.origins.get(ObjectRef("key", name=key))
         return origin is not None and bool(origin.variables)
 
@@ -210,7 +219,8 @@ class KeyVersions(Part):
         account = _account(actor, address, names[0])
         if self.table.has_room(account, size, self.settings.key_versions_bytes):
             return account
-        # A large mistake fills the budget itself. Its author then pays for the repair, which supersedes those versions.
+        # The writes being reverted may have filled the budget themselves. Then charge the restore to the account that
+        # made most of them, since the restore supersedes that account's versions.
         paid = Counter[str]()
         for version in plan.sources:
             if write := self.table.writes.get(version.revision):
@@ -289,7 +299,7 @@ class KeyVersions(Part):
             self._has_begun = True
             if state.revision_before_entry:
                 table.gaps.add_prefix("", (state.revision_before_entry, state.at_ms))
-        # Not ``enters_format``, because a restore changes the format without an entry.
+        # Not ``enters_format``, because restoring a backup changes the format without a log entry.
         if table.aging_since_ms is None and state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
             table.use_lease_clock(state.clock_ms)
         if table.writes:
@@ -372,8 +382,9 @@ class KeyVersions(Part):
 
     def _write(self, plan: Reversal, state: State) -> None:
         if state.log_format >= formats.VERSIONS_BY_CONTENT:
-            # Otherwise a series of undos would evict the versions that its last ones need. The later version of a key
-            # from a variable will have no value to share.
+            # Let the source versions refer to the restored values instead of keeping copies. Otherwise a series of
+            # undos would evict the versions that its later undos need. Skip keys set from an environment variable:
+            # their next version will not retain the value.
             for version in plan.sources:
                 if version.size > _SHARED_BYTES_MIN and not self._is_from_variable(version.key):
                     self.table.share_value(version, state.revision + 1)
@@ -414,7 +425,7 @@ def restore_outcome(plan: Restore, revision: int) -> KeysRestored:
 
 
 def _repeat_of(before: KeyEntry, revision: int, position: int) -> Version:
-    """The version of an identical put. It has no value, because the key still has that after the put."""
+    """Build the version for a put that changed nothing. It stores no value, because the key still has the same one."""
     key, withheld = before.key, _withheld_by_key(before)
     value_bytes = len(before.value)
     size = VERSION_BYTES + before.size - value_bytes
@@ -428,7 +439,8 @@ def _withheld_by_key(entry: KeyEntry) -> Withheld | None:
 
 
 def _new_write(change: KeysChanged, account: str, key_count: int, repeat_count: int, size: int, state: State) -> Write:
-    # Older snapshots lack the lease time, so a member that replays the log must not know it either.
+    # Snapshots of older formats do not store ``clock_ms``. Use 0 there, so that replaying the log and loading a
+    # snapshot give the same state.
     clock_ms = state.clock_ms if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK else 0
     origin = change.revision, change.at_ms, change.address, change.actor
     return Write(*origin, account, key_count, size, {}, clock_ms, repeat_count)
@@ -439,7 +451,10 @@ def _write_size(version_count: int, actor: Actor | None) -> int:
 
 
 def _account(actor: Actor | None, address: str | None, key: str) -> str:
-    """Who pays for a write: its token. Clients without one may share a proxy, so their top folder counts too."""
+    """The account to charge for a write: the token's name, or else the client address plus the key's top folder.
+
+    The folder distinguishes anonymous clients behind one proxy.
+    """
     if actor is not None:
         return actor.token
     return f"{address} {key[: key.find('/', 1, 64) + 1]}"

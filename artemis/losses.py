@@ -1,8 +1,8 @@
-"""The services that have lost all their instances without unregistering them, for the finding ``service-lost``.
+"""The services that have lost all their instances without unregistering them, for the diagnostic ``service-lost``.
 
 A batch job that exits without unregistering is such a loss too, and only an operator can tell it from an outage. So
-operators can dismiss a loss, and each loss records how established its service was, by which lists are ranked.
-Tombstones cannot serve for this: any removals push them out. The bounds here are part of the log format.
+operators can dismiss a loss, and each loss records its service's lifetime and peak size, by which losses are ranked.
+Instance tombstones are not enough, because unrelated removals evict them. The bounds here are part of the log format.
 
 Losses age on the lease clock. That clock does not know the age of an *inherited* loss, which comes from a backup or
 from a format before 10. So such a loss is stored for up to another hour, but reported only while it is also recent by
@@ -36,7 +36,7 @@ RETENTION_MS = 3_600_000
 ROWS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
 EXPIRIES_MAX = 1_000
-"""Old losses that one entry forgets."""
+"""Maximum number of expired losses deleted per log entry."""
 
 LossCause = Literal["expired", "check-removed", "checks-expired"]
 """``checks-expired``: the instances are still registered, but expired TTL checks hide all of them."""
@@ -45,7 +45,10 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class DismissLosses(Command, frozen=True, tag=160):
-    """Stop reporting the current losses of services (canonical ids). ``Reported.skipped`` has those without one."""
+    """Stop reporting the current losses of services (canonical ids).
+
+    ``Reported.skipped`` has the positions of the services that have no loss.
+    """
 
     since_format = 9
     service_ids: tuple[str, ...]
@@ -68,17 +71,21 @@ class ServiceLoss(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     """Time from the first registration of the service to its last sign of life."""
     peak_instances: int = 1
     consul_id: str = ""
-    """Consul's API names an instance by this id and one of ``hosts``, without its service. All are canonical."""
+    """The last instance's Consul service id. Consul requests identify an instance by this id and one of ``hosts``, not
+    by its service name. Both fields are in lower case."""
     hosts: tuple[str, ...] = ()
     dismissed: bool = False
 
     def rank(self) -> tuple[int, int, int]:
-        """Sorts the most established service first. Among equals, a later loss does not displace an earlier one."""
+        """Sort key: the longest-lived service first, then the largest, then the earliest loss."""
         return -self.lifetime_s, -self.peak_instances, self.at_ms
 
 
 class _Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What the replaced, removed and failed instances of a service have shown. Times are on the lease clock."""
+    """A service's first registration, last sign of life and peak size. Times are on the lease clock.
+
+    Updated when one of the service's instances is replaced, is removed or fails a check.
+    """
 
     since_ms: int
     seen_ms: int
@@ -109,9 +116,10 @@ class Losses(Part):
         self._by_service = OrderedDict[str, ServiceLoss]()
         """The oldest first. Includes dismissed ones."""
         self._lifetimes: dict[str, _Lifetime] = {}
-        """Only of services that have instances."""
+        """By service id. A service's entry is removed with its last instance."""
         self._to_review: dict[str, tuple[Record, Cause | None]] = {}
-        """By service: the last record that was stored, or removed for a cause. Empty between entries."""
+        """For each service to review: its last stored or removed record, and the cause if it was removed. Empty between
+        log entries."""
         self._dropped_at_ms: int | None = None
         """Wall clock of the latest loss that was dropped for lack of room."""
         self._times: _LeaseTimes | None = None
@@ -127,7 +135,7 @@ class Losses(Part):
         for loss in self._stored_or_derived(state):
             if loss.dismissed or not self._is_recent(self._lost_ms(loss), loss.at_ms, now_ms, state):
                 continue
-            # The instances of another region may stand in.
+            # A service is not reported while it has failed over to instances of another region.
             if not self._catalog.copies.failover_count or self._has_only_expired(loss.key.service_id):
                 found.append(loss)
         return found
@@ -204,7 +212,8 @@ class Losses(Part):
         return Reported(state.revision, tuple(skipped))
 
     def on_unregister_missing(self, key: InstanceKey) -> None:
-        # Only the last instance counts. Cleaning up after one that died earlier says nothing about the service.
+        # Only unregistering the last instance dismisses the loss. Cleaning up an instance that died earlier does not
+        # show that the whole service was shut down on purpose.
         if self.is_last_removed(key):
             self._put(replace(self._by_service[key.service_id], dismissed=True))
 
@@ -221,7 +230,8 @@ class Losses(Part):
         if instance is not None:
             self._note_alive(former, state.clock_ms)
         elif former.health is not None and former.health.verdict in ("passing", "warning"):
-            # Noted when a check stops passing, so that neither a hold nor the wait for removal counts as lifetime.
+            # Record the last sign of life as soon as a check stops passing, so that the time for which the failed
+            # instance stays registered does not count as lifetime.
             for check in self._health.checks_of(record):
                 if check.verdict in ("held", "failing") and (check.reported or check.definition.is_probed):
                     silent_ms = check.definition.ttl_ms if check.status.reason == "expired" else None
@@ -233,7 +243,7 @@ class Losses(Part):
             self._to_review[record.service_id] = record, cause
 
     def _note_alive(self, record: Record, seen_ms: int) -> _Lifetime:
-        """Extend the lifetime of a service by that of one instance, so that it outlasts rolling deployments."""
+        """Merge an instance's lifetime into that of its service, which therefore spans rolling deployments."""
         service_id = record.service_id
         known = self._lifetimes.get(service_id) or _Lifetime(record.granted_ms, record.granted_ms, 1)
         count = len(self._catalog.index.service(service_id) or ())
@@ -246,7 +256,7 @@ class Losses(Part):
     def advance(self, state: State) -> None:
         if state.enters_format(self.since_format):
             for loss in self._derived(state):
-                # Members that have loaded a snapshot no longer know the spelling.
+                # Use the lower-case id on all members: those that loaded a snapshot lack the original letter case.
                 self._put(replace(loss, spelling=loss.key.service_id))
         if state.enters_format(formats.RETENTION_ON_LEASE_CLOCK):
             self._inherit(state)
@@ -313,7 +323,10 @@ class Losses(Part):
         self._add(self._new_loss(last, "checks-expired", at_ms), lost_ms)
 
     def _expired_ms(self, record: Record) -> int:
-        """The lease time at which the last TTL check of an instance expired, or was registered or restored since."""
+        """The latest lease-clock time at which a TTL check of an instance expired.
+
+        If the instance was registered again or restored from a backup since, that time counts instead.
+        """
         checks = self._health.checks_of(record)
         return max((check.since_ms for check in checks if check.status.reason == "expired"), default=0)
 

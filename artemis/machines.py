@@ -1,4 +1,4 @@
-"""The machine on which an instance runs. Pull-outs depend on these rules, so they are part of log format 6."""
+"""The machine on which an instance runs. Drains depend on these rules, so they are part of log format 6."""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ Field names are those of ``java-http.md`` 3.1 in snake case. ``artemis.api`` tra
 All values are immutable, so a snapshot can share them with the live state. They hold no cycles, so the garbage
 collector does not track them (``gc=False``): a full collection that visited 100,000 instances would stall the event
 loop.
+
+A *pull-out* is an operator's drain: it hides instances from lookups. *Protection* is self-preservation: after a mass
+failure it keeps timed-out instances listed.
 """
 
 from __future__ import annotations
@@ -43,8 +46,8 @@ Cause = Literal[
 """Why an instance disappeared, appeared or changed, where the type of the change does not tell. ``replaced``: it was
 registered again at another address, so probably by another process. ``check-changed``: its checks changed without
 hiding or showing it. ``check-removed``: it was unregistered because a check failed for ``remove_after_ms``.
-``failover``, ``failback``: its service began or ceased to use its region. ``unlinked``: its import was deleted.
-``elected``, ``deposed``: it became or ceased to be the primary of its service."""
+``failover``, ``failback``: its service started or stopped using the instance's region. ``unlinked``: its region is no
+longer imported. ``elected``, ``deposed``: it became or ceased to be the primary of its service."""
 
 Source = Literal["own", "import", "failover"]
 """Where a record comes from: a registration in this cluster, another region, or failover to such an import."""
@@ -53,7 +56,7 @@ Verdict = Literal["starting", "passing", "warning", "held", "failing"]
 """The state of a health check. ``held``: it would be failing, but protection keeps its instance listed."""
 
 NodeVerdict = Literal["warning", "failing"]
-"""What a Consul node that does not pass imposes on its instances."""
+"""The verdict that an unhealthy Consul node passes on to its instances."""
 
 HIDING_VERDICTS: tuple[Verdict, ...] = ("starting", "failing")
 _WORST_FIRST: tuple[Verdict, ...] = ("failing", "starting", "held", "warning")
@@ -160,7 +163,7 @@ class InstanceHealth(msgspec.Struct, frozen=True, array_like=True, gc=False, for
     pulled_out: bool
     """Whether the instance is hidden regardless of its checks."""
     node: NodeVerdict | None = None
-    """The verdict of its node, which counts like that of a check. Since format 7."""
+    """The verdict of the instance's Consul node, which counts like a check's verdict. Since format 7."""
 
     def stored(self) -> object:
         """The value for a snapshot. It leaves out an empty ``node``, because format 6 has no such field."""
@@ -194,7 +197,7 @@ class Record(msgspec.Struct, gc=False):
     encoded: bytes
     """The instance as ``encode_instance`` makes it: a fifth of the memory that its values would take."""
     place: InstanceKey
-    """Region and service, without an instance id. Records share it."""
+    """A key with the region and service, and an empty instance id. The records of a service share this object."""
     instance_id: str
     """Canonical instance id."""
     lease_id: int
@@ -208,12 +211,13 @@ class Record(msgspec.Struct, gc=False):
     """Time at which the lease expires unless renewed."""
     native: NativeRegistration | None = None
     health: InstanceHealth | None = None
-    """None without any verdict. A transition replaces the record, so a frozen view has those of its revision."""
+    """None if the instance has no checks and no node verdict. A verdict change replaces the whole record, so frozen
+    views are unaffected."""
     origin: int | None = None
     """The client that registered the instance (``machines.origin_of``). None before log format 9."""
 
     source: ClassVar[Source] = "own"
-    """Given by the class, because a field would cost every record memory."""
+    """A class attribute that subclasses override, because a field would take memory in every record."""
 
     @property
     def imported_from(self) -> str | None:
@@ -266,7 +270,7 @@ class ImportedRecord(Record, gc=False):
 
 
 class FailoverRecord(Record, gc=False):
-    """An imported instance that a local service lists in a failover. Its instance id keeps the region."""
+    """An imported instance that a local service lists in a failover. Its instance id keeps ``@region``."""
 
     source = "failover"
 

@@ -77,21 +77,24 @@ class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 class Imported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=9):
-    """Outcome of ``PutImport`` and ``ImportBatch``. ``step``: what the next batch must name."""
+    """Outcome of ``PutImport`` and ``ImportBatch``. ``step``: the sequence number that the next batch must carry."""
 
     revision: int
     step: int
 
 
 class SessionOpened(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=90):
-    """Outcome of ``OpenSession``. A retry, which has drawn another id, learns the first one from it."""
+    """Outcome of ``OpenSession``.
+
+    A retry proposes a new random id, but gets the first attempt's ``session_id`` back.
+    """
 
     revision: int
     session_id: str
 
 
 class Coordinated(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=91):
-    """Outcome of the other commands of sessions, locks and primaries."""
+    """Outcome of ``CloseSession`` and of the commands on locks and primaries."""
 
     revision: int
     took_effect: bool
@@ -117,7 +120,7 @@ class KeysReverted(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 class KeysRestored(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=182):
-    """Outcome of ``RestoreKeys``, with the numbers of keys that it wrote, deleted, and left to their sessions."""
+    """Outcome of ``RestoreKeys``, with the numbers of keys that it wrote, deleted, and skipped as session-owned."""
 
     revision: int
     to_revision: int
@@ -125,11 +128,11 @@ class KeysRestored(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
     deleted: int
     skipped: int
     session_keys: tuple[str, ...]
-    """The first of the skipped keys."""
+    """The names of the skipped keys, truncated to ``SESSION_KEYS_NAMED``."""
 
 
 class KeyPurged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=181):
-    """Outcome of ``PurgeKey``: the number of erased values, and whether a current one stays."""
+    """Outcome of ``PurgeKey``: the number of erased values, and whether a purged key still has a current value."""
 
     revision: int
     purged: int
@@ -137,7 +140,7 @@ class KeyPurged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class KeyVersion(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A key without its name and value."""
+    """The metadata of a key."""
 
     flags: int
     session_id: str | None
@@ -158,7 +161,7 @@ class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
     revision: int
     existed: bool
-    """Whether there was one with this name before the step."""
+    """Whether an object with this name existed before the step."""
 
 
 RefusalReason = Literal[
@@ -234,7 +237,8 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
 class Aborted(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=42):
     """Outcome of a ``Transaction`` that changed nothing.
 
-    ``condition``: the position of the first one that failed, or their number if a step has failed a test of its own.
+    ``condition``: the index of the first failed condition. It equals the number of conditions if a step failed instead,
+    such as a Consul check-and-set.
     """
 
     revision: int
@@ -246,7 +250,8 @@ class Shortfall(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
     revision: int
     remaining: dict[str, int]
-    """The first of those services, each with the number of available instances that it would keep."""
+    """The services that would fall below the minimum, with the available instances each would keep. May be
+    truncated."""
     service_count: int
 
 

@@ -1,7 +1,8 @@
 """Which set of files has created which object, so that ``artemis apply --prune`` removes nothing else.
 
-An ownership holds the *version* of its object: a hash that changes when anyone replaces or edits the object. The other
-parts therefore need not know about sets. An object whose version differs has been changed since the last apply.
+A *set* is a named group of files that are applied together. An ownership record holds the *version* of its object: a
+hash that changes when anyone replaces or edits the object. The other parts therefore need not know about sets. An
+object whose version differs has been changed since the last apply.
 
 Since log format 8, the part also keeps *notes*: which other sets define an object, so that it is not pruned from under
 them, and which of its fields came from environment variables, so that they are not printed.
@@ -34,9 +35,9 @@ SET_OBJECTS_MAX = 10_000
 OWNERSHIP_BYTES_MAX = 16 * 1024 * 1024
 """Size of the ownerships of all sets."""
 NOTES_BYTES_MAX = 32 * 1024 * 1024
-"""Size of all shares and origins."""
+"""Limit on the total size of the notes: ``Ownership.shares`` and ``Ownership.origins``."""
 _ROW_BYTES = 100
-"""What an ownership or a note counts in addition to its names."""
+"""Fixed overhead of an ownership record or a note, added to the size of its names."""
 
 _RECENT_SETS_MAX = 1_000
 
@@ -62,7 +63,7 @@ class ObjectRef(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class SetOwner(Command, frozen=True, tag=145):
-    """A step of a transaction: a set owns ``owned`` as the earlier steps have left them, and gives up ``released``."""
+    """A transaction step: make a set the owner of ``owned``, at their current versions, and give up ``released``."""
 
     since_format = 7
     set_name: str
@@ -74,10 +75,11 @@ class SetOwner(Command, frozen=True, tag=145):
 
 
 Role = Literal["own", "adopt", "share", "leave"]
-"""What a set becomes to an object.
+"""How a set's relation to an object changes.
 
-``own``: its owner; a former owner still shares it. ``adopt``: its owner, in place of the former one.
-``share``: it defines the object without owning it. ``leave``: nothing; a set that shares the object inherits it.
+``own``: the set becomes the owner, and the former owner keeps sharing the object. ``adopt``: the set replaces the
+former owner. ``share``: the set defines the object without owning it. ``leave``: the set no longer owns or shares the
+object; if it was the owner and the object is unchanged, a sharing set becomes the owner.
 """
 
 
@@ -91,7 +93,7 @@ class SetEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 class UpdateSet(Command, frozen=True, tag=146):
-    """A step of a transaction: record objects as the earlier steps have left them. It succeeds ``SetOwner``."""
+    """A transaction step: record a set's objects at their current versions. Replaces ``SetOwner`` since format 8."""
 
     since_format = 8
     set_name: str
@@ -133,7 +135,7 @@ def version_of(ref: ObjectRef, state: State) -> bytes:
     match ref.kind:
         case "instance":
             if (record := state.part(Catalog).find_own(ref.instance_key)) is not None:
-                # Every registration has a new epoch. Only checks and the native registration are edited in place.
+                # Every registration gets a new lease id. Only the checks and ``native`` are edited in place.
                 content = record.lease_id, state.part(Health).definitions_of(record), record.native
         case "rule":
             rule = state.part(Management).routing.rules.get(ScopedName(ref.service_id, ref.name))
@@ -170,7 +172,7 @@ class Ownership(Part):
         self.notes_bytes = 0
         self._checksum = 0
         self._recent_sets = deque[str](maxlen=_RECENT_SETS_MAX)
-        """The sets of the latest generations. Snapshots lack them, so no command may depend on them."""
+        """The name of the set written in each recent generation. Not in snapshots, so no command may depend on it."""
 
     def applied_version(self, ref: ObjectRef) -> bytes | None:
         """The version that the owner's last apply left of an object. None if it has no owner."""
@@ -178,7 +180,10 @@ class Ownership(Part):
         return None if owner is None else self.sets[owner][ref]
 
     def may_have_changed(self, set_name: str, generation: int) -> bool:
-        """Whether a set may have been applied after ``generation``. Only for proposers."""
+        """Whether a set may have been applied after ``generation``.
+
+        Members may disagree, so never call it while applying the log.
+        """
         count = self.generation - generation
         return count > len(self._recent_sets) or set_name in islice(reversed(self._recent_sets), count)
 
@@ -252,7 +257,10 @@ class Ownership(Part):
             self._set_origin(ref, None)
 
     def has_obsolete_origin(self, ref: ObjectRef, version: bytes) -> bool:
-        """Whether an object has an origin that no set needs. That of a secret lasts as long as its object."""
+        """Whether an object's ``Origin`` can be dropped, because no set owns or shares the object.
+
+        An origin that lists variables is kept as long as the object exists, because those fields may be secrets.
+        """
         origin = self.origins.get(ref)
         if origin is None or ref in self.owners or ref in self.sharers:
             return False

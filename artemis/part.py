@@ -2,6 +2,8 @@
 
 A part is one piece of the replicated state, such as the tokens. It owns its commands, its snapshot section and its
 share of the digest. ``artemis.parts`` lists all parts.
+
+*Lease time* is the time on the replicated lease clock, which only log entries advance.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
         return self.since_format
 
     def fans_out(self) -> bool:
-        """Whether applying the command may take long although it is small, because it changes all that matches it."""
+        """Whether a small command may be slow to apply because it affects many objects, as a prefix deletion does."""
         return False
 
     def work(self) -> int:
@@ -56,7 +58,7 @@ class Precondition(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 class Ledger:
-    """What the planned steps of one transaction are going to store, for one quota. Created without arguments."""
+    """Accumulates what a transaction's steps will store, to check one quota. Subclasses take no arguments."""
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         """Why the net result of all steps must be refused, or None. A result that needs no more room must pass."""
@@ -91,7 +93,7 @@ class StateLimits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     requests_max: int = 100_000
     request_window_ms: int = 600_000
     evictions_max: int = 5_000
-    """Leases that expire or are held in one log entry, at 5 to 10 µs each. The next entry continues."""
+    """Maximum number of overdue leases handled per log entry, at 5 to 10 µs each. The next entry handles the rest."""
 
     def __post_init__(self) -> None:
         for field in self.__struct_fields__:
@@ -102,7 +104,7 @@ class StateLimits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Section(NamedTuple):
-    """A part's share of a snapshot. Another thread encodes it while later entries are applied."""
+    """A part's section of a snapshot. Another thread encodes it while later entries are applied."""
 
     rows: Iterable[object] = ()
     """Values that msgspec can encode. Many small rows are better than a large one, whose encoding holds the GIL."""
@@ -166,7 +168,7 @@ class Part:
     def renew_lease(self, lease_id: int, state: State) -> bool:
         """Renew a lease of this part, whose id came from ``Leases.next_id``. False if the part has no such lease.
 
-        ``Renew`` asks for the ids that belong to no instance, so all kinds of leases share one command.
+        ``Renew`` calls this for each id that belongs to no instance, so all kinds of leases share one command.
         """
         return False
 
@@ -196,7 +198,7 @@ class Part:
         """Execute a step that was planned. It must succeed whatever the earlier steps did, and checks no quota."""
         raise NotImplementedError
 
-    # Taking part in the life of an instance
+    # Instance lifecycle hooks
 
     def hides(self, instance: Instance, key: InstanceKey) -> bool:
         """Whether this part keeps an instance out of lookups. Call ``Catalog.refresh`` when the result changes."""
@@ -206,10 +208,10 @@ class Part:
         """Called before an instance is stored or replaced."""
 
     def on_replace_checked(self, record: Record) -> None:
-        """Called before a registration replaces a record that has checks. Other registrations do not pay for it."""
+        """Called before a registration replaces a record that has checks. Not called for records without checks."""
 
     def on_stored(self, former: Record | None, record: Record, instance: Instance | None, state: State) -> None:
-        """Called after an own record has replaced ``former``. ``instance`` is None unless it is a registration."""
+        """Called after a locally registered record was stored. ``instance`` is given only for a registration."""
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         """Called before an instance is removed."""
@@ -217,10 +219,13 @@ class Part:
     def on_unregister_missing(self, key: InstanceKey) -> None:
         """Called when a client unregisters an instance that does not exist."""
 
-    # Building on imports
+    # Hooks for instances imported from other regions
 
     def on_import_changed(self, key: InstanceKey, state: State) -> None:
-        """Called after an imported instance was stored, hidden, shown or removed. The hooks above are not."""
+        """Called after an imported instance was stored, hidden, shown or removed.
+
+        The ``on_*`` lifecycle hooks are not called for imported instances.
+        """
 
     def needs_import(self, region: str) -> bool:
         """Whether the import of a region must not be deleted."""
@@ -251,8 +256,11 @@ class Part:
         """
 
     def on_first_entry(self, state: State) -> None:
-        """Called before the proposals of the first entry after a restore, when the revision has jumped and the lease
-        clock runs again. A part with a ring replaces it here, so that cursors of the former cluster are compacted."""
+        """Called before the proposals of the first entry after a restore.
+
+        The revision has jumped, and the lease clock runs again. A part with an event ``Ring`` replaces it here, so that
+        watchers resuming from a revision of the original cluster get ``Compacted``.
+        """
 
 
 class State:
@@ -276,7 +284,8 @@ class State:
         self.at_ms = 0
         """Wall clock of the entry that is being applied, or was applied last. Snapshots do not store it."""
         self.grace_ms = 0
-        """Grace of the last applied entry. Every entry brings its own, so snapshots do not store it."""
+        """The expiry grace period of the last applied entry (see ``expiry_clock_ms``). Every entry carries one, so
+        snapshots do not store it."""
         self.address: str | None = None
         """IP address of the client whose command is being executed."""
         self.actor: Actor | None = None
@@ -324,7 +333,10 @@ class State:
         return self._parts[kind]  # type: ignore[return-value]
 
     def next_revision(self) -> int:
-        """Draw the revision of a new event. Any part may; watchers of services see only a gap."""
+        """Allocate the revision of a new event.
+
+        Any part may call this; service watchers just see a skipped revision.
+        """
         self.revision += 1
         return self.revision
 

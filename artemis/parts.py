@@ -38,7 +38,7 @@ PARTS: tuple[type[Part], ...] = (
     Deduplication,
     Members,
     Health,
-    Nodes,  # before those that decide on failover and primaries, which depend on its verdicts
+    Nodes,  # before Failover and Primaries, which depend on the health of Consul nodes
     Imports,
     Failover,
     Sessions,
@@ -50,4 +50,5 @@ PARTS: tuple[type[Part], ...] = (
     Issuers,
     KeyVersions,
 )
-"""Parts advance, and have their snapshot sections, in this order. Released parts must keep their order."""
+"""The order in which ``Part.advance`` is called and snapshot sections are written. Released parts must keep their
+order."""

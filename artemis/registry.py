@@ -28,7 +28,7 @@ from artemis.transactions import Transaction, Transactions
 __all__ = ["RESTORE_GAP", "FrozenState", "Registry", "StateLimits"]
 
 RESTORE_GAP = 1_000_000_000
-"""More revisions, lease ids or log entries than a cluster uses between two backups."""
+"""How far revisions, lease ids and log indexes jump at a restore. More than a cluster uses between two backups."""
 
 # The released formats fix the order of these values in the digest. Values of later parts follow them.
 _DIGEST_COUNTERS = ("next_lease_id", "lease_count", "request_count")
@@ -113,7 +113,8 @@ class Registry(RegistryState):
                 return outcome
         else:
             outcome = self._owners[type(command)].execute(command, self)  # type: ignore[arg-type]
-        # A shortfall is not cached, because a client that waits for it to end repeats the same request.
+        # A ``Shortfall`` (a drain would leave too few instances) is not cached, because the client retries the same
+        # request until enough instances are available.
         if request is not None and type(outcome) is not Shortfall:
             deduplication.remember(request, outcome, self)
         return outcome
@@ -145,8 +146,9 @@ class Registry(RegistryState):
         """Move revisions and lease ids to a range that no other restore of the same backup has used.
 
         Members restore separately, so the wall clock of the first entry is the first input that they share and that
-        differs between restores. No cluster counts a million per second, so in microseconds it is above everything
-        that an earlier cluster reached. If the clock is wrong, it still serves as a random offset.
+        differs between restores. No cluster uses a million revisions or lease ids per second, so that time in
+        microseconds exceeds every value that an earlier cluster reached. If the clock is wrong, it still serves as a
+        random offset.
         """
         wall_us = self.at_ms * 1000 % 2**52  # revisions must stay below 2**53 to be exact as JSON numbers
         self.revision = max(wall_us, self.revision + 1 + wall_us % RESTORE_GAP)

@@ -32,7 +32,8 @@ class Compacted(NamedTuple):
 class Ring(Generic[E]):
     """Events in order of revision, bounded in number and bytes. The oldest are dropped first.
 
-    All rings draw from one counter, so the revisions in a ring have gaps. Events of one ring never displace another's.
+    All rings share one revision counter, so the revisions in a ring have gaps. Events of one ring never displace
+    another's.
     """
 
     __slots__ = ("_bytes_max", "_count_max", "_events", "_sizes", "oldest", "size_bytes")

@@ -1,8 +1,8 @@
 """Snapshots: the whole state as bytes.
 
-A snapshot is a magic with the format number, rows, and 16 bytes of BLAKE2b over everything before. A row is a 4-byte
-big-endian length and that many bytes of msgpack. Header rows come first, then a section for each part in the order of
-``PARTS``. Since format 6, a section starts with a row that holds its name. Equal states give equal bytes.
+A snapshot consists of magic bytes with the format number, rows, and 16 bytes of BLAKE2b over everything before. A row
+is a 4-byte big-endian length and that many bytes of msgpack. Header rows come first, then a section for each part in
+the order of ``PARTS``. Since format 6, a section starts with a row that holds its name. Equal states give equal bytes.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def decode(data: bytes | ByteSource) -> Registry:
 
 
 class _Reader:
-    """The ``SnapshotReader`` for a snapshot whose checksum is correct."""
+    """The ``SectionReader`` for a snapshot whose checksum is correct."""
 
     def __init__(self, body: ByteSource, snapshot_format: int) -> None:
         self._body = body

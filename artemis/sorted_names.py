@@ -33,7 +33,7 @@ class SortedNames:
         del self._names[bisect_left(self._names, name)]
 
     def update(self, added: Sequence[str], removed: Sequence[str]) -> None:
-        """Add and remove many names with one copy of the list, where ``add`` and ``remove`` move it once for each."""
+        """Add and remove many names in one pass. ``add`` and ``remove`` would shift the list once per name."""
         names = self._names
         result: list[str] = []
         start = 0

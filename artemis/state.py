@@ -3,6 +3,9 @@
 Lists and counts of all services or changes leave imports out unless they are asked for. A service is found by its id
 whether it is local or imported. Lists of services and changes also leave out the instances that stand for Consul's
 nodes in format 6.
+
+*Own* instances are registered in this cluster, not imported from another region. A *held* lease or check has timed out,
+but self-preservation (*protection*) or an overload keeps its instance listed.
 """
 
 from __future__ import annotations
@@ -146,7 +149,7 @@ class RegistryState(State):
         return bool(leases.until_ms_by_id or checks.until_ms_by_id or copies.stale_regions or copies.held_counts)
 
     def service_ids(self) -> list[str]:
-        """The canonical ids of all services. Unlike ``services``, this does not make the next writes copy them."""
+        """The canonical ids of all services. Unlike ``services``, this triggers no copy-on-write."""
         ids = self._index.ids()
         return [each for each in ids if each != NODES_SERVICE] if self.nodes.has_instances else ids
 
@@ -195,7 +198,10 @@ class RegistryState(State):
         return [record.key for record in islice(self._catalog.at_machine(ip), most)]
 
     def subject_of(self, check: Check) -> Instance | None:
-        """The instance that has a check. For the check of a node, one with the node's name and address."""
+        """The instance that a check belongs to.
+
+        For a Consul node's check, a stand-in with the node's name and address.
+        """
         if check.node_name is None:
             record = self.find(check.key)
             return None if record is None else record.instance
@@ -230,7 +236,7 @@ class RegistryState(State):
         return lease_id in self._leases.table.held.until_ms_by_id
 
     def held_lease_ids(self) -> list[int]:
-        """The lease ids of the own instances whose lease or check protection holds. Some may appear twice."""
+        """The lease ids of the own instances that have a held lease or a held check. An id may appear twice."""
         return [*self._leases.table.held.until_ms_by_id, *self.health.census.held_records.until_ms_by_id]
 
     def with_lease_id(self, lease_id: int) -> Record | None:
@@ -258,15 +264,16 @@ class RegistryState(State):
             return "registry"
         if "services" in scopes:
             return "services"
-        # What is held outside a protected scope is held for an overload, which may concern any service.
+        # With no protected scope, any hold is due to an overloaded member, which may affect any service.
         return "registry" if self.held(None) or self.health.census.held.count(None) else None
 
     @property
     def overloaded(self) -> list[Reporter]:
-        """The members that are overloaded now, or because of whose reports something is still held."""
+        """The members that are overloaded now, or whose earlier overload still keeps a lease or check held."""
         if self.protected_scope is None:
             return self.overload.reporters(self, None)
-        # Many missed heartbeats also start protection against mass eviction, which may outlast their own holds.
+        # An overload can also trigger protection against mass eviction, which may outlast the overload's own holds. So
+        # include the members whose holds were active when protection began.
         starts_ms = self._leases.protection.starts_ms() + self.health.protection.starts_ms()
         return self.overload.reporters(self, min([self.expiry_clock_ms, *starts_ms]))
 
@@ -297,7 +304,7 @@ class RegistryState(State):
     def may_end_by(self, clock_ms: int) -> bool:
         """Whether anything may expire until the lease clock reaches ``clock_ms``.
 
-        False is certain, unless a later entry has a smaller grace than the last one.
+        May return false positives. False is reliable unless a later entry shortens the expiry grace period.
         """
         return self._leases.protection.active or self._has_work(clock_ms)
 

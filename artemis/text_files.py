@@ -72,7 +72,7 @@ def env_file_warning(name: str, value: str) -> str | None:
     Shells keep the carriage return of a Windows line ending, and ``docker run --env-file`` keeps quotes.
     """
     if "\n" in value:
-        return None  # the content of a file, which is not from one line of an env file
+        return None  # a multi-line value cannot come from one line of an env file
     text = value.strip()
     found = []
     if "\r" in value:

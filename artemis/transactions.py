@@ -41,8 +41,8 @@ class Transaction(Command, frozen=True, tag=41):
     conditions: tuple[AnyCondition, ...]
     steps: tuple[AnyStep, ...]
     optimistic: bool = False
-    """The conditions describe what the proposer has read, and it computes the transaction again if one fails. An abort
-    is then not the result of the request, so it is not cached under the request id."""
+    """Set if the conditions only guard what the proposer has read, and the proposer rebuilds the transaction when one
+    fails. An abort is then not the request's final result, so it is not cached under the request id."""
     enforce_quota: bool = True
     """False for a renewal, which must succeed in a full registry. The proposer must bound what it can add."""
 

@@ -28,7 +28,7 @@ WEIGHT_MAX = 10_000
 """Largest weight of an instance, and of a group in a rule."""
 
 _PERCENT_TOTALS = (100, 1_000, 10_000, 100_000)
-"""What the weights of a canary add up to: 100%, scaled up if it needs fractions."""
+"""The possible totals of a canary rule's weights: 100, or a higher power of ten for fractional percentages."""
 _SEARCHED_GROUPS_MAX = 12
 
 
@@ -41,7 +41,7 @@ class WeightedGroup(NamedTuple):
     """As ``group_name`` returns it."""
     weight: int
     instance_ids: tuple[str, ...] = ()
-    """Static members: instances that belong to the group whichever group they name."""
+    """Static members: instances that belong to the group regardless of their own ``group_id``."""
 
 
 class Rule(NamedTuple):
@@ -90,7 +90,7 @@ class TrafficSplit:
         self._pool_by_path: dict[str, str] = {}
         self._static_pools: dict[str, list[str]] = {}
         for group in groups:
-            # A canary's zone of weight 0 is a pool of its own: the operator has excluded that zone.
+            # In the canary rule, a zone of weight 0 gets its own pool, because the operator has excluded that zone.
             if self._by_name and (group.weight or not self.weights[group.name]):
                 pool = group.name
             else:
@@ -108,8 +108,8 @@ class TrafficSplit:
     def pools_of(self, instance: Instance, *, is_failover: bool = False) -> Pools:
         """Return the pools of an instance; none if the rule does not cover it.
 
-        ``is_failover``: it stands in from another region. Its fields do not tell: any id may contain ``@``, and its
-        ``region_id`` is whatever it registered with.
+        ``is_failover``: the instance is a failover copy from another region. That cannot be inferred from its fields:
+        any id may contain ``@``, and its ``region_id`` is whatever it registered with.
         """
         place = (instance.region_id, instance.zone_id, instance.group_id, is_failover)
         pools = self._pools_by_place.get(place)
@@ -131,7 +131,7 @@ class TrafficSplit:
         return () if pool is None else (pool,)
 
     def _pool_in_any_region(self, instance: Instance, is_failover: bool) -> str | None:
-        """Find the pool of an instance if either it or its group names no region, which stands for the node's."""
+        """Find an instance's pool if the instance or the group has no region. A missing region means the local one."""
         regionless = group_path(instance.replace(region_id=None))
         if canonical(instance.region_id).strip():
             return None if is_failover else self._pool_by_path.get(regionless)
@@ -162,7 +162,7 @@ class TrafficSplit:
         sizes = self._sizes()
         weights = {pool: weight for pool, weight in self.weights.items() if sizes[pool]}
         if not any(weights.values()):
-            weights = dict.fromkeys(weights, 1)  # a group of weight 0 is better than none
+            weights = dict.fromkeys(weights, 1)  # if only groups of weight 0 have instances, use them equally
         total = sum(weights.values())
         return {pool: weight / total for pool, weight in weights.items() if weight}
 
@@ -177,16 +177,16 @@ class TrafficSplit:
         return size * sum([self._unit_shares.get(pool, 0.0) for pool in pools], 0.0)
 
     def _sizes(self) -> Counter[str]:
-        """Instances of own weight 0 get no requests, unless all have weight 0."""
+        """The size of each pool: the sum of its instances' weights, or their number if all instances have weight 0."""
         return self._own_totals if self._own_total else self._counts
 
 
 def weights_by_name(groups: Iterable[WeightedGroup]) -> dict[str, int]:
     """Return the weight of each group name in a canary rule: the sum over its zones.
 
-    Version 0.3.0 divided a percentage among the zones with available instances, and gave each drained or empty zone a
-    weight on top. Such weights add up to more than 100%. If exactly one way of leaving zones out restores 100%, that
-    is what the operator set.
+    Version 0.3.0 divided a percentage among the zones with available instances, and gave each drained or empty zone an
+    additional weight. Such weights add up to more than 100%. If exactly one way of leaving zones out restores 100%,
+    that is what the operator set.
     """
     zones: dict[str, list[int]] = {}
     for group in groups:
@@ -201,7 +201,10 @@ def weights_by_name(groups: Iterable[WeightedGroup]) -> dict[str, int]:
 
 
 def is_hundred_percent(total: int, count: int) -> bool:
-    """Whether ``count`` weights with this total are percentages. Scaled ones were each rounded."""
+    """Whether ``count`` weights with this total add up to 100%.
+
+    Scaled totals allow for each weight's rounding error.
+    """
     return total == _PERCENT_TOTALS[0] or any(abs(total - each) <= count / 2 for each in _PERCENT_TOTALS[1:])
 
 

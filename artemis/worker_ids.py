@@ -1,6 +1,6 @@
 """Worker processes that register under one configured instance id, each with a suffix of its own.
 
-The suffix changes with every restart, so a pull-out of the configured id covers all of them. Pull-outs depend on these
+The suffix changes with every restart, so a drain of the configured id covers all of them. Drains depend on these
 rules, so they are part of log format 7.
 """
 
@@ -30,5 +30,5 @@ def configured_id(instance: Instance, imported_from: str | None = None) -> str |
 
 
 def worker_prefix(instance_id: str) -> str:
-    """What the ids of all workers of a canonical configured id begin with, also if it is imported."""
+    """A prefix shared by the ids of all workers of a canonical configured id, which may end in ``@region``."""
     return instance_id.rpartition("@")[0] if "@" in instance_id else f"{instance_id}-"

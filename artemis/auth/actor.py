@@ -9,7 +9,8 @@ class Actor(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     """Who made a request, as the node has verified it. A client cannot choose these values."""
 
     token: str
-    """Name of the token. If the items of one request needed several tokens of a JWT, their names, joined by commas."""
+    """Name of the token. A JWT can match several tokens: if one request used more than one, their names joined by
+    commas."""
     subject: str | None = None
     """For a JWT, the value of its issuer's name claim. At most 255 characters."""
 

@@ -32,7 +32,7 @@ class KeySource(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """How the members fetch the keys of an issuer."""
 
     jwks_url: str | None = None
-    """None: the issuer's discovery document names it."""
+    """URL of the key set. If None, it is taken from the issuer's discovery document."""
     ca: str | None = None
     """PEM certificates to trust instead of those of the system."""
     bearer: str | None = None
@@ -55,7 +55,7 @@ class Issuer(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     keys_at_ms: int = 0
     """When the keys last changed, in milliseconds since 1970."""
     version: int = 0
-    """Set by the state. It differs after every change, even if the issuer was removed in between."""
+    """Assigned by the state machine on every change. Never reused, even if the issuer is deleted and added again."""
 
 
 class PutIssuer(Command, frozen=True, tag=171):
@@ -73,7 +73,10 @@ class DeleteIssuer(Command, frozen=True, tag=172):
 
 
 class SetIssuerKeys(Command, frozen=True, tag=173):
-    """Store fetched keys, unless the issuer has changed since the fetch began. They could include a revoked key."""
+    """Store fetched keys, unless the issuer has changed since the fetch began.
+
+    Keys from an outdated fetch could include a revoked key.
+    """
 
     since_format = 9
     name: str

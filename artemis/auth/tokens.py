@@ -22,12 +22,12 @@ PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
 """Each permission includes those before it."""
 
 TokenPermission = Literal["read", "register", "operate", "admin", "export", "none"]
-"""``export`` lets another region read the token's services. It includes no other permission, and none includes it.
-``none`` is for tokens that only have prefixes."""
+"""``export`` lets another region read the token's services. It includes no other permission, and no other permission
+includes it. ``none`` is for tokens that only have access to key or lock prefixes."""
 
 PrefixPermission = Literal["read-keys", "write-keys", "locks", "sessions"]
-"""Granted for the names that start with a prefix. Only ``admin`` includes them. ``sessions`` is not granted by itself:
-it comes with what a session can own."""
+"""Permissions on the keys or locks whose names start with a prefix. Of the general permissions, only ``admin`` includes
+them. ``sessions`` is never granted directly: it is implied by ``locks`` and by ``write-keys``."""
 PREFIX_PERMISSIONS: tuple[PrefixPermission, ...] = get_args(PrefixPermission)
 
 TOKENS_MAX = 10_000
@@ -40,7 +40,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     id: str
     """Public name of the token."""
     digest: bytes
-    """SHA-256 of the secret. Empty for a token that a client certificate or a JWT proves.
+    """SHA-256 of the secret. Empty for a token whose clients authenticate with a certificate or a JWT.
     While an ``export`` token is being rotated, the SHA-256 of the new secret follows that of the old one."""
     right: TokenPermission
     services: tuple[str, ...] = ()
@@ -51,16 +51,16 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
     @property
     def digests(self) -> list[bytes]:
-        """One for each secret that is valid, the oldest first."""
+        """The SHA-256 of each valid secret, the oldest first."""
         return [self.digest[start : start + DIGEST_BYTES] for start in range(0, len(self.digest), DIGEST_BYTES)]
 
     def prefixes(self, permission: PrefixPermission) -> tuple[str, ...]:
-        """The prefixes for which the token was granted a permission, or one that includes it."""
+        """The prefixes on which the token has ``permission``, directly or through a permission that includes it."""
         return ()
 
     @property
     def is_for_certificate(self) -> bool:
-        """Whether the token belongs to the clients whose certificate has its name."""
+        """Whether clients use this token by presenting a certificate with the token's name, instead of a secret."""
         return not self.digest
 
     def extended(self) -> ExtendedToken:
@@ -69,7 +69,10 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class PrefixToken(Token, frozen=True):
-    """A token with prefixes of keys and locks. The bytes of ``Token`` are fixed by the formats before 7."""
+    """A token with prefixes of keys and locks.
+
+    A subclass, because log formats before 7 fix the encoding of ``Token``.
+    """
 
     read_keys: tuple[str, ...] = ()
     write_keys: tuple[str, ...] = ()
@@ -93,19 +96,20 @@ class PrefixToken(Token, frozen=True):
 
 
 class FormerSecret(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A secret that a rotation has replaced, and the end of its overlap."""
+    """A secret that a rotation has replaced, and the time until which it is still accepted."""
 
     digest: bytes
     ends_at_ms: int
 
 
 class ExtendedToken(PrefixToken, frozen=True):
-    """A token with the fields of format 9. The bytes of ``PrefixToken`` are fixed by the formats 7 and 8."""
+    """A token with the fields of format 9. A subclass, because formats 7 and 8 fix the encoding of ``PrefixToken``."""
 
     exact_services: tuple[str, ...] = ()
-    """Whole canonical service ids that the token may change. With these, empty ``services`` do not stand for all."""
+    """Exact canonical service ids that the token may change. If set, an empty ``services`` no longer means all
+    services."""
     read_services: tuple[str, ...] = ()
-    """Prefixes of the services that it may read, besides those that it may change. Empty: all services."""
+    """Prefixes of the services that the token may read, besides the services it may change. Empty: all services."""
     former_secrets: tuple[FormerSecret, ...] = ()
     issuer: str | None = None
     """The token belongs to the callers whose JWT comes from this issuer, and has all of ``claims``."""
@@ -121,7 +125,7 @@ class ExtendedToken(PrefixToken, frozen=True):
         return not self.digest and self.issuer is None
 
     def simplified(self) -> Token:
-        """The token in the oldest class that has all its values."""
+        """Convert the token to the oldest token class that can represent all its values."""
         older = PrefixToken(*astuple(self)[: len(PrefixToken.__struct_fields__)])
         return older.simplified() if older.extended() == self else self
 
@@ -275,7 +279,7 @@ class Auth(Part):
     def perform(self, step: PutToken | DeleteToken, state: State) -> Stored:
         former = self.tokens
         if isinstance(step, PutToken):
-            # As a snapshot restores it, because the class of a token is part of the digest.
+            # Store the same class that loading a snapshot would produce, because the class affects the state digest.
             token = step.token.simplified() if isinstance(step, PutExtendedToken) else step.token
             self.tokens = Tokens((*former, token))
             return Stored(state.revision, len(self.tokens) == len(former))

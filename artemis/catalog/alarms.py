@@ -1,4 +1,7 @@
-"""The verdicts that nodes impose on their instances. ``artemis.nodes`` sets them, and the catalog applies them."""
+"""Alarms: the ``warning`` or ``failing`` status that an unhealthy Consul node passes on to its instances.
+
+``artemis.nodes`` sets the alarms, and the catalog applies them to its records.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ Scope = tuple[str, ...]
 """Prefixes of canonical service ids, as in ``Token.services``. Empty: all services."""
 Alarm = tuple[Scope, NodeVerdict]
 END_OF_ID = "E"
-"""Ends a prefix that matches only a whole id. A canonical id has no upper-case letters."""
+"""Appended to a scope prefix to make it an exact match. Unambiguous, because canonical ids are in lower case."""
 
 
 def covers(scope: Scope, service_id: str) -> bool:
@@ -23,7 +26,7 @@ def node_name_of(instance: Instance) -> str:
 
 
 class Alarms(dict[str, tuple[Alarm, ...]]):
-    """Alarms by canonical node name. A node that passes has no entry."""
+    """Alarms by canonical node name. A healthy node has no entry."""
 
     def verdict_of(self, instance: Instance, service_id: str) -> NodeVerdict | None:
         """The worst verdict of an instance's node that applies to its service."""

@@ -32,9 +32,9 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class InstanceIs(Precondition, frozen=True, tag=1):
-    """The condition of a transaction on an own instance, with the values of ``Condition``.
+    """A transaction condition on an instance registered in this cluster. The fields mean the same as in ``Condition``.
 
-    The steps of a transaction must not have conditions of their own.
+    Transactions use this class because their steps must not carry a ``Condition``.
     """
 
     key: InstanceKey
@@ -67,8 +67,9 @@ class Renew(Command, frozen=True, tag=2):
 class RenewGroups(Command, frozen=True, tag=60):
     """Renew the leases of several heartbeats. A heartbeat with a lease that does not exist renews none of its leases.
 
-    Its sender then repeats it by key, so each heartbeat takes effect in one command. The outcome is ``Renewed``.
-    Unlike in ``Renew``, only the leases of instances count: that of a session would be reported as missing.
+    The proposer then retries that heartbeat by instance key, so each heartbeat takes effect in one command. The outcome
+    is ``Renewed``. Unlike in ``Renew``, only the leases of instances are renewed: a session's lease would be reported
+    as missing.
     """
 
     since_format = 7

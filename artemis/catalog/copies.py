@@ -4,8 +4,9 @@ Each imported region has its own ``ServiceIndex``, so whatever lists or counts t
 Failover records are in the catalog's index, among the instances of their service. Neither kind has a lease, checks,
 a tombstone or an entry in the index of machines. ``artemis.regions`` decides which copies exist.
 
-The exporter may *mark* an instance as ``held`` or ``warning``. Its copies then carry that as the verdict of one check
-of the type ``MARK_TYPE``, so that views show it as they show a local verdict.
+The exporting region may *mark* an instance as ``held`` (unresponsive, but kept listed by self-preservation) or
+``warning``. The copies carry the mark as the verdict of one check of the type ``MARK_TYPE``, so that views show it as
+they show a local verdict.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Copies:
         self.up = Counter[str]()
         """Number of listed and available instances of each imported service. Read only."""
         self.up_but_held = Counter[str]()
-        """Number of those that are marked as held. Read only."""
+        """Per service, how many of the instances counted in ``up`` are marked as held. Read only."""
         self.marked: dict[str, dict[int, Record]] = {}
         """The imported records that have a mark, by region and ``lease_id``. Read only."""
         self.marks_digest = 0
@@ -84,7 +85,10 @@ class Copies:
     # Regions
 
     def add_region(self, region: str) -> ServiceIndex:
-        """Reserve the ids of a region. Local services with such ids must have only routes, which they keep."""
+        """Reserve the ids that end in ``@region``, and create the region's index.
+
+        A local service with such an id must have no instances. It moves to the new index with its routes.
+        """
         index = self.indexes[region] = ServiceIndex()
         self._reserved.regions.add(region)
         for service_id in self._local.ids():
@@ -102,7 +106,7 @@ class Copies:
 
     @property
     def stale_regions(self) -> frozenset[str]:
-        """The regions whose records lookups mark as held."""
+        """The regions whose imported data is stale. Lookups mark all their records as held."""
         return self._stale
 
     @stale_regions.setter
@@ -189,7 +193,7 @@ class Copies:
         cause: Cause | None = "failover" if replaced is None else None
         record = self._store(FailoverRecord, key, encoded, native, replaced, cause, state, hidden=False)
         record.health = source.health
-        # Another region does not change how a local service is spelled.
+        # Keep the letter case of the local service's id, whatever case the other region uses.
         service = self._local.service(key.service_id)
         self._local.put(key, record, (instance if service is None else service).service_id, replaced, hidden=False)
         self.count_failover(record, 1)
@@ -211,14 +215,14 @@ class Copies:
         *,
         hidden: bool,
     ) -> Record:
-        """Make a record with a new epoch and revision, and publish its change. The caller adds it to its index."""
+        """Make a record with a new lease id and revision, and publish its change. The caller adds it to its index."""
         index, epoch = self.index_of(key.service_id), self._leases.next_id
         self._leases.next_id += 1
         place, revision = index.place_of(key), state.revision + 1
         record = kind(encoded, place, key.instance_id, epoch, revision, 0, state.clock_ms, DEADLINE_MS_MAX, native)
         if replaced is None or hidden == index.hides(replaced):
             _publish("new" if replaced is None else "change", record, cause, state, hidden=hidden)
-        elif hidden:  # it moved into a zone or group that is pulled out
+        elif hidden:  # the instance moved into a zone or group that an operator has drained
             _publish("delete", replaced, "pulled-out", state)
         else:
             _publish("new", record, "brought-back", state)
@@ -272,12 +276,12 @@ class Copies:
 
 
 def is_held_copy(record: Record, stale_regions: frozenset[str]) -> bool:
-    """Whether a record is a copy that lookups mark as held: its exporter holds it, or its link is stale."""
+    """Whether lookups mark this imported or failover record as held: it has that mark, or its region is stale."""
     return record.source != "own" and (record.imported_from in stale_regions or mark_of(record) == "held")
 
 
 def _set_checks(record: Record, checks: tuple[CheckStatus, ...], index: ServiceIndex, state: State) -> Record:
-    """Replace a copy by one with another mark. Like a verdict that hides nothing, that wakes no watch."""
+    """Replace a copy with one whose mark is ``checks``. The copy's visibility is unchanged, so watchers do not wake."""
     health = InstanceHealth(checks, index.hides(record))
     revision = state.part(ChangeHistory).copy_changed("change", record, "check-changed", True, state, health)
     marked = replace(record, health=health if checks else None)

@@ -1,4 +1,9 @@
-"""The catalog: registered instances, their leases, and the changes that they cause."""
+"""The catalog: registered instances, their leases, and the changes that they cause.
+
+*Own* instances are registered in this cluster, not imported from another region. A *pull-out* is an operator's drain:
+it hides instances from lookups. A *native registration* is a registration in the format of the protocol that received
+it, such as Consul or Eureka. A record's *epoch* is its lease id.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,8 @@ from artemis.region_ids import suffix_of
 T = TypeVar("T")
 
 _MACHINE_BUCKETS = 4096
-"""Size of the index by IP address. A key for each address would take megabytes. Part of the log format."""
+"""Number of hash buckets in the index by IP address. One entry per address would take megabytes. Part of the log
+format."""
 
 
 def machine_bucket(ip: str | None) -> int:
@@ -60,7 +66,7 @@ class InstanceLedger(Ledger):
         self.sizes: dict[InstanceKey, int | None] = {}
         """The size that each instance ends up with, or None if it is removed."""
         self.native_sizes: dict[InstanceKey, int] = {}
-        """How much of that its native registration takes."""
+        """For each instance, the bytes of its ``sizes`` entry that belong to its native registration."""
         self.other_growth = 0
         """Bytes that the transaction adds to ``Catalog.other_bytes``."""
 
@@ -206,7 +212,7 @@ class Catalog(Part):
         elif hidden == was_hidden:
             cause: Cause | None = None if _same_address(replaced.encoded, instance, encoded) else "replaced"
             revision = publish("change", key, encoded, cause, hidden, state, native, health)
-        elif hidden:  # it moved into a zone, group or machine that is pulled out, or its checks start anew
+        elif hidden:  # the instance moved into a pulled-out zone, group or machine, or its checks restarted
             cause = "pulled-out" if pulled_out else "check-failed"
             revision = publish("delete", key, replaced.encoded, cause, False, state, replaced.native, health)
         else:
@@ -231,7 +237,10 @@ class Catalog(Part):
         return record
 
     def refresh(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
-        """Hide or show a record as the parts now want it. ``causes`` are published for hiding and for showing."""
+        """Hide or show a record according to ``State.hides``.
+
+        ``causes``: the cause to publish if hidden, and if shown.
+        """
         if record.source == "import":
             self.copies.refresh_import(record, instance, causes, state)
             return
@@ -260,7 +269,7 @@ class Catalog(Part):
     def edit(
         self, record: Record, checks: tuple[CheckStatus, ...], native: NativeRegistration | None, state: State
     ) -> Record:
-        """Give a record other checks and another native registration, and a new revision. Its lease and epoch stay."""
+        """Replace a record's checks and native registration, at a new revision. Its lease and epoch are unchanged."""
         edited = replace(record, native=native, revision=state.revision + 1)
         pulled_out = self.is_pulled_out(record)
         if edited.drained != record.drained:
@@ -272,7 +281,7 @@ class Catalog(Part):
         return self._amend(record, edited, cause, state)
 
     def update_role(self, record: Record, cause: Cause | None, state: State) -> None:
-        """Give an own or failover record the metadata that ``roles`` now requires. Its lease and epoch stay."""
+        """Update the primary tag and fencing token of an own or failover record from ``roles``. Keeps its lease."""
         encoded = encode_instance(self.roles.present(record.key, self.roles.as_registered(record)))
         if encoded == record.encoded:
             return
@@ -389,7 +398,7 @@ class Catalog(Part):
         for position, lease_id in enumerate(command.lease_ids):
             if renew(lease_id, clock_ms):
                 renewals += 1
-            # An id that no instance has may belong to another part, such as that of the sessions.
+            # A lease id that no instance has may belong to another part of the state, for example to a session.
             elif not any(part.renew_lease(lease_id, state) for part in state.leasing_parts):
                 missing_leases.append(position)
 
@@ -474,10 +483,11 @@ class Catalog(Part):
     # The quota
 
     def is_too_large(self, size: int, native_size: int, stored: Record | None, state: State) -> bool:
-        """Whether a record of ``size`` bytes exceeds the quota of one instance, and the ``stored`` one too.
+        """Whether a record of ``size`` bytes exceeds both the per-instance quota and the size of the ``stored`` record.
 
-        A native registration repeats much of its instance. Since format 7 the quota applies to each of the two alone,
-        so a client can send as much through Consul or Eureka as through any other protocol.
+        A native registration repeats much of its instance. Since format 7 the quota applies to the instance and the
+        native registration separately, so a client can send as much through Consul or Eureka as through any other
+        protocol.
         """
         most = self.quota.instance_bytes
         if state.log_format < formats.SEPARATE_NATIVE_QUOTA:
@@ -494,7 +504,7 @@ class Catalog(Part):
         ``native_sizes``: how much of each item's size is its native registration.
         """
         quota, index = self.quota, self.index
-        # Far from the quota, the items need not be compared with what they replace.
+        # Fast path: if the items fit even as pure additions, skip looking up the records that they replace.
         if (
             max(item_sizes, default=0) <= quota.instance_bytes
             and self.own_bytes + sum(item_sizes) <= quota.bytes
@@ -517,7 +527,10 @@ class Catalog(Part):
     def surviving(
         self, command: Register, values: list[tuple[InstanceKey, T]], revision: int
     ) -> list[tuple[InstanceKey, T]]:
-        """Filter ``values``, one for each item, to those of the last item of each key whose condition holds."""
+        """Select the ``values`` (one per item of ``command``) of the items that would end up stored.
+
+        For each key, that is the last item whose condition holds.
+        """
         conditions = {condition.position: condition for condition in command.conditions}
         written: dict[InstanceKey, Record] = {}
         surviving: dict[InstanceKey, T] = {}
@@ -537,7 +550,7 @@ class Catalog(Part):
         return {"records": self.index.digest, **hidden}
 
     def freeze(self, state: State) -> Section:
-        """Copies the deadlines but no records: the next write to a service copies that service."""
+        """Copy only the lease deadlines. Records are shared with the live state, whose services are copy-on-write."""
         index, held_until_ms = self.index, self.leases.table.held.until_ms_by_id.copy()
         rows = section.rows(index.freeze(), index.deadlines_ms(), held_until_ms, state.log_format)
         return Section(rows, {"digest": index.digest, "service_count": len(index), "quota": self.quota})
@@ -576,7 +589,8 @@ def _same_address(former: bytes, instance: Instance, encoded: bytes) -> bool:
     """Whether the encoded instance ``former`` has the IP, port and URL of ``instance``, which is also given encoded."""
     if former == encoded:
         return True
-    # The URL is the last of these fields. Most encodings are equal up to its end, and decoding takes ten times as long.
+    # Fast path, ten times faster than decoding: the URL is encoded after the IP and the port, so encodings that are
+    # equal up to the end of the URL have the same address.
     url = (instance.url or "").encode()
     if former.startswith(encoded[: encoded.rindex(url) + len(url)]):
         return True

@@ -1,8 +1,8 @@
 """The tag ``primary`` in the records of services that have an election. ``artemis.coordination`` decides who has it.
 
 The tag and the fencing token are in the stored instance, so that every lookup, watch and export shows them without
-knowing of elections. On such a service, only the primary shows either. The metadata that a client registered is kept
-aside wherever it differs, and returns when the election ends.
+knowing of elections. On such a service, both are removed from all instances but the primary. If that changes the
+metadata that a client registered, the original is saved, and restored when the election ends.
 """
 
 from __future__ import annotations
@@ -37,10 +37,13 @@ class Roles:
         self.elections: dict[str, Election] = {}
         """By canonical service id."""
         self.registered: dict[InstanceKey, Metadata] = {}
-        """The metadata that clients registered, for the records that show another."""
+        """The original metadata of each instance whose stored metadata an election has changed."""
 
     def present(self, key: InstanceKey, instance: Instance) -> Instance:
-        """The instance as it must be stored. Remembers its own metadata if that differs."""
+        """Add or remove the primary tag and token as the election requires.
+
+        Saves the original metadata if it changes.
+        """
         election = self.elections.get(key.service_id)
         self.registered.pop(key, None)
         if election is None:
@@ -72,7 +75,7 @@ def without_election(instance: Instance) -> Instance:
 
 
 def is_primary_tag(tag: str) -> bool:
-    """In any case, because DNS compares tags so."""
+    """Whether ``tag`` is the primary tag. Case-insensitive, because DNS lookups match tags that way."""
     return tag.isascii() and tag.strip().lower() == PRIMARY_TAG
 
 

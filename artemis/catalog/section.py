@@ -36,10 +36,11 @@ class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     deadline_ms: int
     held_until_ms: int | None
     hidden: bool = False
-    """Since format 5, because during a sweep it does not follow from the pull-outs. Left out if false."""
+    """Stored since format 5: a large drain takes several log entries to reach all records, so the flag cannot be
+    derived from the stored drains. Omitted if false."""
     native: NativeRegistration | None = None
     health: InstanceHealth | None = None
-    """Since format 6, like ``native``. Both are left out if both are None and there is no ``source``."""
+    """Since format 6, like ``native``. The two fields are omitted if both are None and no later field is written."""
     source: Source = "own"
     """Since format 6. Left out if ``own`` and there is no ``origin``."""
     origin: int | None = None
@@ -82,7 +83,10 @@ def rows(
 
 
 def read(reader: SectionReader, count: int, index: ServiceIndex) -> Iterator[tuple[Record, Instance, int | None]]:
-    """Read ``count`` services into ``index``. Yields each record, its instance, and until when its lease is held."""
+    """Read ``count`` services into ``index``.
+
+    Yields each record, its instance, and the time until which its overdue lease is kept from expiring, or None.
+    """
     # Equal values share one object, as they did before the snapshot.
     place_of, shared = dict[InstanceKey, InstanceKey]().setdefault, dict[int, int]().setdefault
     for _ in range(count):

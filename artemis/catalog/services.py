@@ -2,6 +2,8 @@
 
 Services and instances are in order of their first registration. The log defines that order, so it is the same on every
 node and no write has to sort. An instance that is registered again keeps its position.
+
+A *held* lease or check has timed out, but self-preservation (*protection*) or an overload keeps its instance listed.
 """
 
 from __future__ import annotations
@@ -38,18 +40,20 @@ class ServiceView:
         hidden: Set[int] = _NOTHING,
         routes: Routes | None = None,
     ) -> None:
-        """Takes over ``by_name``. Only an index with the same ``owner`` may change this view; others copy it first."""
+        """Take ownership of ``by_name``. Only the index whose owner token is ``owner`` may modify the view in place."""
         self._service_id = service_id
         self._revision = revision
         self._place = place
-        """``Record.place`` of most instances."""
+        """The region and service (``Record.place``) that most records of this service share."""
         self._by_name: dict[str | InstanceKey, Record] = {} if by_name is None else by_name
-        """Records by instance id in the region of ``_place``, else by key. Most records thus need no key object."""
+        """The records, keyed by instance id if they are in the region of ``_place``, otherwise by their full key. This
+        saves a key object for most records."""
         self._hidden = hidden
         self._routes = routes
         self._owner = owner
         self.held = held
-        """Lease ids whose lease or check protection holds, or whose region is stale. They may be gone."""
+        """Lease ids of the instances that may be dead: their lease or a check is held, or their region's import is
+        stale."""
 
     @property
     def service_id(self) -> str:
@@ -58,13 +62,15 @@ class ServiceView:
 
     @property
     def revision(self) -> int:
-        """Revision of the last change of this service. One revision means the same listed records and routes, even if
-        the service was gone in between."""
+        """Revision of the last change of this service.
+
+        Equal revisions imply equal listed records and routes, even if the service was removed and created again.
+        """
         return self._revision
 
     @property
     def version(self) -> Version:
-        """A cache key: equal versions mean that lookups show the same."""
+        """A cache key: lookups return the same result for equal versions."""
         return self._revision, self.held
 
     @property
@@ -81,7 +87,7 @@ class ServiceView:
 
     @property
     def hidden(self) -> Set[int]:
-        """Lease ids of the instances that lookups do not list, such as pulled-out ones (``Part.hides``)."""
+        """Lease ids of the instances that lookups do not list, such as drained instances (``Part.hides``)."""
         return self._hidden
 
     def is_pulled_out(self, record: Record) -> bool:
@@ -100,7 +106,7 @@ class ServiceView:
 
     @property
     def routes(self) -> Routes | None:
-        """Routes and logical instances, without members of canary groups. None if the service never had any."""
+        """Route rules and static instances, with canary members not filled in. None if the service never had any."""
         return self._routes
 
     def frozen(self) -> ServiceView:
@@ -124,7 +130,7 @@ class ServiceView:
         )
 
     def find(self, key: InstanceKey) -> Record | None:
-        """The record with this key, which names this service."""
+        """The record with this key, or None. The key must belong to this service."""
         return self._by_name.get(self._name(key))
 
     def add(self, record: Record) -> None:
@@ -306,7 +312,7 @@ class ServiceIndex:
         self._digest -= _checksum(record)
 
     def rebase(self, revision: int) -> None:
-        """Give every service this revision, so that its index does not go back for clients of a former cluster."""
+        """After a restore, set the revision of every service, so that clients never see it decrease."""
         for service_id in self._services:
             self._owned(service_id)._revision = revision
 
@@ -332,7 +338,7 @@ class ServiceIndex:
         self.hidden_count += len(service._hidden)
 
     def _owned(self, service_id: str) -> ServiceView:
-        """The service for a write: a copy if a freeze has handed it out."""
+        """Return a writable view of a service, copying the stored view first if it is frozen."""
         service = self._services[service_id]
         if service._owner is not self._owner:
             service = ServiceView(

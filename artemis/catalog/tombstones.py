@@ -1,7 +1,7 @@
-"""Tombstones: how each instance that is no longer registered was removed, so that ``why`` can tell.
+"""Tombstones: how each instance that is no longer registered was removed, for ``artemis why``.
 
-The ring of changes soon drops a removal. A tombstone stays until its instance registers again, or until there are too
-many. The bounds are part of the log format.
+The bounded change history soon forgets a removal. A tombstone stays until its instance registers again, or until there
+are too many. The bounds are part of the log format.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     at_ms: int
     """Wall clock in milliseconds since 1970."""
     silent_ms: int
-    """Lease time since the instance's last renewal or registration. 0 if it had no lease."""
+    """Time between the instance's last renewal or registration and its removal. 0 if it had no lease."""
     address: str | None
     """IP address of the client that unregistered the instance."""
     revision: int = 0
-    """Revision of the removal, by which it keeps its place in the history. 0 before format 9."""
+    """Revision of the removal, which orders the tombstone among other history events. 0 before format 9."""
     actor: Actor | None = None
 
     def stored(self) -> tuple[object, ...]:
-        """The fields to encode. A tombstone from before format 9 keeps its bytes."""
+        """The fields to encode. A tombstone from before format 9 omits ``revision`` and ``actor``."""
         return stored_fields(self) if self.revision else msgspec.structs.astuple(self)[:-2]
 
     @property
@@ -58,7 +58,8 @@ class Loss(msgspec.Struct, frozen=True, gc=False):
 
     tombstone: Tombstone
     spelling: str
-    """The service id as it was registered. Snapshots lack it, so it is in lower case after one is loaded."""
+    """The service id in its registered letter case. Not in snapshots, so it is in lower case after loading a
+    snapshot."""
 
 
 class Tombstones(Part):

@@ -1,7 +1,9 @@
 """Commands of sessions, locks and primaries. Sessions are renewed by ``Renew``, together with instances.
 
-Their refusals: ``no-session``, the session has ended or comes from a backup; ``stale-attempt``, see ``Acquire``;
-``quota``; ``conflict``, the command contradicts an existing claim or election; ``invalid``.
+A *claim* is a session's request for a lock, waiting or granted. A *tenure* is a granted claim.
+
+A command may be refused with ``no-session`` (the session has ended or was restored from a backup), ``stale-attempt``
+(see ``Acquire``), ``conflict`` (it contradicts an existing claim or election), ``quota`` or ``invalid``.
 """
 
 from __future__ import annotations
@@ -39,8 +41,8 @@ class CloseSession(Command, frozen=True, tag=92):
 class Acquire(Command, frozen=True, tag=93):
     """Take a lock or join its queue. A session that already has a claim keeps its place or token.
 
-    A client numbers its acquisitions in ``attempt``. Once it has released a number, no claim is created for that or a
-    lower one. So a delayed ``Acquire`` cannot take a lock for a client that has given up.
+    A client numbers its acquisitions in ``attempt``. Once it has released attempt N, attempts up to N are refused. So a
+    delayed ``Acquire`` cannot take a lock for a client that has given up.
     """
 
     since_format = 7
@@ -100,7 +102,7 @@ class SetElection(Command, frozen=True, tag=96):
 
 
 class MovePrimary(Command, frozen=True, tag=97):
-    """Replace the primary of a service by the candidate with this canonical instance id, or by the next one."""
+    """Make the instance ``to`` (canonical id) the primary of a service. None selects the next candidate."""
 
     since_format = 7
     service_id: str

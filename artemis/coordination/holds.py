@@ -1,10 +1,12 @@
-"""The rule that sessions and locks are never held.
+"""How sessions, locks and primaries treat instances that are listed only because of a hold.
 
-Protection and overload keep an instance listed although it is probably dead. That costs callers a retry, whereas a lock
-of the dead stops all who wait for it. So coordination sees what would be true without the hold: a held lease has
-expired, and a held check has failed. But a held instance may be alive after all. So it keeps or gets a lock or the
-role of primary until a successor passes a liveness test which it failed. A fault that blocks all probes then deposes
-nobody for a standby that they cannot reach either. A dead holder of a lock loses it with its session in any case.
+A lease or check is *held* if it has timed out, but self-preservation or a member's overload keeps its instance listed.
+Listing a dead instance only costs callers a retry, whereas a dead lock holder blocks all waiters. Coordination
+therefore ignores holds: a held lease counts as expired, and a held check as failed.
+
+A held instance may still be alive, though. So it can keep or acquire a lock or the primary role until a successor
+passes a liveness test that the held instance failed. A network fault that blocks all probes thus does not replace a
+primary with an equally unreachable standby. A dead lock holder still loses the lock when its session expires.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ def counts_as_failed(status: CheckStatus, state: State) -> bool:
 
 
 def find_unexpired(key: InstanceKey, state: State) -> Record | None:
-    """The own record with this key, unless its lease is held."""
+    """The record registered in this cluster under ``key``. None if it is missing or its lease is held."""
     catalog = state.part(Catalog)
     record = catalog.find_own(key)
     if record is None or state.log_format < formats.LOCKS_NEVER_HELD:
@@ -51,7 +53,7 @@ def has_live_lease(key: InstanceKey, state: State) -> bool:
 
 
 def has_held_check(record: Record, state: State) -> bool:
-    """Whether a check of an instance is held, or one of its node that applies to it."""
+    """Whether an instance has a held check, counting the checks of its Consul node that apply to it."""
     if state.log_format < formats.LOCKS_NEVER_HELD:
         return False
     census = state.part(Health).census
@@ -100,7 +102,7 @@ def _node_statuses(record: Record, state: State) -> list[CheckStatus]:
 def changed_instances(state: State) -> list[InstanceKey]:
     """The instances whose lease became held, or was renewed while held, in the current entry.
 
-    That draws no revision. The holds of checks do, so the history of changes shows those.
+    These events get no revision, so the change history lacks them. It does record when a check becomes held.
     """
     if state.log_format < formats.LOCKS_NEVER_HELD:
         return []
@@ -108,7 +110,10 @@ def changed_instances(state: State) -> list[InstanceKey]:
 
 
 def changed_services(service_ids: Collection[str], state: State) -> list[str]:
-    """Return the ``service_ids`` with ``changed_instances``, sorted, or all of them when a format changes the rule."""
+    """The sorted subset of ``service_ids`` that have an instance in ``changed_instances``.
+
+    Returns all ``service_ids`` if the current entry starts a log format that changes the rules for holds.
+    """
     if not service_ids:
         return []
     if state.enters_format(formats.LOCKS_NEVER_HELD) or state.enters_format(formats.SUCCESSOR_PASSES_TEST):

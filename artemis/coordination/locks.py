@@ -1,10 +1,14 @@
 """Locks: fair queues of sessions, with fencing tokens and safe revocation.
 
-A tenure ends when its holder releases it, when its session ends, or when it was revoked and the deadline that the
-session had at that moment has passed. Only ``force`` ends one sooner than its holder expects.
+A *claim* is a session's request for a lock, waiting or granted. A *tenure* is a granted claim. A tenure ends when its
+holder releases it, when its session ends, or when it was revoked and the deadline that the session had at that moment
+has passed. Only ``force`` ends a tenure sooner than its holder expects.
 
 Successors are chosen at the end of the same entry, after sessions have expired. So a waiter whose session ends in that
 entry is not granted the lock, and one whose renewal is in that entry keeps its place.
+
+A claim *relies on a hold* if its instance has timed out, and is listed only because of self-preservation or an overload
+(``artemis.coordination.holds``).
 """
 
 from __future__ import annotations
@@ -38,14 +42,16 @@ from artemis.part import Part, Section, SectionReader, State
 from artemis.sorted_names import SortedNames
 
 WORK_MAX = 5_000
-"""Locks that one entry reviews, and revoked tenures that it ends. Part of the log format, like the next value."""
+"""Maximum number of locks reviewed, and of revoked tenures ended, per log entry. Part of the log format, like
+``RESTORE_GRACE_MS_MAX``."""
 RESTORE_GRACE_MS_MAX = 60_000
 RESTORE_GRACE_MS_MIN = 10_000
-"""Time for a holder that the backup does not know to reach the new cluster, learn of its loss, and stop."""
+"""Minimum time for which no lock is granted after a restore. A client that acquired a lock after the backup needs this
+time to reach the new cluster, learn that it has lost the lock, and stop."""
 
 
 class Lock:
-    """The claims on one name. It exists while it has any."""
+    """The holders and waiters of one lock. The object exists only while the lock has a claim."""
 
     __slots__ = ("holders", "limit", "waiters")
 
@@ -111,14 +117,14 @@ class Locks(Part):
         return not self._catalog.is_pulled_out(record) if claim.standby else self._catalog.is_available(record)
 
     def relies_on_hold(self, claim: Claim, state: State) -> bool:
-        """Whether an eligible claim is so only because of a hold. A standby need not pass its checks."""
+        """Whether a claim is eligible only because of a hold. For a standby claim, held checks are ignored."""
         if claim.instance is None:
             return False
         record = holds.find_unexpired(claim.instance, state)
         return record is None or (not claim.standby and holds.has_held_check(record, state))
 
     def eligible_waiters(self, lock: Lock, state: State) -> Iterator[Claim]:
-        """The waiters that could be granted a lock now, in order, but last those that rely on a hold."""
+        """The waiters that could be granted the lock now, in queue order. Waiters that rely on a hold come last."""
         last = []
         for claim in filter(self.is_eligible, lock.waiters.values()):
             if self.relies_on_hold(claim, state):
@@ -270,7 +276,7 @@ class Locks(Part):
             self.blocked_until_ms = 0
         if not self._claims:
             self._to_review.clear()
-            if self._ending:  # only tokens of tenures that were released meanwhile
+            if self._ending:  # without claims, all queued tokens are stale
                 self._ending = LeaseQueue()
             return
         self._end_revoked(state)
@@ -311,7 +317,7 @@ class Locks(Part):
         return is_finished
 
     def _make_room_for_live_waiters(self, lock: Lock, state: State) -> None:
-        """Revoke holders that rely on a hold. They may be alive, so only as many go as better waiters need a place."""
+        """Revoke holders that rely on a hold. They may be alive, so revoke only one for each healthier waiter."""
         staying = [claim for claim in lock.holders.values() if not claim.revoked]
         # Grouped by their failed tests, so that a large semaphore does not compare each waiter with each holder.
         doubtful: dict[frozenset[holds.LivenessTest], deque[Claim]] = {}
@@ -333,13 +339,17 @@ class Locks(Part):
                     successors.append(waiter)
                     break
 
-        # The places must not go to earlier waiters for which no holder would have yielded.
+        # Move the successors to the front. Otherwise the freed slots would go to earlier waiters that did not qualify
+        # to displace a holder.
         if successors != waiters[: len(successors)]:
             for waiter in reversed(successors):
                 self.move_to_front(waiter)
 
     def _serve_waiters(self, lock: Lock, state: State) -> bool:
-        """Grant the free places of a lock in order. Returns False if the next waiter has to be decided later."""
+        """Grant a lock's free slots in queue order.
+
+        Returns False if the decision on the next waiter must be deferred.
+        """
         if self.blocked_until_ms:
             return False
         free = lock.limit - len(lock.holders)
@@ -347,7 +357,7 @@ class Locks(Part):
             # An overdue session is about to expire, unless its renewal is still to come in this entry.
             if self._sessions.by_id[claim.session_id].deadline_ms <= state.expiry_clock_ms:
                 return False
-            with state.acting_as(None):  # the command that is being applied may be that of another client
+            with state.acting_as(None):  # do not attribute the grant to the client whose command triggered it
                 self._grant(claim, state)
         return True
 
@@ -434,9 +444,10 @@ class Locks(Part):
             lock.waiters = dict(_sorted_by("ticket", lock.waiters))
 
     def on_first_entry(self, state: State) -> None:
-        """Revoke every tenure of the backup, and wait for those that the former cluster granted after it.
+        """After a restore, revoke every tenure in the backup, and block new grants for a grace period.
 
-        Their TTLs are unknown, so the longest one before the backup stands for them.
+        The grace period lets tenures expire that the original cluster granted after the backup. Their TTLs are unknown,
+        so the longest session TTL seen before the backup serves as an estimate.
         """
         self._ending = LeaseQueue()
         for claim in list(self._claims.values()):

@@ -1,6 +1,8 @@
 """Sessions, claims on locks, and the events that record their changes.
 
 Names that end in ``at_ms`` are wall clock times, for display. All other times are on the lease clock.
+
+A *claim* is a session's request for a lock, waiting or granted. A *tenure* is a granted claim.
 """
 
 from __future__ import annotations
@@ -16,15 +18,15 @@ from artemis.auth.actor import Actor
 from artemis.model import InstanceKey
 
 WAITERS_MAX = 1_000
-"""Waiters of one lock. Part of the log format, like the next limit."""
+"""Maximum number of waiters per lock. Part of the log format, like ``SESSION_CLAIMS_MAX``."""
 SESSION_CLAIMS_MAX = 1_000
 
 PRIMARY_PREFIX = "primary/"
 """The holder of the lock with this prefix and a canonical service id is the primary of that service."""
 
 RevocationReason = Literal["operator", "moved", "unavailable", "restored"]
-"""``moved``: an operator chose another primary. ``unavailable``: the claim's instance is. ``restored``: the claim
-comes from a backup."""
+"""``moved``: an operator chose another primary. ``unavailable``: the claim's instance became unavailable. ``restored``:
+the claim comes from a backup."""
 
 ClaimState = Literal["waiting", "held", "revoked"]
 
@@ -64,17 +66,20 @@ class CheckTie(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 class SessionTerms(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What a session of Consul's API has in addition. It may end before its TTL, so it cannot hold native locks."""
+    """The extra settings of a session created through Consul's API.
+
+    Such a session may end before its TTL, so it cannot hold the locks of Artemis's own API.
+    """
 
     node: str
     """The session ends when this node is deregistered."""
     ties: tuple[CheckTie, ...] = ()
     """The session ends when one of these checks is critical or gone."""
     releases_keys: bool = True
-    """Whether its end releases the keys that it has locked. Otherwise it deletes them."""
+    """Whether the keys that the session has locked are released when it ends. Otherwise they are deleted."""
     lock_delay_ns: int = 0
     ttl: str = ""
-    """The TTL as it was sent. Like the lists of check ids, it is only shown."""
+    """The TTL as the client sent it. Only for display, like the three lists of check ids below."""
     checks: tuple[str, ...] | None = None
     node_checks: tuple[str, ...] | None = None
     service_checks: tuple[str, ...] | None = None
@@ -86,17 +91,18 @@ class Session(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
     id: str
     name: str
     creator: str | None
-    """Id of the token that opened it."""
+    """Id of the token that opened the session."""
     created_at_ms: int
     lease_id: int
     ttl_ms: int
-    """0 if it has no TTL, which requires ``terms``."""
+    """0 for a session without a TTL. Only Consul sessions, which have ``terms``, may lack one."""
     revision: int = 0
     """Revision of the last event of the session or of one of its claims."""
     finished_attempt: int = 0
-    """The highest attempt that was released or has ended. No claim is created for it or a lower one."""
+    """The highest ``Claim.attempt`` that was released or has ended. New claims up to this number are refused."""
     restored: bool = False
-    """It comes from a backup. It cannot be renewed or used, and keeps its locks and keys until its deadline."""
+    """Whether the session comes from a backup. If so, it cannot be renewed or used, but keeps its locks and keys until
+    its deadline."""
     terms: SessionTerms | None = None
     deadline_ms: int = 0
 
@@ -127,11 +133,12 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     instance: InstanceKey | None
     """The claim is granted only while this instance is available, and revoked when it no longer is."""
     standby: bool
-    """The instance need not be available yet, only registered and not pulled out. Cleared once the holder's is."""
+    """If set, the instance need not be available yet, only registered and not drained. Cleared once the claim holds the
+    lock and its instance is available."""
     ticket: int
     """Waiters are served in the order of their tickets."""
     since_at_ms: int
-    """When it was queued or granted."""
+    """When the claim was queued or granted."""
     token: int = 0
     """The fencing token: the revision of the grant. 0 while it waits."""
     revoked: RevocationReason | None = None
@@ -161,7 +168,7 @@ class CoordinationEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, 
     session_id: str
     session_name: str
     address: str | None
-    """IP address of the client that caused it."""
+    """IP address of the client that caused the event."""
     lock: str = ""
     """Empty for ``opened`` and ``closed``."""
     token: int = 0
@@ -170,7 +177,7 @@ class CoordinationEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, 
 
     @property
     def size(self) -> int:
-        """Size as it counts towards the bound of the ring."""
+        """Bytes that the event counts towards the size limit of the event history."""
         return 128 + len(self.session_name) + len(self.lock) + actor_size(self.actor)
 
 

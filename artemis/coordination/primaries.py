@@ -1,9 +1,10 @@
 """Primaries: the one instance of a service that carries the tag ``primary``.
 
-With the kind ``lock``, it is the instance of the holder of the service's lock, while the tenure is not revoked and the
-instance is available. That election exists while the lock has claims. With the kind ``cluster``, the state chooses the
-longest-registered available instance, and keeps it while it is available. An instance that protection holds is probably
-dead, so it is the primary only while no available one passes a test which it failed (``holds``).
+In an election of kind ``lock``, the primary is the instance whose session holds the service's lock, while the lock is
+not revoked and the instance is available. That election exists while the lock has holders or waiters. With the kind
+``cluster``, the state machine chooses the longest-registered available instance, and keeps it while it is available. A
+*held* instance has timed out, but self-preservation keeps it listed. It is probably dead, so it is the primary only
+until another available instance passes a liveness test that it failed (see ``holds``).
 
 Elections are reviewed at the end of every entry that changed their service, its held instances, or their lock. The
 former primary loses the tag at an earlier revision than the next one gains it.
@@ -34,7 +35,7 @@ from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.ring import Compacted
 
 ELECTIONS_MAX = 10_000
-"""With this many elections, the cluster takes on no further one. Part of the log format."""
+"""``SetElection`` is refused once this many elections exist. Part of the log format."""
 
 
 class Primaries(Part):
@@ -67,11 +68,14 @@ class Primaries(Part):
             yield from (claim.instance for claim in self._locks.eligible_waiters(lock, state) if claim.instance)
 
     def as_registered(self, record: Record) -> Instance:
-        """The instance of a record with the metadata that its client sent, for a write that changes a part of it."""
+        """The instance of a record with the metadata that its client sent.
+
+        Partial updates must start from this value.
+        """
         return self._roles.as_registered(record)
 
     def _available(self, service_id: str, state: State) -> Iterator[InstanceKey]:
-        """The available instances of a service, the longest-registered first, and last those that protection holds."""
+        """The available instances of a service, the longest-registered first, except that held instances come last."""
         held = []
         for record in self._catalog.index.service(service_id) or ():
             if record.source == "own" and self._catalog.is_available(record):
@@ -108,7 +112,8 @@ class Primaries(Part):
 
         failed = holds.failed_tests(key, state)
         primary = find(key)
-        # A permanent primary has neither a lease nor a session, so its TTL check has to tell that it is dead.
+        # A permanent primary has no lease or session that could expire, so an expired TTL check counts as proof that it
+        # is dead.
         yields_to_any = primary is not None and primary.permanent and bool(failed & {"ttl", "node-ttl"})
         for candidate in self._available(key.service_id, state):
             if not self._is_held(find(candidate), state):
@@ -203,7 +208,7 @@ class Primaries(Part):
                     self._review(service_id, state)
 
     def _with_changed_holds(self) -> list[str]:
-        """Services with a chosen primary whose held instances have changed. Only for format 8."""
+        """The services with a ``cluster`` election whose set of held instances has changed. Only for log format 8."""
         leases = self._catalog.leases.table.held
         checks = self._census.held_records
         before = self._held_ids
@@ -263,7 +268,8 @@ class Primaries(Part):
         if deposed is not None and deposed != elected:
             self._update(deposed, "deposed", state)
         if former is None or election is None:
-            # Clients' own tags of that name are hidden for as long as the election lasts.
+            # A ``primary`` tag that a client registered itself is removed when an election starts, and restored when it
+            # ends.
             for key in self._with_own_tag(service_id, state):
                 if key != elected:
                     self._update(key, None, state)
@@ -301,7 +307,7 @@ class Primaries(Part):
             self._roles.registered[key] = metadata
 
     def on_first_entry(self, state: State) -> None:
-        """Give each chosen primary a new token, above those that the former cluster issued after the backup."""
+        """After a restore, give each cluster-chosen primary a fencing token above those of the original cluster."""
         for service_id, election in list(self.elections.items()):
             if election.kind == "cluster" and election.primary is not None:
                 self._change(service_id, Election("cluster", election.primary, state.revision + 1, state.at_ms), state)
@@ -316,7 +322,7 @@ class _ElectionLedger(Ledger):
 
 
 def _actors_by_lock(events: Iterable[CoordinationEvent]) -> dict[str, Actor | None]:
-    """Who has changed the tenures of each lock that elects a primary. None unless it was a single actor."""
+    """For each primary lock, the actor whose events changed its holders. None if there were several actors."""
     actors: dict[str, Actor | None] = {}
     for event in events:
         if event.token and event.lock.startswith(PRIMARY_PREFIX):

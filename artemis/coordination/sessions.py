@@ -1,8 +1,8 @@
 """Sessions: leases that own locks and keys.
 
-They use the clock and the deadlines of instances, so a session lasts at least a TTL from the moment its last
-acknowledged renewal was sent. They have their own timer wheel, which protection against mass eviction never sees.
-Sessions of Consul's API may have no TTL, and may also depend on health checks (``artemis.coordination.ties``).
+Sessions use the same clock and deadline rules as instance leases, so a session lasts at least a TTL from the moment its
+last acknowledged renewal was sent. They have their own timer wheel, so protection against mass eviction never applies
+to them. Sessions of Consul's API may have no TTL, and may also depend on health checks (``artemis.coordination.ties``).
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ from artemis.ring import Ring
 from artemis.sorted_names import SortedNames
 
 EXPIRY_WORK_MAX = 1_000
-"""Sessions, claims and keys after which an entry stops expiring sessions. Part of the log format."""
+"""Work budget for ending sessions in one log entry. Each session, lock claim and key costs 1. Part of the log
+format."""
 REVIEW_WORK = 2
-"""What a look at one check of a session counts towards that."""
+"""Cost of evaluating one health check of a session, counted against ``EXPIRY_WORK_MAX``."""
 RESTORED_TTL_MS = 60_000
 """How long a session without a TTL keeps its keys after a restore."""
 
 
 class Sessions(Part):
-    """The part that holds the sessions, and the ring of their events and those of their claims."""
+    """The part that holds the sessions, and the bounded history of session and lock events."""
 
     name = "lock-sessions"
     since_format = 7
@@ -46,13 +47,13 @@ class Sessions(Part):
         self.ids = SortedNames()
         self.events: Ring[CoordinationEvent] = state.new_ring(0)
         self.longest_ttl_ms = 0
-        """The longest TTL that any session has had. One without counts as ``RESTORED_TTL_MS``."""
+        """The longest TTL that any session has had. A session without a TTL counts as ``RESTORED_TTL_MS``."""
         self.event_counts = Counter[EventType]()
         """Events that this process has applied, for metrics. Not replicated."""
         self.revision = 0
         """Revision at which the last session was opened or ended."""
         self.unbounded_ids: set[str] = set()
-        """The sessions with ``is_unbounded``. Read only."""
+        """Ids of the sessions that have neither a TTL nor a check. Read only."""
         self._wheel = TimerWheel[Session]()
         self._ties = Ties()
         self._checksum = 0
@@ -77,7 +78,7 @@ class Sessions(Part):
         return state.revision
 
     def finish_attempt(self, session_id: str, attempt: int) -> None:
-        """Refuse new claims of a session for ``attempt`` and all earlier ones."""
+        """Refuse the session's future lock acquisitions whose attempt number is at most ``attempt``."""
         session = self.by_id[session_id]
         if attempt > session.finished_attempt:
             self._replace(replace(session, finished_attempt=attempt))
@@ -123,7 +124,8 @@ class Sessions(Part):
         for session_id in list(islice(to_review, EXPIRY_WORK_MAX)):
             session = self.by_id[session_id]
             state.work += 1 + REVIEW_WORK * len(session.terms.ties if session.terms else ())
-            # A restored session runs out instead: its client may have been healthy at the former cluster.
+            # A session restored from a backup ends only at its deadline: its checks may still have been passing in the
+            # original cluster.
             if (to_review.pop(session_id) or is_broken(session, state)) and not session.restored:
                 self._end(session_id, state, expired=True)
             if state.work >= work_max:
@@ -162,7 +164,7 @@ class Sessions(Part):
         self.ids.add(session.id)
         if command.terms is not None:
             state.skip_first_revision()
-            if command.terms.ties:  # a check may have failed since the proposer looked
+            if command.terms.ties:  # a check may have failed since the command was proposed
                 self._ties.to_review[session.id] = False
         self.revision = self.record("opened", session.id, None, state)
         return SessionOpened(self.revision, session.id)
@@ -223,10 +225,10 @@ class Sessions(Part):
             self.events.add(event, event.size)
 
     def on_first_entry(self, state: State) -> None:
-        """Let every session of the backup run out.
+        """After a restore, make every session non-renewable, and let it expire one TTL from now.
 
-        None may continue: its client may have released a lock after the backup, and would now hold it unknowingly.
-        None may end at once either: its client may have renewed it at the former cluster a moment ago.
+        A session must not continue: its client may have released a lock after the backup, and would now hold it
+        unknowingly. Nor may it end at once: its client may have renewed it at the original cluster a moment ago.
         """
         sessions = list(self.by_id.values())
         self._wheel, self._checksum = TimerWheel[Session](), 0

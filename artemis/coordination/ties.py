@@ -1,4 +1,4 @@
-"""Finds the sessions that must end because one of their health checks is critical or gone, or their node is."""
+"""Finds the Consul sessions that must end because a health check is critical or gone, or their node was removed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def status_of(tie: CheckTie, state: State) -> str | None:
     """The status of a check for a session that depends on it, or None if it does not exist."""
     if tie.instance is None:
         entry = state.part(Nodes).get(tie.node)
-        # Tokens for different services can each have a check with this id. A later one must not end the session.
+        # Tokens for different services can each register a check with this id. Use the first check, so that one added
+        # later cannot end the session.
         check = None if entry is None else next(iter(entry.checks_with([tie.check_id])), None)
         if check is None:
             return None
@@ -57,7 +58,8 @@ class Ties:
         self._by_checked_node: dict[str, set[str]] = {}
         self._by_instance: dict[InstanceKey, set[str]] = {}
         self.to_review: dict[str, bool] = {}
-        """By session id: whether its node was removed, so that it ends whatever its checks say."""
+        """The ids of the sessions to review. True: the session's node was removed, so it ends regardless of its
+        checks."""
 
     def add(self, session: Session) -> None:
         if session.terms is not None:
@@ -86,7 +88,8 @@ class Ties:
 
     def note_instances(self, state: State) -> None:
         """Queue the sessions whose instances have changed in the current entry."""
-        if state.enters_format(formats.LOCKS_NEVER_HELD):  # holds may have begun under the former rules
+        # From this format on, checks and leases kept by self-preservation count as failed, so review all sessions.
+        if state.enters_format(formats.LOCKS_NEVER_HELD):
             self._queue(set[str]().union(*self._by_instance.values(), *self._by_checked_node.values()))
         if not self._by_instance:
             return

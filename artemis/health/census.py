@@ -1,4 +1,8 @@
-"""Counts of the instances with checks, from which protection decides whether silence is a mass failure."""
+"""Counts of the instances with health checks, from which protection against mass eviction detects a mass failure.
+
+*Silence* is a check failure without any response or TTL report, which the registry's own network may have caused. A
+*held* check has failed in that way, but its instance is kept listed.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ class Census:
         self.held = HeldLeases()
         """Held checks by check id. ``Health`` maintains them."""
         self.held_records = HeldLeases()
-        """Lease ids of the instances with a held check, which lookups mark. Their times have no meaning."""
+        """Lease ids of the instances with a held check, which lookups flag. Used as a set: the stored times are always
+        0."""
         self.checked = 0
         """Number of instances with a check."""
         self.silent = 0

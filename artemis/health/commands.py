@@ -1,4 +1,7 @@
-"""Commands that register instances with checks, change their checks, and report results."""
+"""Commands that register instances with checks, change their checks, and report results.
+
+A *native registration* is a registration in the format of the protocol that received it, such as Consul or Eureka.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from artemis.model import InstanceKey, NativeRegistration
 from artemis.part import Command
 
 RESULTS_MAX = 1_000
-"""Results that a sender puts into one ``Report`` or ``ReportTtl``."""
+"""Maximum number of results in one ``Report`` or ``ReportTtl``. The proposer enforces it."""
 
 ResultKind = Literal["pass", "warn", "fail", "remove"]
 TtlVerdict = Literal["passing", "warning", "failing"]
@@ -42,7 +45,7 @@ class RegisterChecked(Command, frozen=True, tag=17):
 
 
 class CheckResult(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What the probes of one member found. It is skipped unless the check still has this ``step``."""
+    """The result of one member's probes of a check. Ignored if the check's change counter no longer equals ``step``."""
 
     id: int
     step: int
@@ -60,14 +63,15 @@ class Report(Command, frozen=True, tag=18):
     member: str
     results: tuple[CheckResult, ...] = ()
     alone: bool = False
-    """The member is the only voter, so its failures need no confirmation."""
+    """Whether the member is the only voter, so that the failures it reports need no confirmation by a second member."""
 
 
 class SetChecks(Command, frozen=True, tag=19):
     """Replace the checks and the native registration of an instance, which keeps its lease and epoch.
 
     The outcome is ``Registered``, with a conflict unless the record still has ``revision``. An edit gives the record a
-    new revision, so concurrent edits cannot undo each other. A transition does not.
+    new revision, so concurrent edits cannot undo each other. A change of a check's verdict does not change the record's
+    revision.
     """
 
     since_format = 6

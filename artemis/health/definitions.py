@@ -22,9 +22,10 @@ Outcome = Literal["pass", "warn", "fail"]
 """What one probe found. ``warn`` is HTTP status 429: the instance is busy, and stays listed."""
 
 AnswerReason = Literal["refused", "reset", "status", "redirect", "tls", "protocol", "not-serving"]
-"""Failures that show that the network works. They always count."""
+"""Failures in which the target responded, so the network works. Protection against mass eviction never applies."""
 SilenceReason = Literal["timeout", "unreachable", "no-such-host", "not-allowed"]
-"""Failures that may be caused by the registry's own network or settings. They are subject to protection."""
+"""Failures that may be caused by the registry's own network or settings. Protection against mass eviction applies to
+them."""
 ProbeReason = Literal[AnswerReason, SilenceReason]
 SILENCE_REASONS: frozenset[str] = frozenset(get_args(SilenceReason))
 
@@ -84,7 +85,7 @@ class CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True
 
     @property
     def is_probed(self) -> bool:
-        """Whether members probe it. A TTL check is reported by the instance instead."""
+        """Whether members probe this check. A TTL check is reported by the instance instead."""
         return self.type != "ttl"
 
     def __repr__(self) -> str:
@@ -118,7 +119,8 @@ _CHOICES = {"type": CHECK_TYPES, "method": ("GET", "HEAD"), "initial": ("startin
 def validate_definitions(definitions: Sequence[CheckDefinition]) -> None:
     """Validate all checks of one instance. Raises ``InvalidInput`` with a field such as ``checks[1].timeout_ms``.
 
-    URLs and addresses are not parsed here: registrations call ``check_targets.validate_checks``, which includes this.
+    URLs and addresses are not parsed here: registrations call ``validate_checks``, which parses them and also calls
+    this function.
     """
     if len(definitions) > INSTANCE_CHECKS_MAX:
         raise InvalidInput("checks", f"an instance may have {INSTANCE_CHECKS_MAX} checks, not {len(definitions)}")
@@ -132,7 +134,7 @@ def validate_definitions(definitions: Sequence[CheckDefinition]) -> None:
 
 
 def address_fields(instance: Instance) -> tuple[object, ...]:
-    """The fields of an instance on which the targets of its checks depend. While they are equal, so are the targets."""
+    """The instance fields that determine the probe addresses. If these are unchanged, so are the addresses."""
     return instance.ip, instance.port, instance.protocol, instance.url, instance.health_check_url
 
 

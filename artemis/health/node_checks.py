@@ -1,4 +1,4 @@
-"""The checks that members run for nodes. They are probed, confirmed and protected like those of instances."""
+"""Health checks of Consul nodes. Cluster members run them by the same rules as the checks of instances."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from artemis.part import State
 
 
 class NodeChecks:
-    """The side of ``Health`` that ``artemis.nodes`` uses. That part keeps the statuses, as a record does."""
+    """The interface of ``Health`` for ``artemis.nodes``, which stores the returned statuses in its node entries."""
 
     def __init__(self, verdicts: Verdicts) -> None:
         self._verdicts = verdicts
@@ -28,7 +28,10 @@ class NodeChecks:
         )
 
     def copy(self, check: Check, name: str, definition: CheckDefinition, state: State) -> CheckStatus:
-        """Give a node a copy of a stored check, with its verdict and its hold, but a new id."""
+        """Copy a stored check to a node under a new id.
+
+        The copy keeps the verdict and, if ``held``, its expiry time.
+        """
         status = replace(check.status, id=self._verdicts.new_id())
         key, held = node_key(name), self._verdicts.census.held
         if (until_ms := held.until_ms_by_id.get(check.id)) is not None:

@@ -1,6 +1,10 @@
 """Health checks as replicated state: which instance has which checks, and which members probe.
 
 ``artemis.health.verdicts`` has the rules by which results change verdicts.
+
+*Lease time* is the time on the replicated lease clock, which only log entries advance. A *held* lease or check has
+timed out, but self-preservation (*protection*) or an overload keeps its instance listed. *Silence* is a check failure
+without any response or TTL report, which the registry's own network may have caused.
 """
 
 from __future__ import annotations
@@ -55,7 +59,10 @@ class CheckLedger(Ledger):
 
 
 class Health(Part):
-    """The part that holds the health checks. Readers find the verdicts in ``Record.health``, and the rest here."""
+    """The part that holds the health checks.
+
+    Readers find the verdicts in ``Record.health``, and definitions and timers here.
+    """
 
     name = "health"
     since_format = 6
@@ -85,7 +92,10 @@ class Health(Part):
         return tuple([check.definition for check in self.checks_of(record)])
 
     def probers(self, clock_ms: int) -> list[str]:
-        """The members that probe at this time, sorted. Pass the expiry clock: slow commits delay reports too."""
+        """The sorted members that have reported recently enough to count as probers.
+
+        Pass ``State.expiry_clock_ms``, whose grace period allows for reports that slow commits have delayed.
+        """
         return sorted(member for member, at_ms in self._reported_ms.items() if clock_ms < at_ms + PROBER_TTL_MS)
 
     @property
@@ -95,7 +105,7 @@ class Health(Part):
 
     @property
     def removal_suspended(self) -> bool:
-        """Whether a ``remove`` result for silence would change nothing now."""
+        """Whether instances whose checks fail through silence are currently exempt from removal."""
         return self._verdicts.removal_suspended
 
     # Applying the log
@@ -139,7 +149,10 @@ class Health(Part):
                     self._verdicts.drop(check)
 
     def set_node_verdict(self, record: Record, verdict: NodeVerdict | None, state: State) -> None:
-        """Give a stored record the verdict of its node, and publish that even if it is the same."""
+        """Set the verdict that a record inherits from its Consul node.
+
+        Publishes a change even if the verdict is the same.
+        """
         self.census.remove(record)
         self.census.add(self._catalog.set_node_verdict(record, verdict, state))
 
@@ -183,7 +196,7 @@ class Health(Part):
         sizes = [len(encoded) + size for encoded, size in zip(encodings, native_sizes, strict=True)]
         if reason := catalog.over_quota(plain, sizes, state, native_sizes):
             return Refused(state.revision, reason)
-        # Far from the bounds, the items need not be compared with what they replace.
+        # Fast path: if the checks fit even as pure additions, skip looking up the checks that they replace.
         definitions = [definition for item in items for definition in item.checks]
         if self._exceeds_bounds(len(definitions), probe_rate(definitions)):
             replacements = [(key_of(item.instance), item.checks) for item in items]
@@ -261,9 +274,10 @@ class Health(Part):
         keep_listed: bool,
         state: State,
     ) -> tuple[tuple[CheckStatus, ...], list[int]]:
-        """Find a check for each definition among those of ``former``, the record at the same address, or add one.
+        """Reuse the check of ``former`` that has an equal definition, or create a check, for each of ``definitions``.
 
-        Returns the statuses of all checks, and the ids of those that were found.
+        ``former`` is the replaced record if its address is unchanged. Returns the statuses of all checks, and the ids
+        of the reused checks.
         """
         unmatched = self._verdicts.checks_of(former)
         stays_listed = keep_listed and former is not None and not self._catalog.index.hides(former)
@@ -328,7 +342,7 @@ class Health(Part):
                 return self._report_ttl(step, state)
             case SetChecks():
                 record = self._catalog.find_own(step.key)
-                if record is None:  # an earlier step of another part has removed it
+                if record is None:  # an earlier step of the transaction has removed the instance
                     return Registered(state.revision, (0,), (False,), (Conflict(0, 0, 0),))
                 return self._edit(record, step, state)
 
@@ -376,7 +390,7 @@ class Health(Part):
             self.census.add(record)
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
-        """Keep the verdicts, forget the members, and restart the times after which checks expire or remove."""
+        """After a restore, keep the verdicts, forget the probing members, and restart the TTL and removal timers."""
         self._reported_ms = {}
         for former in list(self.table.by_id.values()):
             check = replace(former, since_ms=state.clock_ms, suspect=None, doubted=(), reported=False)

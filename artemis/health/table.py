@@ -20,7 +20,7 @@ RATE_UNIT = 1_000_000
 """``probe_rate`` of one probe per second. Rates are integers, so that their sum does not depend on their order."""
 
 NODES = "Consul nodes"
-"""What the checks of nodes have in place of a service id. No canonical id has capital letters."""
+"""Placeholder service id for the checks of Consul nodes. It cannot collide, because canonical ids are in lower case."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -31,24 +31,25 @@ def node_key(name: str) -> InstanceKey:
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """One health check of a registered instance or a node. While its id stays, so do its definition and its target."""
+    """One health check of a registered instance or a node. A new definition or target address gets a new id."""
 
     key: InstanceKey
     definition: CheckDefinition
     status: CheckStatus
-    """What readers see. The instance's record has it too."""
+    """The publicly visible status, which is also stored in the instance's record."""
     since_ms: int
-    """Lease time at which the check got its verdict or, if it is failing, was last registered."""
+    """Lease-clock time at which the check got its verdict or, if it is failing, was last registered."""
     step: int = 0
-    """Number of changes, by which a result that was meant for an earlier state is recognized."""
+    """Change counter. A probe result carries the step that its prober saw, so that stale results can be ignored."""
     suspect: str | None = None
     """The member that has seen the check fail, until another one confirms or overrules that."""
     doubted: tuple[str, ...] = ()
-    """Members that were overruled, the latest last. They rank last as probers of this check."""
+    """Members whose failure reports another member overruled, the latest last. They are chosen last to probe this
+    check."""
     reported: bool = False
     """Whether the instance has ever reported to this TTL check."""
     in_outage: bool = False
-    """Whether protection has held the check during its current silence."""
+    """Whether the check has been ``held`` (kept listed by self-preservation) since its target stopped responding."""
 
     @property
     def id(self) -> int:
@@ -81,7 +82,7 @@ class CheckTable:
 
     def __init__(self) -> None:
         self.by_id: dict[int, Check] = {}
-        """Read only, like all attributes."""
+        """Callers must not modify this or any other attribute."""
         self.probed_count = 0
         """Number of checks that members probe, which are all but TTL checks."""
         self.probe_rate = 0
@@ -159,7 +160,7 @@ class Timers:
             self._queue.compact(self._is_current, len(self.due_ms))
 
     def may_be_due(self, clock_ms: int) -> bool:
-        """Whether a deadline may be reached at ``clock_ms``. False is certain, True is not."""
+        """Whether a deadline may be reached at ``clock_ms``. May return false positives, never false negatives."""
         return self._queue.first(clock_ms) is not None
 
     def take(self, clock_ms: int) -> int | None:

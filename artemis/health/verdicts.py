@@ -10,8 +10,10 @@ pass, warn  any                                            ``passing``, ``warnin
 remove      ``failing`` for ``remove_after_ms``            the instance is removed, unless removal is suspended
 =========== ============================================== =====================================================
 
-Silence of probed checks and of TTL checks goes through one ``Protection``, with the settings of leases and a longer
-window. A TTL check has a timer: for its TTL while it is not failing or held, and for its removal while it is failing.
+*Silence* is a check failure without any response or TTL report, which the registry's own network may have caused. If
+more instances fall silent than ``Protection`` (self-preservation) allows, their checks become ``held`` and they stay
+listed. Probed and TTL checks share one ``Protection``, which uses the lease protection settings with a longer window. A
+TTL check has a timer: for its TTL while it is not failing or held, and for its removal while it is failing.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ WINDOW_MS_MIN = 60_000
 """Shortest window of protection. Probes are spread over their interval, so one fault is noticed over many seconds."""
 
 TRANSITIONS_MAX = 1_000
-"""Timers and holds that end in one log entry. The next entry continues."""
+"""Maximum number of expired timers and holds handled per log entry. The next entry handles the rest."""
 
 REMOVAL_RETRY_MS = 60_000
 """Delay of the next attempt when the removal for an expired TTL check is suspended."""
@@ -52,7 +54,8 @@ class Verdicts:
         self.protection = Protection(self.census)
         self.next_id = 1
         self.changed_nodes: dict[str, None] = {}
-        """The nodes with a transition that ``artemis.nodes`` has not taken yet. Empty between entries."""
+        """Consul nodes with a check transition that ``artemis.nodes`` has not processed yet. Empty between log
+        entries."""
 
     def new_id(self) -> int:
         """The id for a new check."""
@@ -60,13 +63,13 @@ class Verdicts:
         return self.next_id - 1
 
     def add(self, check: Check, state: State) -> None:
-        """Store a new check. The caller gives its status to the record."""
+        """Store a new check. The caller must add the check's status to the instance's record."""
         self.table.put(check)
         if check.definition.type == "ttl":
             self.restart_timer(check, state)
 
     def drop(self, check: Check) -> None:
-        """Forget a check. The caller takes its status from the record."""
+        """Remove a check. The caller must remove the check's status from the instance's record."""
         check_id = check.status.id
         self.table.remove(check_id)
         if check_id in self.timers.due_ms:
@@ -87,7 +90,7 @@ class Verdicts:
             self.timers.cancel(check.id)
 
     def restart_removal(self, check: Check, state: State) -> None:
-        """Give a failing check all of ``remove_after_ms`` again: its application has restarted, and needs time."""
+        """Restart a failing check's ``remove_after_ms`` countdown, so that a restarted application can recover."""
         if state.log_format < formats.REGISTRATION_DELAYS_REMOVAL:
             return
         if check.verdict == "failing" and check.definition.remove_after_ms is not None:
@@ -97,10 +100,12 @@ class Verdicts:
 
     @property
     def removal_suspended(self) -> bool:
-        """Whether silence removes no instance: more than the allowance are silent, and protection held one of them.
+        """Whether silent instances are exempt from removal.
 
-        Applications that rely on checks do not register again, so a long network fault would outlast its repair.
-        Instances that died one by one do not suspend removal, or enough of them would stay forever.
+        True if more instances are silent than protection allows, and at least one of their checks has been held.
+        Applications that rely on checks do not register again, so after a long network fault they would stay missing.
+        Instances that died one by one were never held and do not suspend removal; otherwise they could accumulate and
+        never be removed.
         """
         census, settings = self.census, self.protection.settings
         return settings.enabled and self.table.outage_count > 0 and census.silent > settings.allowance(census.checked)
@@ -212,7 +217,7 @@ class Verdicts:
     # Protection
 
     def _overload_until_ms(self, check: Check, deadline_ms: int, state: State) -> int:
-        """Until when an overloaded member may be the reason why a TTL check has no report."""
+        """The time until which a missing TTL report is excused, because an overloaded member may have dropped it."""
         if check.definition.is_probed:
             return 0
         origin = self._record(check).origin if check.node_name is None else None
@@ -220,7 +225,10 @@ class Verdicts:
         return state.part(Overload).hold(("check", check.id), origin, deadline_ms, ttl_ms, self.protection.settings)
 
     def _verdict_of_silence(self, check: Check, state: State) -> Verdict:
-        """``failing`` within the allowance of protection, else ``held``. Hidden instances have nothing to protect."""
+        """The verdict for a silent check: ``held`` if protection applies, else ``failing``.
+
+        Protection never applies to an instance that a check already hides.
+        """
         is_hidden = self._record(check).failing if check.node_name is None else check.verdict in HIDING_VERDICTS
         if is_hidden:
             return "failing"

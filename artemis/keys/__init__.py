@@ -1,1 +1,1 @@
-"""Keys: a small linearizable key-value store with its own quota and its own ring of changes."""
+"""Keys: a small linearizable key-value store with its own quota and its own change history."""

@@ -9,12 +9,12 @@ from zlib import crc32
 from artemis.leases.table import LEASE_STAMP_ERROR_MS, deadline_after
 
 LOCK_DELAY_MS_MAX = 60_000
-"""Part of the log format, like the next value."""
+"""Longer lock-delays are capped to this. Part of the log format, like ``EXPIRY_WORK_MAX``."""
 EXPIRY_WORK_MAX = 2_000
 
 
 class LockDelays:
-    """The names of keys that cannot be locked, with the lease time at which that ends."""
+    """The keys that cannot be locked, each with the end of its delay on the lease clock."""
 
     def __init__(self, rows: Iterable[tuple[str, int]] = ()) -> None:
         self.until_ms: dict[str, int] = {}
@@ -28,8 +28,9 @@ class LockDelays:
         return clock_ms < self.until_ms.get(key, 0)
 
     def begin(self, key: str, delay_ms: int, clock_ms: int) -> None:
-        # A client that asks for a millisecond means none. The margin for the clock would make its successor, which
-        # tries once when it sees the key freed, wait for its next round.
+        # ``deadline_after`` adds a safety margin for clock error. Skip it for tiny delays, by which clients mean no
+        # delay: the next client tries once when it sees the key released, and would fail and have to wait for its
+        # retry.
         if delay_ms > LEASE_STAMP_ERROR_MS:
             self._put(key, deadline_after(clock_ms, min(delay_ms, LOCK_DELAY_MS_MAX)))
         elif delay_ms > 0:

@@ -13,7 +13,7 @@ GAPS_MAX = 2_048
 _GROUP_SIZE = 16
 
 _END = "\0"
-"""Appended to a key, this makes a prefix that covers no longer key."""
+"""Terminator appended to a key, so that as a prefix it matches only that key."""
 
 
 class Moment(NamedTuple):
@@ -27,9 +27,10 @@ BEGINNING = Moment(0, 0)
 
 
 class Gaps:
-    """The last write without a version, by key or prefix.
+    """For each key or prefix, its *gap*: the latest write whose version is not retained.
 
-    Too many gaps are merged into those of common prefixes. A result may therefore be too late, but never too early.
+    Beyond ``GAPS_MAX``, gaps are merged under common prefixes. A reported gap may therefore be later than the true one,
+    but never earlier.
     """
 
     def __init__(self, rows: Iterable[tuple[str, tuple[int, int]]] = ()) -> None:
@@ -50,7 +51,7 @@ class Gaps:
         return Moment(*self.by_prefix.get(key + _END, BEGINNING))
 
     def overlapping(self, prefix: str) -> Iterator[tuple[str, bool, Moment]]:
-        """Yield the gaps that concern a key with ``prefix``: their name, whether that is a key, and their moment."""
+        """Yield (name, is_key, moment) for each gap that may affect a key under ``prefix``."""
         for name, gap in self.by_prefix.items():
             if name.startswith(prefix) or prefix.startswith(name):
                 yield name.removesuffix(_END), name.endswith(_END), Moment(*gap)
@@ -81,11 +82,12 @@ class Gaps:
 
 
 class GapIndex:
-    """Tells by one binary search whether a key has a gap after a revision, where ``Gaps.of_key`` visits all gaps."""
+    """Tests with one binary search whether a key has a gap after a revision. ``Gaps.of_key`` scans all gaps instead."""
 
     def __init__(self, gaps: Iterable[Gaps], revision: int) -> None:
         self._prefixes: list[str] = []
-        """Sorted. None starts with another, so only the predecessor of a key can cover it."""
+        """Sorted, and no prefix starts with another. So only the prefix that sorts just before a key can match the
+        key."""
         for name in sorted([name for each in gaps for name, gap in each.by_prefix.items() if gap[0] > revision]):
             if not (self._prefixes and name.startswith(self._prefixes[-1])):
                 self._prefixes.append(name)

@@ -15,14 +15,15 @@ from artemis.part import Command, Precondition
 SESSION_KEYS_MAX = 1_000
 """Keys that one session may own. They are deleted in one entry. Part of the log format."""
 RECEIPTS = "_bridge/"
-"""The bridge writes a key below this prefix together with its copies. A key that has the revision of such a receipt is
-a copy, which the bridge may replace or delete. Part of the log format."""
+"""Prefix of the *receipt* keys that ``artemis bridge`` writes in the same transaction as the keys it copies from
+Consul. A key with the same revision as a receipt is an unmodified copy, which the bridge may replace or delete. Part of
+the log format."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 _EVENT_OVERHEAD_BYTES = 64
 _ERASED = -1
-"""The checksum of an entry without its value. The real one would give away a short password."""
+"""Placeholder checksum of an entry whose value was erased. The real checksum could reveal a short password."""
 
 
 class KeyEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -33,8 +34,8 @@ class KeyEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     flags: int
     """64 bits that only clients interpret."""
     session_id: str | None
-    """The session that owns the key. The key is deleted when it ends, unless it is ``locked`` and the session's terms
-    say to release it."""
+    """The session that owns the key. When the session ends, the key is deleted, unless it is ``locked`` and the session
+    has Consul's ``release`` behaviour."""
     create_revision: int
     revision: int
     size: int
@@ -44,7 +45,8 @@ class KeyEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     lock_index: int = 0
     """Consul's count of acquisitions."""
     locked: bool = False
-    """The session has acquired the key as a Consul lock. Writes of others then leave it the holder."""
+    """Whether the session has acquired the key as a Consul lock. If so, it stays the holder when others write the
+    key."""
 
     @property
     def is_erased(self) -> bool:
@@ -67,7 +69,7 @@ class KeyEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
         return msgspec.structs.replace(self, value=b"", checksum=_ERASED)
 
     def with_value(self, value: bytes, revision: int) -> KeyEntry:
-        """The entry as a put of ``value`` at ``revision`` has stored it. ``size`` must already include the value."""
+        """A copy of the entry as if ``value`` had been put at ``revision``. ``size`` must already include the value."""
         lock = self.lock_index, self.locked
         checksum = entry_checksum(value, (self.key, self.flags, self.session_id, self.create_revision, revision, lock))
         return msgspec.structs.replace(self, value=value, revision=revision, checksum=checksum)
@@ -91,7 +93,7 @@ class KeysChanged(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     writes: tuple[KeyEntry | str, ...]
     """In order: an entry that was stored, or the name of a key that was deleted."""
     size: int
-    """Size as it counts towards the bound of the ring."""
+    """Bytes that count towards the size limit of the change history."""
     actor: Actor | None = None
 
 
@@ -115,7 +117,7 @@ class PutKey(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
 
 class StoreKey(PutKey, frozen=True, tag=4):
-    """A put that also sets the lock of the key. It is never in the log: verbs and undos derive it."""
+    """A put that also sets the lock of the key. Never in the log: the state machine derives it from other commands."""
 
     lock_index: int = 0
     locked: bool = False

@@ -39,7 +39,8 @@ from artemis.ring import Compacted, Ring
 from artemis.sorted_names import SortedNames, common_prefix
 
 _OWN_TOMBSTONES_MAX = 128
-"""If an undo or restore deletes more keys, they share a tombstone, as a prefix does. Part of the log format."""
+"""An undo or restore that deletes more keys than this records one tombstone for their common prefix, instead of one per
+key. Part of the log format."""
 
 _size_of = attrgetter("size")
 _checksum_of = attrgetter("checksum")
@@ -61,7 +62,7 @@ class Keys(Part):
         self.names = SortedNames()
         self.of_session: dict[str, set[str]] = {}
         self._receipts: dict[int, set[str]] = {}
-        """The keys below ``RECEIPTS`` by their revision. Derived, so it is in neither snapshots nor digests."""
+        """The bookkeeping keys of ``artemis bridge``, by revision. Derived, so in neither snapshots nor digests."""
         self.size_bytes = 0
         self.changes: Ring[KeysChanged] = state.new_ring(0)
         self.write_count = 0
@@ -83,8 +84,9 @@ class Keys(Part):
         return max(self.tombstones.last_deletion(prefix), max(map(_revision_of, entries), default=0))
 
     def evaluation(self, state: State) -> Evaluation:
-        """Begin to evaluate verbs on the keys as they are now."""
-        # After a restore, a key may have a holder that got it from the former cluster, as a native lock may.
+        """Start an evaluation of Consul KV verbs against the current keys."""
+        # After a restore, a client may still hold a lock that the original cluster granted. So key locks are blocked
+        # for the same grace period as those of ``Locks``.
         is_blocked = state.clock_ms < state.part(Locks).blocked_until_ms
         return Evaluation(
             self.by_name,
@@ -244,7 +246,7 @@ class Keys(Part):
             key, create_revision = replaced.key, replaced.create_revision  # shares the string with the containers
             self._discount_one(replaced)
             lock = replaced.lock_index, replaced.locked
-            if replaced.locked:  # a native write must not free a lock behind the back of its holder
+            if replaced.locked:  # a plain put must not release a Consul lock without its holder knowing
                 session_id = replaced.session_id
         if isinstance(put, StoreKey):
             session_id, lock = put.session_id, (put.lock_index, put.locked)
@@ -269,7 +271,7 @@ class Keys(Part):
         return entries
 
     def _discount_one(self, entry: KeyEntry) -> None:
-        """Take one entry out of the totals. Most are in no index, and can skip the loops of ``_discount``."""
+        """Subtract one entry from the totals. Fast path of ``_discount`` for entries that are in no secondary index."""
         if entry.session_id is None and entry.revision not in self._receipts:
             self.size_bytes -= entry.size
             self.checksum -= entry.checksum
@@ -277,7 +279,10 @@ class Keys(Part):
             self._discount([entry])
 
     def _discount(self, entries: list[KeyEntry]) -> None:
-        """Take entries out of the totals. There may be all of the store, so the loops run in C where they can."""
+        """Remove entries from the totals and indexes.
+
+        Uses ``map`` and ``filter`` for speed: this may be the whole store.
+        """
         self.size_bytes -= sum(map(_size_of, entries))
         self.checksum -= sum(map(_checksum_of, entries))
         for entry in filter(_session_of, entries):
@@ -339,7 +344,7 @@ class KeyLedger(Ledger):
         self._puts: dict[str, PutKey] = {}
         self._deleted: set[str] = set()
         self._prefixes: list[str] = []
-        """Deleted prefixes. None starts with another, so that no key is visited twice."""
+        """Deleted prefixes. No prefix starts with another, so that no key is visited twice."""
 
     @property
     def is_empty(self) -> bool:
@@ -360,7 +365,7 @@ class KeyLedger(Ledger):
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         keys, puts = state.part(Keys), self._puts.values()
-        # Far from the limits, the puts need not be compared with what they replace.
+        # Fast path: if the puts fit even as pure additions, skip looking up the keys that they replace.
         if self.fits(list(puts), [], state):
             return None
         names = {*self._puts, *self._deleted}.union(*map(keys.names.with_prefix, self._prefixes))

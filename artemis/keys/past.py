@@ -1,8 +1,11 @@
 """Reconstructs keys as they were at an earlier revision.
 
-A version is valid from the revision of the entry that it replaced up to its own, whichever other versions are dropped.
-Two conclusions go beyond that range, and require that the key has no gap since: that the key did not exist, and that
-it had the same content before an identical put whose version is gone.
+A *version* records the entry that one write replaced in one key. It proves the key's content from the replaced entry's
+revision until that write, even if other versions were dropped. A *gap* records that a version of a key, or of some key
+under a prefix, was not retained.
+
+Two inferences are valid only if the key has no gap after the requested revision: that the key did not exist then, and
+that it already had the same content before an identical put (one that changed nothing) whose version was dropped.
 """
 
 from __future__ import annotations
@@ -32,9 +35,10 @@ class PastKeys:
         return GapIndex([self._table.gaps, self._table.session_gaps], self.revision)
 
     def find(self, key: str) -> tuple[KeyEntry | Unknown | None, Version | None]:
-        """An entry with the content that a key had, or None if it did not exist. Also the version that holds the value.
+        """Return an entry with the key's content at the revision, and the version that stores the value, if any.
 
-        The entry may be that of a later write with the same content. ``entry`` returns the exact one.
+        Instead of an entry, the first element is None if the key did not exist, or the reason why its content is
+        unknown. The entry may come from a later write with the same content; the method ``entry`` corrects for that.
         """
         revision = self.revision
         for version in self._table.by_key.get(key, ()):
@@ -59,7 +63,8 @@ class PastKeys:
     def entry(self, key: str) -> KeyEntry | Unknown | None:
         """The entry that a key had, or None if it did not exist.
 
-        If the versions of identical puts are gone, it has the revision of an earlier one of them.
+        If the versions of identical puts were dropped, the entry may carry the revision of an earlier put of the same
+        content.
         """
         content, _ = self.find(key)
         if not isinstance(content, KeyEntry):

@@ -1,7 +1,10 @@
-"""Plans the two ways back to earlier keys: the undo of one write, and the restore of a prefix to one revision.
+"""Plans the two ways to revert keys: the undo of one write, and the restore of a prefix to one revision.
 
-A plan changes nothing. The state makes one when it applies the command, and a node makes one for a dry run, and to
-explain a refusal.
+A plan changes nothing. The state machine builds a plan when it applies the command, and a node makes one for a dry run,
+and to explain a refusal.
+
+A *version* records the entry that one write replaced in one key. A *gap* records that a version of a key, or of some
+key under a prefix, was not retained.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ from artemis.part import State
 
 # Part of the log format.
 RESTORE_VISITS_MAX = 80_000
-"""Keys written since its target that one restore may compare. The default budget holds fewer versions."""
+"""Maximum number of keys that one restore may compare with their content at the target revision. The default memory
+budget holds fewer versions."""
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
-"""Consul's clients mark with these the key that lists a semaphore's holders. Reverting it would evict them."""
+"""The flags that Consul clients set on the key that lists a semaphore's holders. Reverting that key would evict
+holders."""
 
 _BATCH_SIZE = 500
 _SCAN_BATCH_SIZE = 10_000
@@ -71,7 +76,7 @@ class Reversal:
 class Undo(Reversal):
     """Reverts the keys of one write that ``selects`` accepts.
 
-    ``by_content``: a later write is a conflict only if the key's content now differs from what this one has left.
+    ``by_content``: a later write is a conflict only if the key's content now differs from what ``write`` stored.
     """
 
     def __init__(
@@ -83,7 +88,7 @@ class Undo(Reversal):
         self._versions = write.versions.copy()
         self.selected = sorted(filter(selects, write.versions))
         self.dropped = table.dropped_changes(write)
-        """Keys that the write has changed whose versions, and therefore also names, are gone."""
+        """Number of keys that the write changed but whose versions were dropped. Their names are no longer known."""
 
     def prepare(self) -> Iterator[None]:
         for batch in _batches(self.selected, _BATCH_SIZE):
@@ -110,9 +115,10 @@ class Undo(Reversal):
 
 
 class Restore(Reversal):
-    """Returns all keys with a prefix to a revision, except the bridge's receipts.
+    """Reverts all keys under a prefix to a revision, except the bookkeeping keys of ``artemis bridge``.
 
-    It skips keys that a session holds or held then. Any other skipped key, or a ``gap``, makes it impossible.
+    Keys that a session owns now, or owned at that revision, are skipped. If a key is skipped for any other reason, or
+    ``gap`` is set, the restore is impossible.
     """
 
     def __init__(self, keys: Keys, table: VersionTable, prefix: str, revision: int, operations_max: int) -> None:
@@ -124,7 +130,8 @@ class Restore(Reversal):
         self.is_too_large = False
         """If set, the plan is incomplete."""
         self.gap = BEGINNING
-        """The last gap since the revision that names no single key. Keys of any name may have existed before it."""
+        """The latest gap after the target revision that covers a whole prefix. It is unknown which keys existed under
+        that prefix before the gap."""
 
     @property
     def is_complete(self) -> bool:
@@ -176,9 +183,9 @@ class Restore(Reversal):
             self._candidates = sorted([key for key in found if not key.startswith(RECEIPTS)])
 
     def _may_have_had_value(self, key: str) -> bool:
-        """Whether a restore may have to write a key that has lost only versions of sessions.
+        """Whether a restore may have to write a key whose only dropped versions date from when a session owned it.
 
-        If not, the key was absent or held at the revision, and is absent now.
+        If False, the key was absent or session-owned at the target revision, and is absent now.
         """
         return key in self._keys.by_name or any(
             version.revision > self.revision and version.replaced is not None and version.withheld != "session"
@@ -186,7 +193,10 @@ class Restore(Reversal):
         )
 
     def limits(self) -> Iterator[Moment]:
-        """Yield a moment for each visited key, and the ``gap``. From the latest of them on, no version is missing."""
+        """Yield ``gap``, and for each candidate key the moment of its latest missing version or value.
+
+        The maximum is the earliest point to which a complete restore is possible.
+        """
         table = self._table
         yield self.gap
         session_gaps = list(table.session_gaps.overlapping(self._prefix))

@@ -26,9 +26,11 @@ class KeyTombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 class KeyTombstones:
-    """The last deletions. An old one is merged into that of its top directory, and finally into that of all keys.
+    """The most recent deletions.
 
-    So ``last_deletion`` may be too high, but never too low, and it never falls: no watcher misses a deletion.
+    When the table is full, the oldest tombstone is merged into that of its top directory, and eventually into that of
+    the empty prefix. So ``last_deletion`` may be too high, but is never too low and never decreases: no watcher misses
+    a deletion.
     """
 
     def __init__(self, tombstones: Iterable[KeyTombstone] = ()) -> None:

@@ -1,7 +1,7 @@
 """Consul's verbs on keys: decides whether they succeed, and reduces them to plain puts and deletions.
 
-Each verb sees the effect of the earlier ones. The state evaluates them when it applies a transaction. A node also
-evaluates them on its own copy, to serve reads and to say why a transaction has failed.
+Each verb sees the effect of the earlier ones. The state machine evaluates them when it applies a transaction. A node
+also evaluates them on its local replica, to serve reads and to say why a transaction has failed.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ Failure = Literal["no-key", "stale", "missing", "exists", "held", "not-held", "n
 
 
 def version_of(entry: KeyEntry, revision: int) -> KeyVersion:
-    """Describe a key of an evaluation whose writes were applied at ``revision``."""
+    """The metadata of an entry from an ``Evaluation``, with ``PENDING`` replaced by the actual ``revision``."""
     created, modified = (revision if each == PENDING else each for each in (entry.create_revision, entry.revision))
     return KeyVersion(entry.flags, entry.session_id, entry.lock_index, created, modified)
 
 
 class Evaluation:
-    """The effect of verbs on a store, which it does not change."""
+    """Computes the effect of a sequence of verbs in an overlay, without modifying the store."""
 
     def __init__(
         self,
@@ -41,21 +41,24 @@ class Evaluation:
         self._written: dict[str, KeyEntry | None] = {}
         self._deleted_prefixes: tuple[str, ...] = ()
         self.operations: list[KeyOperation] = []
-        """The writes of the verbs that have succeeded. One that would change nothing is left out."""
+        """The writes of the verbs that have succeeded. Writes that would change nothing are omitted."""
 
     def get(self, key: str) -> KeyEntry | None:
-        """A key after the verbs so far."""
+        """The entry of a key after the verbs applied so far, or None."""
         if key in self._written:
             return self._written[key]
         return None if key.startswith(self._deleted_prefixes) else self._stored.get(key)
 
     def tree(self, prefix: str, stored_names: Sequence[str]) -> list[KeyEntry]:
-        """The keys with a prefix after the verbs so far. ``stored_names``: those of the store, in order."""
+        """The keys with a prefix after the verbs so far.
+
+        ``stored_names``: the store's keys with that prefix, sorted.
+        """
         added = [key for key in self._written if key.startswith(prefix) and key not in self._stored]
         return list(filter(None, map(self.get, sorted([*stored_names, *added]))))
 
     def apply(self, verb: KeyVerb) -> Failure | None:
-        """Evaluate the next verb. One that fails has no effect."""
+        """Evaluate the next verb. A verb that fails has no effect."""
         entry = self.get(verb.key)
         if failure := self._failure(verb, entry):
             return failure
@@ -115,7 +118,8 @@ class Evaluation:
         self, verb: KeyVerb, former: KeyEntry | None, holder: str | None, lock_index: int, *, locked: bool
     ) -> None:
         wanted = verb.flags, holder, lock_index, locked, verb.value
-        # An unchanged key keeps its revision, and no watcher wakes. But a copy needs a new one to become the writer's.
+        # An unchanged key keeps its revision, so no watcher wakes. The exception is a key that ``artemis bridge``
+        # copied from Consul: a new revision tells the bridge that a client now owns the key.
         is_same = former and wanted == (former.flags, former.session_id, former.lock_index, former.locked, former.value)
         if former and is_same and not self._is_copy(former):
             return

@@ -30,7 +30,7 @@ def freeze(table: VersionTable, *, is_format_10: bool) -> Iterable[object]:
     gaps = [sorted(each.by_prefix.items()) for each in (table.gaps, table.session_gaps, table.repeat_gaps)]
     if is_format_10:
         return chain([format_10_head(table)], writes, versions, *gaps)
-    # Format 9 lacks the last two fields of both kinds of rows.
+    # Format 9 lacks the last two fields of write rows and of version rows.
     rows = chain(writes, map(msgspec.structs.astuple, versions))
     return chain((row[:-2] for row in rows), gaps[0])
 

@@ -1,4 +1,9 @@
-"""The retained versions of keys, indexed by key, by revision and by the account that pays for them."""
+"""The retained versions of keys, indexed by key, by revision and by the account that pays for them.
+
+An *account* identifies a writer, usually by its token. When the memory budget is exceeded, the largest account loses
+its oldest writes. An *identical put*, or repeat, stores what the key already had. A *gap* records that a version of a
+key, or of some key under a prefix, was not retained.
+"""
 
 from __future__ import annotations
 
@@ -17,24 +22,25 @@ from artemis.keys.model import KeyEntry
 
 # These bounds are part of the log format.
 VERSIONS_PER_KEY = 10
-"""A key retains this many changes, and the identical puts among this many last writes."""
+"""Maximum number of content changes retained per key. An identical put is retained only while it is among the key's
+last ``VERSIONS_PER_KEY`` writes."""
 RETENTION_DAYS = 7
 RETENTION_MS = RETENTION_DAYS * 86_400_000
 DROPS_MAX = 20_000
-"""After this many versions, one log entry drops no further write. The next entry continues."""
+"""A log entry stops dropping writes once it has dropped this many rows. The next entry continues."""
 SERIES_MS = 3_600_000
 """Writes of one account within this time may be parts of one import or script."""
 VERSION_BYTES = 400
 """The memory that a version takes in addition to its key and value."""
 
 SESSIONS_ACCOUNT = "/sessions"
-"""Pays for the writes of keys that sessions own, so that the turnover of locks displaces no earlier value."""
+"""The account for writes of session-owned keys. It is separate so that lock churn does not evict other versions."""
 
 _is_repeat = attrgetter("is_repeat")
 
 Withheld = Literal["session", "receipt", "variable", "purged"]
-"""Why a version lacks its value: a session owned the key, the key is a receipt of the bridge, ``artemis apply`` took
-the value from an environment variable, or the key was purged."""
+"""Why a version lacks its value: a session owned the key, the key is bookkeeping of ``artemis bridge``, ``artemis
+apply`` took the value from an environment variable, or the key was purged."""
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -58,7 +64,10 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
 
     @property
     def is_purgeable(self) -> bool:
-        """Whether a purge erases the replaced value. That of an identical put goes with the version that has it."""
+        """Whether a purge must erase this version's value.
+
+        False for an identical put, whose value is stored elsewhere.
+        """
         return self.replaced is not None and self.withheld is None and not self.is_repeat
 
 
@@ -76,7 +85,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     versions: dict[str, Version]
     """The retained versions by key, in no defined order. Empty only if the write was too large to retain."""
     clock_ms: int = 0
-    """Lease time of the write. 0 before log format 10."""
+    """Lease-clock time of the write. 0 before log format 10."""
     repeat_count: int = 0
     """How many of its keys got an identical put. 0 before log format 10."""
 
@@ -90,7 +99,7 @@ class _Account:
 
 
 def low_watermark(budget: int) -> int:
-    """The size to which a full table is reduced. The margin spares most writes the ranking of the accounts."""
+    """The size to which a full table shrinks. It is below the budget, so that most writes need not run ``shrink``."""
     return budget - budget // 64
 
 
@@ -106,19 +115,22 @@ class VersionTable:
         self._repeats: dict[int, int] = {}
         """By revision, the number of retained identical puts."""
         self.gaps = Gaps()
-        """The dropped versions, except for the two kinds below. Before log format 10, all."""
+        """Gaps for dropped versions, except those in ``session_gaps`` and ``repeat_gaps``. Before log format 10, all
+        gaps."""
         self.session_gaps = Gaps()
-        """Dropped versions of sessions' keys. They had no value, so most do not hinder a restore."""
+        """Gaps for session-owned keys. Their versions stored no value, so most of these gaps do not prevent a
+        restore."""
         self.repeat_gaps = Gaps()
-        """Dropped identical puts. Only the history misses them."""
+        """Gaps for identical puts. They make a key's history listing incomplete, but lose no content."""
         self.size_bytes = 0
         self.version_count = 0
         self.checksum = 0
         self.aging_since_ms: int | None = None
-        """Lease time since which writes age on the lease clock. Setting it starts log format 10's rules for gaps."""
+        """The lease-clock time at which retention switched from the wall clock to the lease clock, or None. Once it is
+        set, gaps also follow the rules of log format 10."""
 
     def has_room(self, account: str, size: int, budget: int) -> bool:
-        """Whether a new write of ``size`` bytes would outlast ``shrink``, which also reduces all larger accounts."""
+        """Whether a new write of ``size`` bytes would survive ``shrink``, which evicts from larger accounts first."""
         target = low_watermark(budget)
         if self.size_bytes + size <= budget or size <= budget - target:
             return True
@@ -154,7 +166,7 @@ class VersionTable:
                     versions = later if leaving is versions[0] else versions[:-VERSIONS_PER_KEY] + later
                 if not version.is_repeat:
                     change_count = len(versions) - sum(map(_is_repeat, versions)) if self._repeats else len(versions)
-                    # Identical puts are only among the last writes, so the first version is a change.
+                    # ``versions[0]`` is a content change: an identical put that old has already been dropped.
                     if change_count >= VERSIONS_PER_KEY:
                         self._drop_version(self.writes[versions[0].revision], key)
                         versions = versions[1:]
@@ -164,7 +176,7 @@ class VersionTable:
             repeat_count += version.is_repeat
             if version.replaced is not None:
                 self.checksum += version.replaced.checksum
-        # As ``_count``, but once for all.
+        # The same bookkeeping as ``_count``, done once for all added versions.
         self._accounts[write.account].size_bytes += size
         self.size_bytes += size
         self.version_count += len(added)
@@ -181,7 +193,7 @@ class VersionTable:
         return erased
 
     def share_value(self, version: Version, revision: int) -> None:
-        """Stop paying for the value of a version, because the write at ``revision`` stores it again."""
+        """Free a version's value, and refer instead to the write at ``revision``, which stores the same value again."""
         self._remove_value(version, None, revision)
 
     def _remove_value(self, version: Version, withheld: Withheld | None, value_at: int) -> None:
@@ -196,7 +208,10 @@ class VersionTable:
         self.by_key[key] = tuple([light if each is version else each for each in self.by_key[key]])
 
     def use_lease_clock(self, clock_ms: int) -> None:
-        """Let writes age on the lease clock. The existing ones start anew, because only wall clocks know their age."""
+        """Measure retention on the lease clock from now on.
+
+        Existing writes have only wall times, so they restart at age 0.
+        """
         self.aging_since_ms = clock_ms
 
     def expire(self, clock_ms: int, at_ms: int) -> int:
@@ -237,9 +252,10 @@ class VersionTable:
         return dropped
 
     def drop_undone(self, write: Write, budget: int) -> int:
-        """Drop a write that was just undone, if ``shrink`` would otherwise drop one from shortly before it.
+        """Drop a write that was just undone, if ``shrink`` would otherwise evict a slightly older write of its account.
 
-        Both may belong to one large mistake, whose earlier writes are still to be undone. Returns the rows dropped.
+        The two writes may belong to one faulty bulk change, whose older writes still have to be undone. Returns the
+        number of dropped rows.
         """
         if self.size_bytes <= budget or write.revision not in self.writes:
             return 0

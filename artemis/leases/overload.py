@@ -1,9 +1,9 @@
 """Keeps instances listed while a member is too slow to serve their heartbeats.
 
-A member reports what it may have missed (``artemis.evidence``): certain leases and TTL checks, those registered
-from certain addresses, or all. They are held until a heartbeat at the time of the report would have expired. Unlike
-protection against mass eviction (``protection.py``) this has no threshold, but it follows the same settings
-``protection`` and ``protection_hold_ms``. Sessions are never held.
+A member reports what it may have missed (``artemis.evidence``): certain leases and TTL checks, those registered from
+certain addresses, or all. These are *held*, that is kept from expiring, as if a heartbeat had renewed them when the
+report ended. Unlike protection against mass eviction (``protection.py``) this has no threshold, but it follows the same
+settings ``protection`` and ``protection_hold_ms``. Sessions are never held.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from artemis.outcomes import Configured
 from artemis.part import Command, Part, Section, SectionReader, State
 
 REPORT_MS = 3_000
-"""The lease time for which a report counts. A member repeats it every second, and may be late with that too."""
+"""How long a report stays in effect. An overloaded member repeats its report every second, but may be late."""
 RETENTION_MS = 3_600_000
 SUBJECTS_MAX = 100_000
 """Reports are kept for ``RETENTION_MS``. With more subjects than this, the oldest are dropped earlier."""
@@ -26,7 +26,8 @@ SUBJECTS_MAX = 100_000
 Cause = Literal["cpu", "load", "lag", "throttled", "unknown"]
 """``throttled`` is load that affects only a few addresses. Reports of log format 8 have the cause ``unknown``."""
 Subject = tuple[Literal["lease", "check", "origin", "all"], int | None]
-"""What a report holds: a lease id, a check id, everything with this ``Record.origin``, or ``ALL``."""
+"""What a report keeps from expiring: a lease id, a check id, all instances registered from one client address
+(``Record.origin``), or ``ALL``."""
 ALL: Subject = ("all", None)
 
 
@@ -58,7 +59,7 @@ class Reporter(NamedTuple):
 
 
 class Overload(Part):
-    """The part that remembers which heartbeats members may have missed. All times are lease times."""
+    """The part that remembers which heartbeats members may have missed. All times are on the lease clock."""
 
     name = "overload"
     since_format = ReportOverload.since_format
@@ -72,7 +73,8 @@ class Overload(Part):
         self._clear()
 
     def _clear(self) -> None:
-        # In log format 8 these only serve findings. They change no hold, and are in no snapshot or digest.
+        # In log format 8, the next three fields are only for diagnostics. They affect no hold, and are in no snapshot
+        # or digest.
         self._missed = OrderedDict[tuple[Reporter, Subject], int]()
         """The end of the latest report of each subject, the earliest first."""
         self._reporting: dict[Reporter, int] = {}
@@ -81,10 +83,13 @@ class Overload(Part):
         """The end of the longest hold that each reporter has caused."""
 
     def reporters(self, state: State, held_since_ms: int | None) -> list[Reporter]:
-        """Who is overloaded now, or has caused a hold that lasted until ``held_since_ms``. None: nothing is held."""
+        """The reporters that are overloaded now, or that caused a hold which lasted beyond ``held_since_ms``.
+
+        Pass None for ``held_since_ms`` if nothing is held.
+        """
         found = []
         for reporter, end_ms in self._reporting.items():
-            # Throttling an address is normal, unless that holds something.
+            # Throttling a client is normal operation, so it is listed only if it has caused a hold.
             is_overloaded = end_ms > state.clock_ms and reporter.cause != "throttled"
             is_holding = held_since_ms is not None and self._holding.get(reporter, 0) > max(0, held_since_ms)
             if is_overloaded or is_holding:
@@ -128,7 +133,7 @@ class Overload(Part):
         if self._reports:
             self._reports = {member: end_ms for member, end_ms in self._reports.items() if end_ms > state.clock_ms}
         if state.format_before_entry == ReportOverload.since_format < state.log_format:
-            self._clear()  # members that started from a snapshot of format 8 know less than the others
+            self._clear()  # format 8 snapshots lack these fields, so members may differ until all clear them
         while self._missed:
             oldest_ms = next(iter(self._missed.values()))
             if len(self._missed) <= SUBJECTS_MAX and state.clock_ms < oldest_ms + RETENTION_MS:

@@ -1,4 +1,7 @@
-"""The leases of the registry: their table, and the protection that decides which of them expire."""
+"""The leases of the registry: their table, and the protection that decides which of them expire.
+
+A *held* lease or check has timed out, but self-preservation (*protection*) or an overload keeps its instance listed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ class SetProtection(Command, frozen=True, tag=5):
 
 
 class Leases(Part, Generic[L]):
-    """The part that tracks deadlines. The owner of the leases stores them in snapshots, and calls ``expire``."""
+    """The part that tracks deadlines. The catalog owns the leases, stores them in snapshots, and calls ``expire``."""
 
     name = "leases"
     commands = (SetProtection,)
@@ -47,9 +50,12 @@ class Leases(Part, Generic[L]):
         return len(self.table) > 0 or self.protection.active
 
     def expire(self, state: State) -> list[L]:
-        """Hold the due leases that are protected, and return the leases that expire now. The owner must drop those."""
+        """Hold the due leases that are protected, and return the leases that expire now.
+
+        The caller must drop the returned leases.
+        """
         table, protection, clock_ms = self.table, self.protection, state.clock_ms
-        # A held lease can still be renewed, so the end of a hold gets the grace too.
+        # A held lease can still be renewed, so the grace period for slow commits also delays the end of a hold.
         expiry_clock_ms = state.expiry_clock_ms
         if not protection.active and not table.may_be_due(expiry_clock_ms):
             return []
@@ -113,7 +119,10 @@ class Leases(Part, Generic[L]):
         self.protection = Protection(self.table, reader.header("protection", ProtectionState))
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
-        """Grant every lease anew with its full TTL. None counts as renewed, so protection holds none that expire."""
+        """After a restore, restart every lease with its full TTL.
+
+        The leases count as never renewed, so protection does not hold them unless their clients renew them first.
+        """
         leases, self.table = self.table.by_id.values(), LeaseTable[L]()
         for lease in leases:
             if not lease.permanent:

@@ -1,7 +1,7 @@
 """Protection against mass eviction: if too many leases would expire within a short time, the rest are held.
 
 When many instances stop renewing at once, the usual cause is a network fault. A registry that removed them all would
-turn the fault into an outage. This is Eureka's self-preservation, with scopes: each service is one, and the whole
+turn the fault into an outage. This is Eureka's self-preservation, with scopes: each service is a scope, and the whole
 registry is the scope of leases that are in no protected service.
 
 **Start.** A scope is protected when the leases that are due and those that expired within ``window_ms`` are together at
@@ -15,7 +15,7 @@ makes it a normal lease again. Registering and unregistering work as always.
 
 - each lease is held for at most ``hold_ms`` after its own deadline;
 - a scope without held leases is no longer protected, which is checked every ``CHECK_MS``;
-- a scope that has held no more leases than it may lose for ``window_ms`` is no longer protected, and those expire.
+- if a scope's held leases stay within its ``allowance`` for ``window_ms``, protection ends and they expire.
 
 Past renewal rates are not used. The Java and Rust servers compared with a remembered maximum, and stayed protected
 forever after a real loss. Held leases that expire do not count either, because they would start protection again.
@@ -33,7 +33,8 @@ from msgspec import Meta
 from artemis.leases.table import HeldLeases
 
 CHECK_MS = 1_000
-"""Interval of lease time at which protection may end. The cost grows with the number of protected services."""
+"""Interval on the lease clock between checks of whether protection can end. Each check visits all protected
+services."""
 
 _DAY_MS = 86_400_000
 
@@ -99,7 +100,7 @@ class ProtectionPeriod(msgspec.Struct, frozen=True, array_like=True, gc=False, f
 
     since_ms: int
     calm_since_ms: int | None = None
-    """Since when the scope has held no more leases than it may lose. None: it holds more."""
+    """Since when the scope's number of held leases has been within its allowance. None while it is above."""
 
 
 class Expiry(NamedTuple):

@@ -16,14 +16,15 @@ _HEAP_BATCH_SIZE = 4
 """Items examined by each ``LeaseQueue.compact``. More than one, because items are added between the calls."""
 
 _LIST_BATCH_SIZE = 16
-"""Ids examined by each ``LeaseLists.compact``. One list may have all leases, and one entry may drop thousands."""
+"""Ids examined per call of ``LeaseLists.compact``. Bounded, because a single list may contain all leases, and a log
+entry may call ``compact`` thousands of times."""
 
 
 class LeaseQueue:
     """Lease ids by time, the earliest first. Ids are 0 to 2**64 - 1, times are any integers.
 
-    A time and its id are one integer, which orders as the pair does. Tuples would take three times as long to compare,
-    and the garbage collector would visit each of them.
+    Each (time, id) pair is packed into one integer with the same sort order. Tuples would take three times as long to
+    compare, and the garbage collector would visit each of them.
 
     Stale items are removed a few at a time, because one pass over 100,000 leases is a pause of 80 ms. Compaction pops
     items from the end of the old heap and pushes the live ones onto a new heap. A heap without its last item is still a
@@ -58,7 +59,7 @@ class LeaseQueue:
         heappop(self._earlier())
 
     def compact(self, is_live: Callable[[int, int], bool], leases: int) -> None:
-        """Remove a few stale items if there are many more items than ``leases``. Call it whenever one becomes stale.
+        """Remove a few stale items if there are many more items than ``leases``. Call it whenever an item goes stale.
 
         ``is_live`` gets the time and the lease id of an item.
         """
@@ -89,7 +90,7 @@ class LeaseLists:
         self._lists: dict[int, array[int]] = {}
         self._length = 0
         self._to_clear: list[tuple[int, int]] = []
-        """Lists, and how many of their first ids are still to be checked."""
+        """Pending compaction work: a list's number, and how many ids at its start are still to be checked."""
 
     def __len__(self) -> int:
         """Number of ids, those of dropped leases included."""

@@ -1,7 +1,7 @@
 """Leases on the lease clock: when each must be renewed, and which are due.
 
 Only committed entries move the clock, so every node expires the same lease at the same entry. The cost of ``add``,
-``renew`` and ``drop`` does not depend on the number of leases. ``take_due`` pays for each lease at most once per TTL.
+``renew`` and ``drop`` does not depend on the number of leases. ``take_due`` visits each lease at most once per TTL.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from artemis.leases.queues import LeaseLists, LeaseQueue
 from artemis.model import DEADLINE_MS_MAX
 
 LEASE_STAMP_ERROR_MS = 200
-"""Added to every deadline, because the lease time of an entry may be older than the moment it was ordered.
+"""Added to every deadline, because the lease time of an entry may lag behind the moment the leader appended it.
 
-While a clock step is in flight, the leader gives later entries the same lease time and catches up with the next step.
-Without the addition, that shortens a lease (TTL 1000)::
+While an entry that advances the clock (a step) is uncommitted, the leader gives later entries the same lease time and
+catches up with the next step. Without the addition, that shortens a lease (TTL 1000)::
 
     true lease time 10000   step to 10000 sent to the followers
     true lease time 10150   a renewal arrives, is stamped 10000: deadline 11000
@@ -49,7 +49,7 @@ class ServiceLease(Lease, Protocol):
 
     @property
     def permanent(self) -> bool:
-        """Whether this is only an id, which never expires and is not counted as a lease."""
+        """Whether the instance is permanent: it has a lease id, but never expires and is not counted as a lease."""
 
 
 T = TypeVar("T", bound=Lease)
@@ -78,7 +78,7 @@ class HeldLeases:
         return self._of_service.keys()
 
     def may_be_due(self, clock_ms: int) -> bool:
-        """Whether the hold of a lease may end at ``clock_ms``. False is certain, True is not."""
+        """Whether the hold of a lease may end at ``clock_ms``. May return false positives, never false negatives."""
         return self._queue.first(clock_ms) is not None
 
     def count(self, service_id: str | None) -> int:
@@ -121,7 +121,10 @@ class HeldLeases:
                 self._queue.push(clock_ms, lease_id)
 
     def due(self, clock_ms: int, most: int) -> list[int]:
-        """Ids of up to ``most`` leases whose hold has expired, by (time, id). The caller drops or adds each."""
+        """Ids of up to ``most`` leases whose hold has expired, by (time, id).
+
+        The caller must ``discard`` each lease or ``add`` it again.
+        """
         found: dict[int, None] = {}  # a lease that was released and held again may be queued twice
         while len(found) < most and (first := self._queue.first(clock_ms)) is not None:
             self._queue.pop()
@@ -200,8 +203,8 @@ class TimerWheel(Generic[T]):
     def take_due(self, clock_ms: int, most: int) -> list[T]:
         """Dequeue up to ``most`` leases that have reached their deadline. The caller must drop or hold each.
 
-        They come by (deadline, lease id) on all nodes, although the queues differ: a lease is taken only if it was
-        queued under its current deadline, and then no other lease has an earlier one.
+        All nodes return them in (deadline, lease id) order, even if their internal queues differ: a lease is taken only
+        if it was queued under its current deadline, and then no other lease has an earlier one.
         """
         self._turn_to(clock_ms >> _SLOT_BITS)
         heap = self._heap
@@ -219,7 +222,7 @@ class TimerWheel(Generic[T]):
         return due
 
     def may_be_due(self, clock_ms: int) -> bool:
-        """Whether a lease may expire at ``clock_ms``. False is certain, True is not."""
+        """Whether a lease may expire at ``clock_ms``. May return false positives, never false negatives."""
         return self._first_slot <= clock_ms >> _SLOT_BITS or self._heap.first(clock_ms) is not None
 
     @property
@@ -274,7 +277,7 @@ class LeaseTable(TimerWheel[L]):
     def times(self, ttl_ms: int, clock_ms: int) -> tuple[int, int, int]:
         """Return the TTL and the lease time, plus the deadline that a lease gets if it is granted or renewed now.
 
-        Leases of one moment get the same integer objects, which saves 100 bytes for each.
+        The last result is cached, so leases with equal times share the integer objects. That saves 100 bytes per lease.
         """
         last = self._last_times
         if ttl_ms != last[0] or clock_ms != last[1]:
@@ -332,7 +335,7 @@ class LeaseTable(TimerWheel[L]):
         self.hold_changes.append(lease)
 
     def may_be_due(self, clock_ms: int) -> bool:
-        """Whether a lease may expire at ``clock_ms``. False is certain, True is not."""
+        """Whether a lease may expire at ``clock_ms``. May return false positives, never false negatives."""
         if self._first_slot <= clock_ms >> _SLOT_BITS:
             return True
         if self._heap.first(clock_ms) is not None:

@@ -2,6 +2,9 @@
 
 Rows are named by what identifies them, not by their ids. So a command may use a group that it creates itself. An edit
 of something that does not exist changes nothing.
+
+A *pull-out* is an operator's drain: it hides instances from lookups. A *logical instance* is a static instance that an
+operator has added.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ class DeleteRule(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
 
 
 class PutLink(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=11):
-    """Link a group to a route rule of its service, or replace the unreleased weight of the link."""
+    """Link a group to a route rule of its service, or replace the link's staged weight (see ``ReleaseLink``)."""
 
     rule: str
     """Name of the rule."""
@@ -180,7 +183,7 @@ class ManageWithMinimum(Command, frozen=True, tag=190):
 
 
 class RoutesAre(Precondition, frozen=True, tag=62):
-    """The condition that the groups, rules and logical instances of a service have a ``Routing.checksum_of``."""
+    """The condition that a service's groups, rules and logical instances match a ``Routing.checksum_of`` result."""
 
     service_id: str
     checksum: int

@@ -1,12 +1,14 @@
-"""The condition of a pull-out that must leave a minimum of available instances. Part of log format 10.
+"""Checks that a pull-out (drain) leaves each service a minimum of available instances. Part of log format 10.
 
-A service *loses* an instance if the target covers one that gets traffic. That includes a held instance, because clients
-still call it. A service *keeps* the available instances that the target does not cover. That excludes held ones,
-because they may be dead. While a service that elects through a lock has no primary, it also loses any instance that is
-not pulled out yet: that may be the successor, whose program is starting.
+A service *loses* an instance if the pull-out's target covers an instance that gets traffic. It *keeps* the available
+instances that the target does not cover. A held instance (timed out, but kept listed by self-preservation) can be lost,
+because clients still call it, but does not count as kept, because it may be dead. While a service with a lock-based
+election has no primary, any covered instance that is not yet pulled out counts as lost: it may be the next primary,
+still starting.
 
-The count reads the stored pull-outs and node verdicts. The flags of the records follow a large change only over several
-entries (``sweep``), during which a second pull-out would count on instances that are about to be hidden.
+The check reads the stored pull-outs and Consul node verdicts, not just the records' hidden flags. After a large change
+those flags lag by several log entries (``sweep``), so a second pull-out could rely on instances that are about to be
+hidden.
 """
 
 from __future__ import annotations
@@ -53,7 +55,10 @@ class MinimumCheck:
         self._work = 0
 
     def steps(self) -> Iterator[int]:
-        """Run the count, and yield the work of each step. If the state changes in between, the result is a forecast."""
+        """Run the count, and yield the work of each step.
+
+        If the state changes in between, the result is only an estimate.
+        """
         for service_id in self._service_ids():
             for work in self._count_service(service_id):
                 self._work += work
@@ -99,7 +104,7 @@ class MinimumCheck:
                 else:
                     loses_one = loses_one or self._gets_traffic(view, record, instance)
             elif record is not None and (record.lease_id in view.hidden or self._is_held(record)):
-                continue  # a record also stays hidden for a while after a large bring-back
+                continue  # includes records that the sweep has not yet shown again after a large undrain
             elif self._gets_traffic(view, record, instance):
                 kept += 1
                 if kept >= self._minimum:
@@ -123,14 +128,17 @@ class MinimumCheck:
         return self._pull_outs.covers(target, instance, member.key)
 
     def _gets_traffic(self, view: ServiceView, record: Record | None, instance: Instance) -> bool:
-        """Whether clients call an instance once the stored changes have reached it. A logical one has no ``record``."""
+        """Whether clients will call an instance once pending sweeps finish.
+
+        ``record`` is None for a logical instance.
+        """
         if record is not None:
             if record.failing or record.drained:
                 return False
             alarms = self._catalog.alarms
             if alarms and record.source == "own" and alarms.verdict_of(instance, record.service_id) == "failing":
                 return False
-            if not self._sweep:  # the flags are current, and much cheaper to test
+            if not self._sweep:  # no sweep is pending, so the record's flags are current, and much cheaper to test
                 return is_available(instance) and not view.is_pulled_out(record)
         return is_available(instance) and not self._pull_outs.hides(instance, instance.key)
 

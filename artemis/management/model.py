@@ -1,7 +1,9 @@
 """Values of the management plane: operations, groups, route rules, logical instances, and the rows of the log.
 
-Field names are those of the management contract in snake case. Ids count up within one kind and never change, because
+Field names are those of the management API in snake case. Ids count up within one kind and never change, because
 operators' tools store them. Identities are compared in lower case, as those of instances are.
+
+An *operation* is one named reason for which a target is drained (pulled out of traffic).
 """
 
 from __future__ import annotations
@@ -71,9 +73,9 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     reason: str | None = None
     extensions: str = "{}"
     client: str | AuthenticatedClient = ""
-    """IP address of the client, to which applying the command adds the actor of its proposal.
+    """The client's IP address. Applying the command adds the authenticated actor, if the proposal has one.
 
-    They share a field, so that an author without an actor has the bytes of earlier formats in all that contains it.
+    Address and actor share one field, so that an author without an actor is encoded as in earlier log formats.
     """
     at_ms: int = 0
     """Wall clock of the node that accepted the request, in milliseconds since 1970.
@@ -111,7 +113,7 @@ class Operations(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
     """All operations of a target, the oldest first."""
 
     target: Target
-    """As the first operation spelled it."""
+    """The target in the letter case that its first operation used."""
     operations: tuple[Operation, ...]
 
 
@@ -141,7 +143,7 @@ class GroupKey(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 class StaticMember(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """An instance that belongs to a group because an operator said so."""
+    """An instance that an operator has added to a group by id."""
 
     id: int
     instance_id: str
@@ -186,7 +188,7 @@ class RouteRule(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class LogicalInstance(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=4):
-    """An instance without a lease: an operator adds it, and stays until it is deleted."""
+    """A static instance without a lease. An operator adds it, and it stays until it is deleted."""
 
     id: int
     instance: Instance

@@ -1,4 +1,4 @@
-"""Operations: the reasons why instances, servers, zones and groups are pulled out."""
+"""Operations: the named reasons for which instances, servers, zones and groups are drained (pulled out)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from artemis.management.table import Table
 from artemis.model import canonical
 
 ENDS_MAX = 20
-"""Targets whose operations expire in one entry. The next entry continues. Part of the log format since 5."""
+"""Maximum number of targets whose operations expire per log entry. Part of the log format since format 5."""
 
 
 class OperationTable(Table[Target, Operations]):
@@ -52,7 +52,10 @@ class OperationTable(Table[Target, Operations]):
             self.drop(key)
 
     def due(self, clock_ms: int, most: int | None) -> list[tuple[Target, Operation]]:
-        """The operations that have expired at lease time ``clock_ms``, of the first ``most`` targets or of all."""
+        """The operations that have expired at ``clock_ms`` on the lease clock.
+
+        If ``most`` is given, only that many targets are examined, the earliest expiry first.
+        """
         return [
             (row.target, operation)
             for row in self._rows_to_check(most)

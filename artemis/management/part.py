@@ -1,4 +1,8 @@
-"""The management plane: pull-outs, groups, route rules, logical instances, and the log of who changed them."""
+"""The management plane: pull-outs, groups, route rules, logical instances, and the log of who changed them.
+
+A *pull-out* is an operator's drain: it hides instances from lookups. It is stored as a named *operation* on a *target*:
+an instance, server, zone or group. A *logical instance* is a static instance that an operator has added.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,7 @@ class Management(Part):
         self._reserved = state.reserved
         self._wide_targets = self._aliases = False
         self.home_regions: tuple[str, ...] = ()
-        """The regions of the members, since format 7. A copy, because a restored cluster has no members at first."""
+        """The regions of the members, since format 7. Copied from ``Members``, which is empty right after a restore."""
 
     @property
     def size_bytes(self) -> int:
@@ -116,7 +120,7 @@ class Management(Part):
         return (self.operations.digest + self.routing.digest + len(self.log)) % 2**64
 
     def regions_like(self, region_id: str, service_id: str = "", instance_id: str = "") -> tuple[str, ...]:
-        """A canonical region, followed by those that mean the same for an instance or target with these canonical ids.
+        """``region_id``, followed by the regions equivalent to it for this service or instance. All ids are canonical.
 
         A missing region stands for the region of the members, or for the region that a service is imported from.
         """
@@ -134,7 +138,7 @@ class Management(Part):
         return self.regions_like(key.region_id, key.service_id, key.instance_id)
 
     def aliases(self, target: Target) -> list[Target]:
-        """A canonical target, followed by the same target in ``regions_like`` its own."""
+        """A canonical target, followed by the same target in each equivalent region (see ``regions_like``)."""
         return [replace(target, region_id=each) for each in self.regions_like(target.region_id, target.service_id)]
 
     def targets(self, instance: Instance, key: InstanceKey) -> Iterator[Target]:
@@ -170,7 +174,11 @@ class Management(Part):
                     yield row
 
     def applies_to(self, target: Target, key: InstanceKey) -> bool:
-        """Servers and whole zones are local, because regions may reuse names. A failover record follows its import."""
+        """Whether a pull-out of ``target`` can apply to the instance with this key, which may be imported.
+
+        Server and whole-zone targets apply only to local instances, because other regions may use the same names. No
+        target applies directly to a failover record: it is removed when the imported record that it mirrors is hidden.
+        """
         if not self._reserved.covers(key):
             return True
         is_local = target.kind == "server" or target.is_whole_zone
@@ -273,7 +281,7 @@ class Management(Part):
         self._follow_format(state)
 
     def _follow_format(self, state: State) -> None:
-        """Apply existing pull-outs to the instances that they cover from now on."""
+        """Re-evaluate existing pull-outs if a new log format or new member regions have changed what they cover."""
         if not self._wide_targets and state.log_format >= formats.WIDE_TARGETS:
             self._widen_targets(state)
         if state.log_format >= formats.TARGET_ALIASES:
@@ -287,7 +295,7 @@ class Management(Part):
             effects = Effects()
             effects.services = dict.fromkeys(sorted(self.routing.logical.services))
             self._publish(effects, state)
-            # The sweep checks whole services and machines, whatever their regions.
+            # The targets' aliases need not be queued: the sweep checks whole services and machines in all regions.
             with state.acting_as(None):
                 state.part(Sweep).start(list(self.operations), state, later=True)
 
@@ -312,7 +320,8 @@ class Management(Part):
         subject = self._subject(target)
         if subject is not None:
             if len(aliases := self.aliases(target.canonical)) == 2 and len(self.home_regions) <= 1:
-                self.operations.end(aliases[1], operation.name)  # the same target, so this operation replaces it
+                # The alias names the same target, so replace its operation.
+                self.operations.end(aliases[1], operation.name)
             self.operations.begin(target, operation)
             self.log.write(subject, operation.name, operation.by, complete=False)
             self._touch(target.canonical, effects)

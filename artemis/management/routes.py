@@ -1,6 +1,8 @@
-"""Routes: what a lookup says about groups, weights and logical instances of a service (section 4 of the contract).
+"""Routes: the groups, weights and logical (operator-defined) instances in a lookup response.
 
 The registry does not choose an instance. It tells callers the rules, and their libraries choose.
+
+See section 4 of ``docs/reference/contracts/management.md``.
 """
 
 from __future__ import annotations
@@ -19,10 +21,11 @@ CANARY_RULE = "canary-route-rule"
 """Lookups also list the instances in the groups of this rule, because callers may not know them otherwise."""
 
 MEMBERS_MAX = 1_000
-"""Instances that a lookup lists for a canary group. The list is in every response and is encoded without yielding."""
+"""Maximum number of instances listed per canary group. The list is in every lookup response, and encoding it blocks the
+event loop."""
 REPEATED_BYTES_MAX = 2 * 1024 * 1024
-"""Limit for instances that an earlier canary group has listed already. Beyond it, a group has only their ids. A
-thousand groups with the same large members would otherwise make a lookup of gigabytes."""
+"""Limit on the total size of the instances that a response repeats in several canary groups. Beyond it, a group has
+only their ids. A thousand groups with the same large members would otherwise make a lookup of gigabytes."""
 
 WEIGHT_UNSET = 5
 WEIGHT_MAX = 10_000
@@ -88,7 +91,7 @@ class Routes(msgspec.Struct, frozen=True, gc=False):
         return is_member if groups else None
 
     def with_members(self, listed: Iterable[Instance]) -> Routes:
-        """These routes, with the members of canary groups out of the ``listed`` instances."""
+        """A copy of these routes with the members of each canary group filled in from ``listed``."""
         if not any(canonical(rule.name) == CANARY_RULE for rule in self.rules):
             return self
         listed = tuple(listed)

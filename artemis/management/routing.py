@@ -2,6 +2,8 @@
 
 Groups and rules are never forgotten. A deleted one keeps its id, tags, members and links, and comes back with them when
 it is created again, as in the Java and Rust servers.
+
+A *logical instance* is a static instance that an operator has added.
 """
 
 from __future__ import annotations

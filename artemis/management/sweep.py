@@ -1,8 +1,8 @@
 """The sweep hides and shows the instances that pull-outs affect, over several log entries if they are many.
 
-A pull-out is stored at once and applies to all later registrations. So the sweep needs only the records that exist when
-it reaches their service or machine. It compares each with the pull-outs of that moment, and a later command simply
-queues the same records again.
+A pull-out (an operator's drain) is stored at once and applies to all later registrations. So the sweep needs only the
+records that exist when it reaches their service or machine. It compares each with the pull-outs of that moment, and a
+later command simply queues the same records again.
 """
 
 from __future__ import annotations
@@ -22,12 +22,14 @@ from artemis.part import Part, Section, SectionReader, State
 from artemis.worker_ids import worker_prefix
 
 SEARCHED_MAX = 2_000
-"""``weight`` that the commands of one entry may search at once. The sweep takes half. Part of the log format."""
+"""Total ``weight`` of the records that the commands of one log entry may check immediately. The deferred sweep checks
+half as much per entry. Part of the log format."""
 IDS_PER_WEIGHT = 100
-"""Ids that can be searched for workers in the time that it takes to check one instance. Part of the log format."""
+"""Scanning this many instance ids for a worker-process prefix costs one unit of ``weight``. Part of the log format."""
 
 SweepUnit = str | int
-"""A canonical service id or a ``machine_bucket``. The number of those bounds the queue."""
+"""A unit of queued work: a canonical service id or a ``machine_bucket``. Each is queued at most once, which bounds the
+queue."""
 
 _CAUSES: tuple[Cause, Cause] = ("pulled-out", "brought-back")
 
@@ -47,7 +49,7 @@ class _Row(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
 
 
 class Sweep(Part):
-    """The part that queues services and machines whose records are still to be checked. True while there are any."""
+    """The part that queues services and machines whose records are still to be checked. Truthy while work is queued."""
 
     name = "sweep"
     since_format = 5
@@ -60,26 +62,29 @@ class Sweep(Part):
         self.queued = 0
         """Number of units that were ever queued."""
         self._actor: Actor | None = None
-        """The actor of the commands whose units are queued, if they all have the same."""
+        """The actor of the commands that queued the pending units. None if there were several actors."""
 
     def __len__(self) -> int:
         return len(self._units) + bool(self._lease_ids)
 
     @property
     def finished(self) -> int:
-        """Number of finished units. A command has taken full effect when this reaches what ``queued`` was after it."""
+        """Number of finished units.
+
+        A command has taken full effect once this reaches the value that ``queued`` had right after the command.
+        """
         return self.queued - len(self)
 
     def start(self, targets: Collection[Target], state: State, *, later: bool = False) -> None:
-        """Hide or show the instances of canonical targets: now if the entry has room for that, else ``later``."""
+        """Hide or show the instances of canonical targets. Queues the work if it is too large or ``later`` is set."""
         if not targets:
             return
-        # A record is compared with all pull-outs. So while the work of another actor is queued, either one may be the
-        # cause of its change, and only the operation log names them.
+        # Each record is checked against all pull-outs. While another actor's work is queued, a change could be due to
+        # either actor, so it is attributed to nobody. The operation log still names both.
         actor = state.actor if not self or self._actor == state.actor else None
         catalog = state.part(Catalog)
         if any(target.is_whole_zone for target in targets) and state.log_format >= formats.WIDE_TARGETS:
-            # No index leads to the instances of a zone. Checking every local service covers all local targets.
+            # There is no index by zone, so queue every local service. Only targets in imported services then remain.
             waiting = len(self._units)
             self._units.update(dict.fromkeys(catalog.index.ids()))
             self.queued += len(self._units) - waiting
@@ -133,7 +138,8 @@ class Sweep(Part):
 def candidates(target: Target, catalog: Catalog, *, derived: bool = True, workers: bool = True) -> Sequence[Record]:
     """The records of a canonical target, and possibly others. Decodes no instance. Not for a whole zone.
 
-    Older log formats count neither the hosts of URLs (``derived``) nor ``workers``.
+    ``derived``: a server target also matches the host of an instance's URL. ``workers``: an instance target also
+    matches the instance's worker processes. Older log formats pass False.
     """
     if target.kind == "server":
         return list(catalog.in_bucket(machine_bucket(target.name), derived=derived))

@@ -1,8 +1,8 @@
 """The share of requests that a route rule gives each group in each zone.
 
 Reports show these shares. Lookups need them for the canary rule, because the Java SDK, and Python clients before 0.4.0,
-know only weights for a group in one zone. Those are derived from the current instances for each lookup, so the stored
-rule does not have to change when a group gains or loses a zone.
+support only one weight per group and zone. These weights are derived from the current instances for each lookup, so the
+stored rule does not have to change when a group gains or loses a zone.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ class ZoneShares:
         self._split = TrafficSplit(rule.weighted)
         self._linked = {f"/{group.key.path}": group.key for group in rule.groups}
         self._classes = Counter[tuple[GroupKey, str, int]]()
-        """Number of instances by group, pool and own weight."""
+        """Number of instances by group, ``TrafficSplit`` pool and instance weight."""
         self._guests: dict[GroupKey, list[str]] = {}
-        """Ids of the instances that count towards a group that they do not name."""
+        """By group: ids of the instances that count towards it although they registered with another group name."""
 
     def add(self, instance: Instance, *, is_failover: bool = False) -> list[GroupKey]:
         """Count an instance that gets traffic unless the rule excludes it. Return the groups that it is in."""
@@ -54,7 +54,10 @@ class ZoneShares:
         return shares
 
     def configured(self) -> dict[GroupKey, float]:
-        """The shares of the canary rule if every group had instances. Zones divide them as they divide the requests."""
+        """The canary rule's shares if every group had instances.
+
+        A group's share is split between its zones by their actual traffic, or by the stored weights if it has none.
+        """
         weights = weights_by_name(self._rule.weighted.groups)
         actual = _by_name((key, share) for key, share in self.shares().items() if share)
         stored = _by_name((group.key, group.weight) for group in self._rule.groups if group.weight)

@@ -1,4 +1,7 @@
-"""Finds Consul services by id, check id, node or host. Requests of the agent API name no service."""
+"""Finds Consul services by id, check id, node or host. Requests of the agent API name no service.
+
+A *name* is an index key: a (kind, value) pair. A *departure* records that a host no longer has a service or check id.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,9 @@ from artemis.nodes.model import Name
 from artemis.nodes.registrations import CHECK_PREFIX, Registration, consul_id
 
 OF_AGENTS: Name = ("api", "agent")
-"""The name of all services that were registered through the agent API."""
+"""Index key shared by all services that were registered through the agent API."""
 OF_UNKNOWN_HOSTS: Name = ("api", "lease")
-"""The name of the services from version 0.2.0, which did not store which host had registered them."""
+"""Index key shared by the services from version 0.2.0, which did not store the registering host."""
 
 DEPARTURES_MAX = 20_000
 DEPARTURE_BYTES_MAX = 2 * 1024 * 1024
@@ -26,7 +29,7 @@ Departure = tuple[str, Name]
 
 
 def names_of(instance: Instance, registration: Registration | None) -> tuple[Name, ...]:
-    """The names of a Consul service. ``registration`` is None for one whose TTL check is its lease."""
+    """The index keys of a Consul service. ``registration`` is None for a legacy service whose TTL check is a lease."""
     address = canonical(instance.ip)
     names: list[Name]
     if registration is None or registration.service is None:
@@ -45,11 +48,12 @@ def _of_agent(address: str) -> tuple[Name, Name]:
 
 
 class NameIndex:
-    """The keys of services by name, which follow from the records, and the ids that hosts have given up.
+    """Maps names to instance keys, and remembers the departures.
 
-    A call may name the id of another host if that is unique. A host that had the id itself must not get that far: its
-    late or repeated deregistration would remove the remaining replica. Departures are bounded, so when one is dropped
-    while its id is in use, the id becomes *contested*: until its last service is gone, every host counts as departed.
+    An agent API call may refer to another host's service if its id is unique in the cluster. That fallback is denied to
+    a host that once had the id itself: its late or repeated deregistration would remove the remaining replica.
+    Departures are bounded. If one is evicted while its id is in use, the id becomes *contested*: every host counts as
+    departed until the last service with that id is gone.
     """
 
     def __init__(self) -> None:
@@ -105,8 +109,8 @@ class NameIndex:
         self.depart(former, kept)
 
     def depart(self, names: tuple[Name, ...], kept: set[Name]) -> None:
-        """Remember that the hosts among the ``names`` of a service no longer have its ids, except the ``kept`` ones."""
-        # The instance's own address counts too: it could reach the service, so its calls may also be late.
+        """Record that the hosts in ``names`` have lost the service and check ids in ``names``, except ``kept``."""
+        # Include the instance's own address: calls from there also resolved to this service, and may arrive late too.
         hosts = dict.fromkeys(value for kind, value in names if kind in ("agent", "address"))
         if not hosts:
             return

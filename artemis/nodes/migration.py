@@ -1,4 +1,7 @@
-"""What format 6 stored differently: nodes as instances of a reserved service, and node maintenance as pull-outs."""
+"""Migrates Consul data from log format 6.
+
+That format stored nodes as instances of a reserved service, and node maintenance as pull-outs (drains).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ NODE_MAINTENANCE = "consul-node-maintenance"
 """Name of the pull-outs with which format 6 hides the services of a node in maintenance mode."""
 
 REMOVE_AFTER_MS = 72 * 3_600_000
-"""For the checks that version 0.3.0 made from leases, which removed nothing. The default of the setting."""
+"""The ``remove_after_ms`` given to TTL checks that version 0.3.0 converted from leases without one. It equals the
+default of ``consul_remove_after_ms``."""
 
 
 def entry_of(record: Record, registration: Registration, checks: Sequence[Check]) -> NodeEntry:
@@ -40,10 +44,11 @@ def entry_of(record: Record, registration: Registration, checks: Sequence[Check]
             node_checks.append(NodeCheck(described, None))
         elif (check := run.pop(canonical(described.id), None)) is not None:
             node_checks.append(_node_check(described, check))
-    for check in run.values():  # they were added through the API of Artemis
+    for check in run.values():  # the remaining checks were added through Artemis's own API
         name = check.definition.name or f"node:{check.id}"
         node_checks.append(_node_check(registrations.Check(name, name), check))
-    # The services on the node already have its address, so the host is needed only if one has missed a change.
+    # The node's services already have its address, so ``url_host`` is used only for a service that missed an address
+    # change.
     url_host = f"[{node.address}]" if ":" in node.address else node.address
     descriptions = () if node.is_agent else (Description(node, url_host, None),)
     agent = node if node.is_agent else registration.agent and replace(node, address=registration.agent, is_agent=True)
@@ -57,7 +62,7 @@ def _node_check(described: registrations.Check, check: Check) -> NodeCheck:
 
 
 def is_node_change(change: Change) -> bool:
-    """Whether a change is about an instance that stands for a node. No other Consul registration is drained."""
+    """Whether a change concerns an instance that stands for a node. Only such Consul registrations are ``drained``."""
     native = change.native if isinstance(change, InstanceChange) else None
     return native is not None and native.drained and native.protocol == PROTOCOL
 
@@ -68,7 +73,10 @@ def last_node_change(state: State) -> int:
 
 
 def recall_departures(index: NameIndex, state: State) -> None:
-    """Replace the departures by those in the retained changes, which are the same on all members."""
+    """Rebuild the index's record of which hosts deregistered which ids.
+
+    The source is the retained change history, which is the same on all members.
+    """
     history = state.part(ChangeHistory)
     changes = history.since(history.oldest(OWN), OWN)
     assert not isinstance(changes, Compacted)
@@ -106,7 +114,7 @@ def converted_checks(state: State) -> list[int]:
 
 
 def add_removal(check_id: int, state: State) -> None:
-    """Make a check from ``converted_checks`` remove its service, if Consul's API has described it."""
+    """Set ``REMOVE_AFTER_MS`` on a check from ``converted_checks``, if it is part of a Consul registration."""
     health = state.part(Health)
     check = health.table.by_id.get(check_id)
     record = None if check is None else state.part(Catalog).find_own(check.key)

@@ -1,4 +1,4 @@
-"""The entry of a node, and the steps and conditions with which transactions write and test nodes.
+"""The stored state of a Consul node, and the steps and conditions with which transactions write and test nodes.
 
 Many services share a node, and their owners need not trust each other. So whatever is written to a node keeps the
 *scope* of its writer's token, and applies only to the services in that scope.
@@ -20,8 +20,9 @@ from artemis.nodes.registrations import STATUS_OF, Check, Node
 from artemis.part import Command, Precondition
 
 Kind = Literal["service", "check", "node", "agent", "address", "api"]
-"""What a service is found by: its Consul id, a check id, its node, and the host that registered it. Services of the
-agent API also have their ``address``, and names of the kind ``api`` (``artemis.nodes.index``)."""
+"""The kinds of index keys for a Consul service: its id, a check id, its node, and the host that registered it
+(``agent``). Services of the agent API are also indexed by their ``address`` and by ``api`` markers
+(``artemis.nodes.index``)."""
 Name = tuple[Kind, str]
 
 _encoder = msgspec.msgpack.Encoder()
@@ -38,7 +39,7 @@ class Description(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
 
 
 class NodeCheck(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A check of a node. Members run it if it has a ``definition``; otherwise ``check`` has its status."""
+    """A check of a node. Cluster members run it if it has a ``definition``; otherwise clients set ``check.status``."""
 
     check: Check
     scope: Scope | None = ()
@@ -64,12 +65,12 @@ class NodeCheck(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """All that belongs to a node itself."""
+    """The stored state of one Consul node, without its services."""
 
     name: str
-    """Canonical."""
+    """The node name in lower case."""
     revision: int = 0
-    """Revision of the last edit. A transition of a check is none."""
+    """Revision of the last edit. A change of a check's status does not count as an edit."""
     descriptions: tuple[Description, ...] = ()
     """At most one for each scope, the latest last."""
     agent: Node | None = None
@@ -116,7 +117,7 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         return [each for each in self.checks if canonical(each.check.id) in wanted]
 
     def alarms(self) -> tuple[Alarm, ...]:
-        """What the node imposes on its instances, without repetitions."""
+        """The distinct (scope, verdict) pairs that the node's checks and maintenance mode pass on to its instances."""
         found: dict[Alarm, None] = {} if self.maintenance is None else {((), "failing"): None}
         for each in self.checks:
             if each.current in ("critical", "warning"):
@@ -133,7 +134,7 @@ class EditNode(Command, frozen=True, tag=42):
     description: Description | None = None
     agent: Node | None = None
     checks: tuple[NodeCheck, ...] = ()
-    """Checks to add or replace. One that members run keeps its status."""
+    """Checks to add or replace. Replacing a check that members run preserves its current status."""
     dropped: tuple[str, ...] = ()
     """Ids of checks to remove."""
     sets_maintenance: bool = False
@@ -146,10 +147,10 @@ class EditNode(Command, frozen=True, tag=42):
 
 
 class DeleteNode(Command, frozen=True, tag=43):
-    """Remove a node and its instances of any protocol, as far as ``scope`` reaches.
+    """Remove a node and its instances of any protocol, limited to ``scope``.
 
-    Many instances take several entries. Those that register after this step stay. A description from format 6 is
-    removed too, so the proposer has to check that ``scope`` covers the node's instances.
+    Removing many instances takes several log entries. Instances that register after this step stay. A description from
+    format 6 is removed too, so the proposer has to check that ``scope`` covers the node's instances.
     """
 
     since_format = 7
@@ -158,7 +159,7 @@ class DeleteNode(Command, frozen=True, tag=43):
 
 
 class SetMemberMeta(Command, frozen=True, tag=121):
-    """Store the metadata of the node that has the name of a member."""
+    """Store a cluster member's metadata, which is shown on the Consul node with the member's name."""
 
     since_format = 7
     node_id: str
@@ -185,7 +186,7 @@ class ReportChecks(Command, frozen=True, tag=44):
 
 
 class NameCount(Precondition, frozen=True, tag=40):
-    """The services that have the name ``within`` have ``count`` of ``names`` between them."""
+    """The condition that looking up each of ``names`` among the services under ``within`` finds ``count`` in total."""
 
     names: tuple[Name, ...]
     within: Name
@@ -203,7 +204,7 @@ class NodeIs(Precondition, frozen=True, tag=41):
 
 
 class NodeAddressIs(Precondition, frozen=True, tag=42):
-    """The description of a node for a service has this address, or there is none if that is None."""
+    """The condition that the node's description for this service has ``address``. None: no description applies."""
 
     name: str
     service_id: str
@@ -272,7 +273,7 @@ def _succeeding(former: NodeCheck, new: NodeCheck, scope: Scope) -> NodeCheck:
 
 
 def reference_to(node: Node) -> Node:
-    """What a service stores of a node that has a description."""
+    """The name and address of a node. A service stores only these if the node has its own description."""
     return Node(node.name, node.address)
 
 

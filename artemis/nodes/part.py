@@ -1,4 +1,4 @@
-"""Consul's nodes as replicated state: their descriptions, checks and maintenance mode, and what is on them."""
+"""Consul's nodes as replicated state: their descriptions, checks and maintenance mode, and their services."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ from artemis.outcomes import Configured, RefusalReason, Reported
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 
 WORK_PER_ENTRY = 2_000
-"""Room for migration and sweep in one entry, in the units of ``CHANGE_WEIGHT``. Part of the log format."""
+"""Work budget per log entry for the migration and for ``NodeSweep``. Changing one record costs ``CHANGE_WEIGHT``. Part
+of the log format."""
 
 _INITIAL: dict[str, Verdict] = {"passing": "passing", "warning": "warning", "critical": "starting"}
 _encoder = msgspec.msgpack.Encoder()
@@ -52,7 +53,7 @@ _revision_of = attrgetter("revision")
 
 
 class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """First row of the snapshot section. Rows with one node each follow, and then rows with one departure each."""
+    """First row of the snapshot section. One row per node follows, then one per item of ``NameIndex.departures``."""
 
     revision: int
     digest: int
@@ -87,7 +88,7 @@ class Nodes(Part):
     """The part that holds the nodes, and the index of Consul's services.
 
     Its queries work in every format. In format 6, and until they are migrated, nodes are instances of
-    ``NODES_SERVICE``. The part then shows them as entries, but they impose no verdict.
+    ``NODES_SERVICE``. The part then shows them as entries, but their health does not affect their services.
     """
 
     name = "nodes"
@@ -109,13 +110,15 @@ class Nodes(Part):
         self._entries: dict[str, NodeEntry] = {}
         self._is_upgraded = False
         self._unmigrated: dict[str, dict[InstanceKey, NodeEntry]] = {}
-        """The nodes that are still instances, by name and key. Members in different regions may have stored two."""
+        """The nodes that are still instances, by name and key. One node may have several keys if members in different
+        regions registered it."""
         self._unmigrated_names: dict[InstanceKey, str] = {}
         self.instances_revision = 0
-        """A revision after which no such instance has changed. Not replicated."""
+        """A revision after which no instance of ``NODES_SERVICE`` has changed. Not replicated."""
         self._pull_outs: list[Target] = []
         self._converted_checks: list[int] = []
-        """What the migration still has to visit, like ``_pull_outs``."""
+        """Ids of the checks that the migration has yet to update. ``_pull_outs`` is the same kind of queue for
+        drains."""
 
     # Queries
 
@@ -125,8 +128,10 @@ class Nodes(Part):
 
     @property
     def shared_revision(self) -> int:
-        """A revision on which Consul's view of every service depends. 0 since format 7, in which a change of a node
-        gives each of its services a new revision."""
+        """The revision of the last node change in format 6, where it affects the Consul view of every service.
+
+        0 since format 7, in which a change of a node gives each of its services a new revision.
+        """
         return 0 if self._is_upgraded else self.instances_revision
 
     def get(self, name: str) -> NodeEntry | None:
@@ -160,7 +165,7 @@ class Nodes(Part):
         return [by_id[lease_id] for lease_id in self.sweep.candidates(canonical(name))]
 
     def status_of(self, record: Record) -> Literal["passing", "warning", "critical", "maintenance"]:
-        """What the node of an instance imposes on it."""
+        """The status that an instance inherits from its node."""
         verdict = record.node_verdict
         if verdict != "failing":
             return verdict or "passing"
@@ -337,7 +342,8 @@ class Nodes(Part):
             return
         room = self._migrate_nodes(WORK_PER_ENTRY // 2, state) + WORK_PER_ENTRY // 2
         room = self.sweep.advance(room, self._entries.get, state)
-        # A pull-out can end only when the verdict that replaces it has reached the instance.
+        # End a format 6 maintenance drain only after the node's failing verdict has reached the instance, so that the
+        # instance stays hidden throughout.
         while room > 0 and self._pull_outs and not self._unmigrated:
             migration.end_pull_out(self._pull_outs.pop(), state)
             room -= 2 * CHANGE_WEIGHT
@@ -358,7 +364,7 @@ class Nodes(Part):
         self._converted_checks = migration.converted_checks(state)
 
     def _migrate_nodes(self, room: int, state: State) -> int:
-        """Migrate nodes until ``room`` is used up, in the order of the catalog. Returns what is left of it."""
+        """Migrate nodes in catalog order until the work budget ``room`` is used up. Returns the remaining budget."""
         service = self._catalog.index.service(NODES_SERVICE) if self._unmigrated else None
         records = (record for record in service or () if record.key in self._unmigrated_names)
         for record in list(islice(records, room // CHANGE_WEIGHT)):
@@ -439,7 +445,7 @@ class Nodes(Part):
             self._begin_migration(state)
 
     def on_first_entry(self, state: State) -> None:
-        self.revision = state.revision  # so that no index of Consul goes back for clients of the former cluster
+        self.revision = state.revision  # so that X-Consul-Index does not decrease for clients after a restore
 
 
 def _run_count(entry: NodeEntry) -> int:

@@ -14,8 +14,8 @@ from artemis.model import Instance, NativeRegistration, Record, Verdict
 
 PROTOCOL = "consul"
 LEASED = "consul.agent"
-"""Metadata key of a Consul instance without a native registration, whose TTL check is its lease. Log formats before 6
-can store nothing else."""
+"""Metadata key that marks a legacy Consul instance, which has no native registration and whose TTL check is a lease.
+Log formats before 6 store all Consul services this way."""
 LEASED_BYTES = LEASED.encode()
 CHECK_PREFIX = "service:"
 """Turns a service id into the default id of its check."""
@@ -70,7 +70,7 @@ class Check(Struct, frozen=True, omit_defaults=True):
     """The status that was written to the catalog. None for a check that members run."""
     output: str = ""
     definition: dict[str, object] = {}
-    """The definition that was written to the catalog. It is only shown."""
+    """The definition that was written to the catalog. It is only displayed, never run."""
     output_bytes_max: int = 0
     """``OutputMaxSize`` of a check that members run, or 0."""
 
@@ -83,12 +83,12 @@ class Registration(Struct, frozen=True, omit_defaults=True):
     service: Service | None = None
     checks: tuple[Check, ...] = ()
     agent: str | None = None
-    """The address of the host that registered it. None if it was written to the catalog, or the host is unknown."""
+    """The address of the host that registered the service. None if the catalog API was used, or the host is unknown."""
     maintenance: str | None = None
     """The reason for maintenance mode, while that is enabled."""
 
     def encode(self) -> NativeRegistration:
-        """That of a node is drained, so that lookups, watches and DNS never show it as an instance."""
+        """Encode the registration. A node's is marked ``drained``, so that lookups, watches and DNS never list it."""
         return NativeRegistration(PROTOCOL, msgspec.msgpack.encode(self), drained=self.service is None)
 
 

@@ -1,4 +1,4 @@
-"""Brings the instances of a node in line with it, over several log entries if they are many.
+"""Propagates a change of a Consul node to its instances, over several log entries if they are many.
 
 A change of a node is stored at once and applies to all later registrations. The sweep compares each existing record
 with the node as it is at that moment, so a later change simply queues the node again.
@@ -27,10 +27,10 @@ from artemis.nodes.registrations import decode
 from artemis.part import State
 
 SERVICE_MAINTENANCE = "consul-maintenance"
-"""Name of the pull-out of a service in maintenance mode."""
+"""Name of the drain (pull-out) that implements Consul's service maintenance mode."""
 
 CHANGE_WEIGHT = 8
-"""The work of changing a record, where 1 is that of reading a small one."""
+"""The cost of changing a record, where reading a small record costs 1."""
 
 
 class Job(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -40,10 +40,11 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown
     revision: int
     """Revision of the node's last change."""
     removals: tuple[tuple[Scope, int], ...] = ()
-    """Instances in one of these scopes are removed if their lease id is below its number."""
+    """Pairs of (scope, lease id limit). An instance is removed if its service is in the scope and its lease id is below
+    the limit, which means that it registered before the node was deleted."""
     client: str | AuthenticatedClient | None = None
-    """IP address of the client that asked for the last removal. As in ``Author.client``, it comes with an actor if
-    one has made all the changes that the job is for."""
+    """IP address of the client that asked for the last removal. As in ``Author.client``, it includes the actor, but
+    only if a single actor made all the changes that this job propagates."""
 
     @property
     def address(self) -> str | None:
@@ -84,7 +85,10 @@ class NodeSweep:
 
     @property
     def finished(self) -> int:
-        """Number of finished jobs. A step has taken full effect when this reaches what ``queued`` was after it."""
+        """Number of finished jobs.
+
+        A node change has taken full effect once this reaches the value that ``queued`` had right after the change.
+        """
         return self.state.queued - len(self)
 
     def candidates(self, name: str) -> list[int]:
@@ -107,7 +111,7 @@ class NodeSweep:
         waiting[name] = replace(job, client=address if actor is None else AuthenticatedClient(address or "", actor))
 
     def advance(self, room: int, entry_of: Callable[[str], NodeEntry | None], state: State) -> int:
-        """Visit records until ``room`` is used up. Returns what is left of it."""
+        """Visit records until the work budget ``room`` is used up. Returns the remaining budget."""
         own = self.state
         while room > 0 and len(self):
             if not own.lease_ids or own.current is None:
@@ -118,7 +122,8 @@ class NodeSweep:
             room -= 1 if record is None else 1 + record.size // 512
             if record is not None and node_name_of(instance := record.instance) == own.current.name:
                 before = state.revision
-                # The record gets the node as it is now, which includes the changes of a job that is still waiting.
+                # The record is updated to the node's current state, which includes the changes of any later job. So
+                # attribute the update to an actor only if both jobs have the same one.
                 later = own.waiting.get(own.current.name, own.current)
                 with state.acting_as(later.actor if later.actor == own.current.actor else None):
                     self._visit(record, instance, own.current, entry_of(own.current.name), state)
@@ -132,7 +137,8 @@ class NodeSweep:
         if _is_removed(record, job):
             _remove(record, job.address, state)
             return
-        # A new address gives the record a new lease id, with which it would escape a removal that is still waiting.
+        # Skip a record that a later job will remove. Updating its address would give it a new lease id, and it would
+        # escape that removal.
         if (later := self.state.waiting.get(job.name)) is not None and _is_removed(record, later):
             return
         description = None if entry is None else entry.description_for(key.service_id)
@@ -177,7 +183,7 @@ def moved_service(record: Record, description: Description, state: State) -> Che
     if registration.service.address or instance.ip == node.address:
         return None
     moved = instance.replace(ip=node.address, url=url_of(instance, description.url_host))
-    # Checks begin anew at another address, so their definitions carry the verdicts over.
+    # An address change restarts the checks, so carry their current verdicts over in ``initial``.
     checks = [
         replace(check.definition, initial="starting" if check.verdict in HIDING_VERDICTS else "passing")
         for check in health.checks_of(record)

@@ -1,4 +1,7 @@
-"""Commands that link regions, apply their changes, and set failover policies."""
+"""Commands that link regions, apply their changes, and set failover policies.
+
+An *import* is this cluster's copy of another region's services. The *exporter* is that region's cluster.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +92,7 @@ RemoteChange = RemotePut | RemoteDelete
 
 
 class Confirmation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A moment, on the importer's clocks, before which the exporter acknowledged no write that the copy lacks."""
+    """A time, on the importer's clocks, up to which the copy has every write that the exporter acknowledged."""
 
     clock_ms: int
     """Lease time."""
@@ -100,8 +103,8 @@ class Confirmation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 class ImportBatch(Command, frozen=True, tag=14):
     """Apply changes of a region in order, all or none. The outcome is ``Imported``.
 
-    Refusals: ``conflict`` unless the import exists and has this ``step``; ``quota`` if the batch or its result exceeds
-    the bounds. A put of an instance above ``quota_instance_bytes`` counts as a delete.
+    Refusals: ``conflict`` unless the import exists and ``step`` is its current sequence number; ``quota`` if the batch
+    or its result exceeds the bounds. A put of an instance above ``quota_instance_bytes`` counts as a delete.
     """
 
     since_format = 6
@@ -120,7 +123,8 @@ class ImportBatch(Command, frozen=True, tag=14):
 
 
 Mark = Literal["held", "warning"]
-"""What an exporter says about a listed instance: only protection keeps it, or one of its checks warns."""
+"""The exporter's flag on a listed instance. ``held``: it timed out, and only self-preservation keeps it listed.
+``warning``: one of its checks warns."""
 
 
 class RemoteMark(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -154,5 +158,6 @@ class SetFailover(Command, frozen=True, tag=15):
     regions: tuple[str, ...]
     """Imported regions, the preferred one first."""
     min_up: int | None
-    """Regions are added while fewer instances are up. None: all current regions are always in use."""
+    """Regions are added while fewer than this many instances are up. None: always use all regions that are not
+    stale."""
     by: Author

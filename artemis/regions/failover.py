@@ -1,7 +1,8 @@
 """Failover: a service with too few instances up also lists those of other regions, under its ordinary id.
 
-An instance is *up* if it is listed, its status is ``up`` or empty, and protection does not hold it, here or in
-its own region. A region *offers* its instances that are up or held. A policy needs:
+An instance is *up* if it is listed, its status is ``up`` or empty, and it is not *held* (timed out, but kept listed by
+self-preservation), here or in its own region. A region *offers* its instances that are up or held. A region is
+*current* if its import was recently confirmed, otherwise *stale*. A policy needs:
 
 1. no region while at least ``min_up`` of the service's own instances are up;
 2. else the next current region that offers instances, and so on until ``min_up`` are up in all;
@@ -11,8 +12,9 @@ A region is in use from when it is needed until it has not been needed for ``FAI
 it is stale and not needed, or no longer in the policy. Each instance that a region in use offers has a *failover
 record* in the service: the imported instance with the plain service id.
 
-A failover record follows a change of its import within the same command. The rest is queued, and takes several entries
-if there is much of it: first the decision for each service, then the records of the regions that came or left.
+A failover record follows a change of its import within the same command. All other work is queued, and may take several
+log entries: first deciding which regions each service uses, then adding or removing (*mirroring*) the failover records
+of those regions.
 """
 
 from __future__ import annotations
@@ -41,13 +43,14 @@ from artemis.regions.imports import Imports, LinkLedger
 # These constants are part of the log format.
 FAILBACK_AFTER_MS = 30_000
 REVIEW_MS = 1_000
-"""Interval of lease time for what causes no change: leases that are held or released, and the end of a wait."""
+"""Polling interval, on the lease clock, for events that the change history lacks: a lease becoming or ceasing to be
+held, and the end of a failback delay."""
 READS_MAX = 2_500
-"""Records that the decisions of one entry read. The decision that reaches this is completed."""
+"""Budget of record reads for the failover decisions of one log entry. The decision that exceeds it still completes."""
 DECISION_READS = 10
 """What a decision costs in addition to the records that it reads."""
 MIRRORED_MAX = 250
-"""``weight`` of the imported records that one entry mirrors for regions that came or left."""
+"""Total ``weight`` of the imported records that one log entry mirrors for regions that came into use or left it."""
 
 
 class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -102,13 +105,15 @@ class Failover(Part):
         self._undecided = OrderedDict[str, None]()
         """Queue of the services whose regions may have to change."""
         self._watched: set[str] = set()
-        """Services with a held lease or a waiting region at their last decision. Every review queues them."""
+        """Services that had a held lease or a pending failback at their last decision. They are queued every
+        ``REVIEW_MS``."""
         self._review_ms = 0
         self._unmirrored = OrderedDict[str, None]()
         """Queue of the imported services whose region has come into use or left it."""
         self._epochs: list[int] = []
-        """The rest of the imported service that is being mirrored, the next record last."""
-        # Between entries, these two equal the state's. Snapshots therefore leave them out.
+        """The remaining lease ids of the imported service that is being mirrored, in reverse order."""
+        # Between log entries, the next two fields equal ``state.revision`` and ``Copies.stale_regions``, so snapshots
+        # omit them.
         self._seen_revision = 0
         self._seen_stale: frozenset[str] = frozenset()
 
@@ -206,7 +211,7 @@ class Failover(Part):
 
     def _queue_affected(self, state: State) -> None:
         """Queue the services that the current entry may have affected, other than through their imports."""
-        # Reading the ring costs a registration nothing in a cluster without policies, unlike a callback.
+        # Read the change history instead of using a hook, which would slow down registrations even without policies.
         changes = state.part(ChangeHistory).since(self._seen_revision, OWN)
         if isinstance(changes, Compacted):
             self._queue_all(self._imports.by_name)
@@ -224,7 +229,7 @@ class Failover(Part):
         any_held = self._catalog.leases.table.held.until_ms_by_id
         return clock_ms >= self._review_ms and bool(self._watched or any_held)
 
-    # Working off the queues
+    # Processing the queues
 
     def has_work(self, clock_ms: int) -> bool:
         if self._undecided or self._unmirrored or self._epochs:
@@ -257,7 +262,7 @@ class Failover(Part):
                 if clock_ms < unneeded_since_ms + FAILBACK_AFTER_MS:
                     in_use[region] = replace(use, unneeded_since_ms=unneeded_since_ms)
         self._set_in_use(service_id, tuple(in_use.values()))
-        # Regions come before others leave, so that the service is not empty in between.
+        # Queue added regions before removed ones, so that the service is not empty in between.
         for region in (*in_use, *former):
             if (region in in_use) != (region in former):
                 self._unmirrored[f"{service_id}@{region}"] = None
@@ -312,7 +317,10 @@ class Failover(Part):
             del self.in_use[service_id]
 
     def _mirror_queued(self, state: State) -> None:
-        """Mirror the records that an imported service had when its turn came. Later ones are mirrored as they come."""
+        """Mirror the records of queued imported services.
+
+        ``on_import_changed`` handles records that arrive meanwhile.
+        """
         room = MIRRORED_MAX
         while room > 0 and (self._unmirrored or self._epochs):
             if not self._epochs:
@@ -359,12 +367,12 @@ class Failover(Part):
         self._seen_revision, self._seen_stale = state.revision, self._copies.stale_regions
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
-        """The first entry clears the ring of changes, and so queues every service."""
+        """Queues nothing: the first entry clears the change history, so ``_queue_affected`` queues every service."""
         self._seen_revision, self._seen_stale = state.revision, self._copies.stale_regions
 
 
 class _PolicyLedger(Ledger):
-    """The policies that a transaction adds. It must not change an import too, on which they depend."""
+    """The policies that a transaction adds. Policies depend on imports, so one transaction cannot change both."""
 
     def __init__(self) -> None:
         self.added = set[str]()

@@ -35,7 +35,8 @@ from artemis.regions.commands import (
 )
 
 STALE_AFTER_MS = 15_000
-"""Lease time after its last confirmation at which a link becomes stale. Part of the log format."""
+"""A link becomes stale this long, on the lease clock, after its copy was last confirmed as up to date. Part of the log
+format."""
 REMOVALS_MAX = 250
 """Records of deleted imports that one entry removes. Part of the log format."""
 
@@ -48,9 +49,10 @@ class Import(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     name: str
     link: LinkSettings
     step: int
-    """Changes with every command for this import, and never repeats. A batch must name it, so it applies only once."""
+    """A sequence number that changes with every command for this import, and never repeats. A batch must carry the
+    current value, so it is applied at most once."""
     step_ms: int
-    """Lease time of the last change of ``step``."""
+    """Lease-clock time of the last change of ``step``."""
     member: str | None = None
     """The member that committed the last batch."""
     cursor: str | None = None
@@ -59,7 +61,8 @@ class Import(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """The exporter's revision at the last cursor."""
     confirmed: Confirmation | None = None
     stale: bool = True
-    """Not confirmed within ``STALE_AFTER_MS``, or not since a restore. Lookups mark the instances as held."""
+    """Whether the copy was not confirmed within ``STALE_AFTER_MS``, or not since a restore. Lookups then flag its
+    instances as ``held`` (possibly dead)."""
     removing: bool = False
     skipped: int = 0
     """Number of puts that counted as deletes because the instance was too large."""
@@ -90,7 +93,8 @@ class _Write(NamedTuple):
 class LinkLedger(Ledger):
     """Counts the steps of a transaction that change imports.
 
-    Whether such a step is allowed depends on the others, and on the ids of local instances, so it must be alone.
+    A transaction may have only one such step, and then no instance writes: the step is validated against the imports
+    and local instance ids from before the transaction.
     """
 
     count = 0
@@ -132,7 +136,7 @@ class Imports(Part):
         return self._copies.indexes[name].freeze()
 
     def marked(self, name: str) -> list[Record]:
-        """The records of an import that have a mark, in an order that differs between nodes."""
+        """The records of an import that are marked ``held`` or ``warning``, in an order that differs between nodes."""
         return list(self._copies.marked.get(name, {}).values())
 
     def would_change(self, name: str, change: RemoteChange) -> bool:
@@ -247,16 +251,16 @@ class Imports(Part):
             key = change.key
             return _Write(imported_key(identity(key.region_id, key.service_id, key.instance_id), region))
         instance = imported_instance(change.instance, region)
-        # What the exporter sends is listed there, so it is not drained.
+        # The exporter sends only instances that it lists, so the copy is never drained.
         native = None if change.native is None else replace(change.native, drained=False)
         write = _Write(key_of(instance), instance, encode_instance(instance), native)
-        # The suffixes do not count, so that regions with the same quota accept the same instances.
+        # The ``@region`` suffixes do not count, so that regions with the same quota accept the same instances.
         most = self._catalog.quota.instance_bytes
         too_large = write.size > most and write._replace(encoded=encode_instance(change.instance)).size > most
         return _Write(write.key) if too_large else write
 
     def _step(self, updated: Import, state: State) -> int:
-        """Store an import with a new step, and return that."""
+        """Store an import with a new ``step``, and return that step."""
         self._last_step += 1
         self._store(replace(updated, step=self._last_step, step_ms=state.clock_ms))
         return self._last_step
@@ -309,7 +313,7 @@ class Imports(Part):
         return {"imports": [self._last_step, list(self.by_name.values()), indexes, *marks]}
 
     def freeze(self, state: State) -> Section:
-        """A row with the number of imports. Then for each a row, and its services as in the catalog's section."""
+        """The section has a row with the last step and the number of imports, then each import's row and services."""
         rows: list[Iterable[object]] = [[(self._last_step, len(self.by_name))]]
         for each in self.by_name.values():
             index = self._copies.indexes[each.name]
@@ -360,7 +364,7 @@ def _after_batch(former: Import, batch: ImportBatch, clock_ms: int) -> Import:
     updated = replace(updated, revision=batch.revision)
     if batch.confirmed is None:
         return updated
-    # A confirmation in the future would keep a cut link current.
+    # Clamp to the present: a confirmation in the future would keep a disconnected link from becoming stale.
     confirmed = replace(batch.confirmed, clock_ms=min(batch.confirmed.clock_ms, clock_ms))
     updated = replace(updated, confirmed=confirmed)
     return replace(updated, stale=updated.is_overdue(clock_ms))
