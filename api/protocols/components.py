@@ -11,7 +11,7 @@ from artemis.api.protocols.common.views import Views
 
 
 class Components(NamedTuple):
-    """The argument of every protocol's ``routes`` function. All but ``deps`` are shared with the metrics."""
+    """The argument of every protocol's ``routes`` function. The metrics also read all fields except ``deps``."""
 
     deps: Dependencies
     deployment: Deployment

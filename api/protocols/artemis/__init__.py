@@ -1,1 +1,1 @@
-"""The HTTP and WebSocket API of the Java and Rust servers, and watches."""
+"""The HTTP and WebSocket API that Artemis shares with its predecessors, the Java and Rust servers."""

@@ -78,7 +78,7 @@ def _status(components: Components) -> Iterator[Mount]:
     yield from api_mounts(deps, "/status", specs)
     connections = [
         RouteSpec(GET, path, status.connections, operations.COUNT_CONNECTIONS, response="cluster-status")
-        for path in ("/websocket/connection", "/message/connections")  # 2.x and 1.x
+        for path in ("/websocket/connection", "/message/connections")  # paths of the Java server 2.x and 1.x
     ]
     yield from api_mounts(deps, "/status", connections, (JSON,))
 

@@ -17,7 +17,7 @@ from artemis.api.protocols.dialects.parsing import DialectRequest, select_dialec
 from artemis.api.service.text import camel
 
 Fields = dict[str, object]
-"""A JSON object with camelCase keys. The dialect of the client respells them."""
+"""A JSON object with camelCase keys. They are converted to snake_case on encoding if the client uses that spelling."""
 S = TypeVar("S", bound=msgspec.Struct)
 
 
@@ -26,8 +26,8 @@ async def parse_body(
 ) -> S:
     """Parse a body strictly. Raises ``HTTPException`` (400), which names the invalid field.
 
-    Unknown fields are errors: with a misspelled ``dry_run``, a pull-out would be executed. With ``camel_schema``,
-    the spelling of ``service_id`` selects the schema and the dialect of the response.
+    Unknown fields are errors: if a misspelled ``dry_run`` were ignored, the request would take effect. With
+    ``camel_schema``, the spelling of ``service_id`` selects the schema and the spelling of the response.
     """
     content = (await request.read_json(settings.body_bytes_max)).content
     if camel_schema is not None:

@@ -1,4 +1,4 @@
-"""Settings and place of a node, for ``status/config.json`` and ``status/deployment.json``."""
+"""Settings and location of a node, for ``status/config.json`` and ``status/deployment.json``."""
 
 from __future__ import annotations
 
@@ -43,21 +43,24 @@ class Deployment:
     """Warnings about insecure settings."""
     children: list[ChildState] = field(default_factory=list)
     job_findings: list[Callable[[], Iterable[HealthFinding]]] = field(default_factory=list)
-    """For each background job, a function that returns what currently needs an operator."""
+    """For each background job, a function that returns its current problems that need an operator's attention."""
 
     reload: Callable[[], Awaitable[ReloadResult]] | None = None
     """Reads the settings again. Raises ``ConfigError``."""
     probe: Callable[[CheckTarget], Awaitable[ProbeResult]] | None = None
     """Probes the target of a health check once from this node, and changes nothing. Raises ``Unavailable``."""
     links: Links | None = None
-    """The job that follows other regions."""
+    """The background job that imports services from other regions."""
     xds_watchers: Callable[[str], Awaitable[tuple[int, list[Listener]]]] | None = None
-    """Counts and lists the xDS streams that follow a service."""
+    """Counts and lists the xDS streams that subscribe to a service."""
     member_queries: MemberQueries | None = None
-    """Reaches the other members. Only the consensus process has it."""
+    """Sends queries to the other members. Set only in the process that runs Raft, not in HTTP workers."""
 
     def findings(self, deps: Dependencies, *, services: bool = True) -> list[HealthFinding]:
-        """Return everything that needs an operator, as far as this node knows. ``services``: include lost ones."""
+        """Return all problems known to this node that need an operator's attention.
+
+        ``services``: also report services that have lost all their instances.
+        """
         node_id = deps.node.status().node_id
         found = list(deps.layer.reports.findings(services=services))
         for child in self.children:

@@ -1,4 +1,4 @@
-"""Joins the encoded lines of services into a list."""
+"""Joins pre-encoded instances, one per line and grouped by service, into the body of a list response."""
 
 from __future__ import annotations
 

@@ -59,7 +59,10 @@ def read_response(
 
 
 def body_response(read: ReadResult, found: ResponseBody, media_type: bytes = b"application/json") -> ApiResponse:
-    """A success with a body from the ``ResponseCache``. An outdated list states its own revision and imports."""
+    """A successful response with a body from the ``ResponseCache``.
+
+    A cached list may be older than ``read``. The response then has the revision and import statuses of that list.
+    """
     imports = read.imports if found.imports is None else found.imports
     headers = GZIP_HEADERS if found.is_compressed else []
     return ApiResponse(
@@ -76,7 +79,7 @@ def body_response(read: ReadResult, found: ResponseBody, media_type: bytes = b"a
 
 
 def import_headers(imports: ImportStatuses) -> Headers:
-    """One ``x-artemis-import`` header for each region."""
+    """One ``x-artemis-import`` header for each imported region, with the state and the age of the local copy."""
     values = [f"{each.region};state={each.state};age-ms={each.age_ms};revision={each.revision}" for each in imports]
     return [(b"x-artemis-import", value.encode()) for value in values]
 
@@ -84,21 +87,21 @@ def import_headers(imports: ImportStatuses) -> Headers:
 def error_response(
     deps: Dependencies, operation: Operation, kind: ResponseKind, request: DialectRequest, exc: Refusal | ArtemisError
 ) -> ApiResponse:
-    """The response to a failed request in a dialect of Artemis: usually HTTP 200 with a code in the body.
+    """The response to a failed request of the native API: usually HTTP 200 with an error code in the body.
 
     May raise ``HTTPException``.
     """
     is_write, dialect = operation.writes, request.dialect
     if isinstance(exc, ReadDenied) and isinstance(dialect, Java) and kind in ("lookup", "service"):
-        # Java clients take any status but 200 for a broken node.
+        # Java clients treat any status other than 200 as a node failure.
         headers = [(name.encode(), value.encode()) for name, value in denied_service_header(exc).items()]
         exc = Refusal("no-permission", exc.message, headers=headers)
     elif isinstance(exc, ReadDenied) or (isinstance(exc, PermissionDenied) and kind == "watch"):
         raise denial_error(exc)
     is_limited = request.principal is not None and request.principal.has_write_limit
     if isinstance(exc, PermissionDenied) and operation.permission == "operate" and is_limited:
-        # A token of other services gets the response of one without the permission. The snake dialect has no code
-        # that tells this from a bad request.
+        # A token that is limited to other services gets HTTP 403, like a token without the permission. The snake_case
+        # format has no error code that distinguishes a denial from a bad request.
         raise HTTPException(HTTPStatus.FORBIDDEN, exc.message)
     if isinstance(exc, ArtemisError):
         plane: Plane = "registry" if is_write else "discovery"

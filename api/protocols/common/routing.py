@@ -1,8 +1,9 @@
 """Helpers that declare routes: below ``/api`` in the dialects of Artemis, or at the paths of another program.
 
 Everything below ``/api`` is served behind several prefixes: ``/artemis``, each configured context (the servlet context
-of a 1.x server), and none, where the Rust server had its API. The prefix and suffix of a path tell which clients are
-likely to call it, and so select the dialect when the spelling of the request does not.
+of a Java server 1.x), and the empty prefix, which the Rust server used. A *dialect* is the JSON format of one client
+family. A request's field names (camelCase or snake_case) select the dialect. If they are ambiguous, the prefix and
+suffix of the path do, because they tell which clients are likely to call it.
 """
 
 from __future__ import annotations
@@ -42,13 +43,13 @@ class RouteSpec:
     operation: Operation
     _: KW_ONLY
     response: ResponseKind = "plain"
-    """The shape of an error response in the dialects."""
+    """Selects the fields that an error response of this route has."""
     root_dialects: DialectPolicy | None = None
-    """The dialects without a prefix, if they differ from ``dialects_at``."""
+    """Overrides ``dialects_at`` for the route with the empty prefix."""
     fast: bool = False
-    """Serve it on the fast path too."""
+    """Also serve the route on the HTTP server's fast path."""
     may_wait: Callable[[ApiRequest], bool] = always
-    """As in ``ApiRoute``."""
+    """Whether a request may block, as a long poll does. Only then is its authorization monitored while it runs."""
 
 
 def prefixes(settings: HttpSettings) -> tuple[str, ...]:
@@ -93,8 +94,8 @@ def _api_route(deps: Dependencies, spec: RouteSpec, prefix: str, suffix: str) ->
 
 
 def foreign_routes(deps: Dependencies, specs: Iterable[RouteSpec]) -> Iterator[ApiRoute]:
-    """Routes at the paths of another program. Its clients may add a slash, need not accept JSON, and expect errors as
-    HTTP status codes."""
+    """Routes that emulate another product's API, such as Consul's. Its clients may add a trailing slash, need not
+    accept JSON, and expect errors as HTTP status codes."""
     for spec in specs:
         suffixes = [""]
         if not spec.path.endswith(":path}"):

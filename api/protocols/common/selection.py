@@ -1,5 +1,8 @@
 """Parses the query of a view, and encodes the selected services.
 
+A *view* is a read-only listing of the registry in the format of another system, such as Prometheus. *Imports* are the
+local copies of the services of other regions.
+
 ``services``, ``region``, ``zone`` (comma-separated) and ``metadata`` (``key:value``; all must match) select instances.
 ``all=true`` includes unavailable ones. ``from`` names regions whose imports are listed instead of the local services.
 ``rule`` names the route rule that gives the weights, or ``none``.
@@ -38,7 +41,7 @@ FROM_WITH_SERVICES = "from: cannot be combined with services; name an imported s
 
 
 async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
-    """Wait until a view may be read. Raises ``HTTPException`` (503) if it may not.
+    """Wait until the state has the consistency that ``options`` require. Raises ``HTTPException`` (503) on failure.
 
     A view never turns that error into an empty list: after an error its clients keep what they had, but after an empty
     list they drop everything.
@@ -50,7 +53,7 @@ async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
 
 
 def view_error(exc: InvalidInput | Unavailable) -> HTTPException:
-    """HTTP 400 or 503 for an error of ``ImportReads``. A view must not report it with HTTP 200."""
+    """HTTP 400 or 503 for a failed read of imported services. A view must not report an error with HTTP 200."""
     if isinstance(exc, InvalidInput):
         return bad_request(exc.message)
     return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message)
@@ -68,7 +71,7 @@ class Selection(NamedTuple):
     services: tuple[str, ...] | None
     """In the spelling of the request. None selects all services that have instances."""
     wanted: Wanted | None
-    """None selects every instance of those services."""
+    """A predicate on instances. None selects every instance of the selected services."""
     healthy: bool | None
     """True selects the instances that get traffic, False the others, and None both."""
     regions: tuple[str, ...] = ()
@@ -76,7 +79,7 @@ class Selection(NamedTuple):
     rule: str = CANARY
     """The canonical name of the route rule that gives the weights."""
     scope: ServiceScope | None = None
-    """Without ``services``: select only these, which the caller may read."""
+    """The services that the caller may read, or None for all. Applies only if ``services`` is None."""
 
 
 def read_rule(query: Iterable[tuple[str, str]], default: str = CANARY) -> str:
@@ -123,7 +126,7 @@ def read_selection(deps: Dependencies, query: Sequence[tuple[str, str]], default
 async def encode_lines(
     line_cache: EncodedServices, encoder: ServiceEncoder, services: Sequence[ServiceView], wanted: Wanted | None = None
 ) -> AsyncIterator[LineBatch]:
-    """Encode frozen ``services``, one batch per event-loop iteration and a large service in several.
+    """Encode snapshots of ``services``, one batch per event-loop iteration. A large service takes several batches.
 
     With ``wanted``, services without a matching instance are omitted.
     """

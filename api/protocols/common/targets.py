@@ -1,4 +1,4 @@
-"""What the views for other systems share: their endpoints, and the instances that they have to skip.
+"""Helpers for views, which list instances in the formats of other systems, such as Prometheus or Envoy.
 
 Those systems reject a whole response for one invalid value, and silently keep their old data. So a view skips the
 instances that it cannot represent.
@@ -31,7 +31,8 @@ JSON_LINE = b"%b" + SEPARATOR
 
 
 def without_region(record: Record, *, in_instance_id: bool) -> Record:
-    """An imported record under the plain id of its service, for protocols that name the region in another way.
+    """Return a record imported from another region without the ``@region`` suffix in its service id, for protocols that
+    convey the region in another way.
 
     ``in_instance_id``: remove the region from the instance id too. The result is only good for encoding.
     """
@@ -50,7 +51,7 @@ class SkippedInstances:
 
     def __init__(self) -> None:
         self.counts: Counter[tuple[str, SkipReason]] = Counter()
-        """By view and reason."""
+        """The number of skipped instances, by view and reason."""
         self._seen: BoundedCache[tuple[str, SkipReason, InstanceKey], None] = BoundedCache(
             self.SEEN_BYTES_MAX, lambda key, _: 300 + sum(map(getsizeof, msgspec.structs.astuple(key[2])))
         )
@@ -62,7 +63,7 @@ class SkippedInstances:
         table: RoutingTable,
         requirement: Requirement = Requirement.HOST_AND_PORT,
     ) -> list[Endpoint]:
-        """The rows of ``table`` for these records, skipping those that do not meet ``requirement``."""
+        """The endpoints of ``records`` in the routing ``table``, skipping those that do not meet ``requirement``."""
         found: list[Endpoint] = []
         skipped: dict[SkipReason, list[Instance]] = {"no-host": [], "no-port": [], "host-name": []}
         for record in records:

@@ -1,4 +1,4 @@
-"""Views: the registry encoded as one line per instance."""
+"""Views: the registry in the formats of other systems, such as Prometheus, encoded as one line per instance."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from artemis.model import Record, canonical
 from artemis.weights import CANARY, Rule
 
 LINES_BYTES_MAX = 16 * 1024 * 1024
-"""Size of the line cache. It is separate because the lines of 100,000 instances would evict everything that lookups
-need."""
+"""Size of the cache of encoded lines. It is separate from the lookup cache, where the lines of 100,000 instances would
+evict everything else."""
 
 
 class View(NamedTuple):
@@ -41,12 +41,12 @@ class View(NamedTuple):
     empty: bytes | None = None
     """``before``, ``frame``, ``after`` and ``empty`` are the arguments of ``join_list``."""
     names_imports: bool = True
-    """Whether the format can represent the id of an imported service."""
+    """Whether the format can represent the id of a service imported from another region, such as ``orders@eu``."""
     default_rule: str = CANARY
 
 
 class Views:
-    """Encodes and caches the views of one node. They include pulled-out instances."""
+    """Encodes and caches the views of one node. Unlike lookups, views can include drained instances."""
 
     def __init__(self, deps: Dependencies, skipped: SkippedInstances) -> None:
         self.skipped = skipped
@@ -83,13 +83,14 @@ class Views:
     async def lines_by_priority(
         self, view: View, names: Sequence[str], rule_name: str = CANARY
     ) -> dict[str, list[list[bytes]]]:
-        """Encode the instances that get traffic: for each name its tiers, the best first, each as chunks of lines.
+        """Encode the instances that get traffic. Returns each service's tiers, best first, as chunks of lines.
 
-        The first tier is what the service lists. The other current regions of its failover policy follow, so that a
-        client can fail over by itself when it cannot reach the first tier. Any tier may be empty.
+        The first tier has the instances that a lookup of the service returns. The other up-to-date regions of its
+        failover policy follow, so that a client can fail over by itself. Any tier may be empty.
         """
         tiers = {name: self._imports.by_priority(name) for name in names}
-        # A group without a share must not get requests through a lower priority either.
+        # Apply the service's route rule to the lower tiers too, so that a group with a share of 0 gets no requests
+        # there.
         standbys: list[tuple[str, str, ServiceView, Rule]] = []
         for name, (_, *import_ids) in tiers.items():
             service = self._catalog.service(name)
@@ -110,7 +111,8 @@ class Views:
         return {name: list(by_service.values()) for name, by_service in parts.items()}
 
     async def _standby_lines(self, view: View, imported: ServiceView, service_id: str, rule: Rule) -> bytes:
-        """Encode a frozen import under a route rule of the service that may fail over to it. It is not cached."""
+        """Encode a snapshot of an imported service, weighted by the ``rule`` of the local service that may fail over to
+        it. The result is not cached."""
         table = await self._router.table_under(imported, rule, view.requirement, standby_for=service_id)
         records = await self.line_cache.visible_records(imported, None)
         return await self._encoder(view, True).encode_in_slices(imported.service_id, records, table)

@@ -1,4 +1,7 @@
-"""The warnings of a decoder. It has no HTTP in it, because the bridge decodes registrations too."""
+"""Collects warnings while a registration is decoded.
+
+This module does not depend on the HTTP layer, because ``api.bridge`` also decodes registrations, outside any request.
+"""
 
 from __future__ import annotations
 

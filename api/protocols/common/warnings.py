@@ -1,4 +1,4 @@
-"""The ``Warning`` header (RFC 7234, 5.5) of a request that was accepted with doubts."""
+"""The ``Warning`` header (RFC 7234, 5.5), for a request that was accepted although parts were ignored or suspicious."""
 
 from __future__ import annotations
 
@@ -14,14 +14,16 @@ from artemis.api.protocols.common.warning_list import IGNORED, WarningList
 from artemis.api.service.registration.input_warnings import WARNINGS_MAX, InputWarning, WarningReason
 
 TEXT_BYTES_MAX = 190
-"""With ``WARNINGS_MAX`` for fields and for values, a response stays within the 4 kB of headers that nginx allows."""
+"""Maximum length of one warning. With ``WARNINGS_MAX`` warnings about fields and as many about values, a response stays
+within the 4 kB of headers that nginx allows."""
 
 
 class WarningCollector(WarningList):
     """Collects the warnings of one Consul or Eureka request while it is decoded.
 
-    Release 0.2.0 read only a few fields of these protocols, and its clients must keep working. In a request that it
-    could have accepted, ``lenient`` is set, and a fault in any other field is a warning instead of HTTP 400.
+    Release 0.2.0 read only a few fields of these protocols, and its clients must keep working. So ``lenient`` is set
+    for a request that 0.2.0 could have accepted. An error in a field that 0.2.0 ignored is then a warning, not HTTP
+    400.
     """
 
     def __init__(self, *, lenient: bool = False) -> None:
@@ -40,7 +42,10 @@ class WarningCollector(WarningList):
 
 
 class _Tolerating:
-    """A class, because type checkers assume that a ``contextmanager`` function suppresses no exception."""
+    """The context manager of ``WarningCollector.tolerating``.
+
+    It is a class because type checkers assume that a ``contextmanager`` function suppresses no exception.
+    """
 
     def __init__(self, warnings: WarningCollector, consequence: str) -> None:
         self._warnings = warnings
@@ -57,7 +62,7 @@ class _Tolerating:
 
 
 def warning_headers(deps: Dependencies, warnings: Iterable[InputWarning]) -> Headers:
-    """Count the first distinct warnings, and return a header for each."""
+    """Return a header for each of the first ``WARNINGS_MAX`` distinct warnings, and count them in the metrics."""
     headers: Headers = []
     for warning in islice(dict.fromkeys(warnings), WARNINGS_MAX):
         deps.layer.registration.warnings[warning.reason] += 1
@@ -67,6 +72,6 @@ def warning_headers(deps: Dependencies, warnings: Iterable[InputWarning]) -> Hea
 
 def warning_header(text: str) -> tuple[bytes, bytes]:
     """The header for one warning. Reads use it directly, because only the warnings of writes are counted."""
-    # ``shown`` has escaped control characters. Header values are ASCII, and this one is a quoted string.
+    # Callers have escaped control characters with ``text.shown``. The header needs an ASCII quoted string.
     quoted = text.encode("ascii", "backslashreplace").replace(b"\\", b"\\\\").replace(b'"', b'\\"')
     return b"warning", b'299 artemis "%b"' % quoted[:TEXT_BYTES_MAX].rstrip(b"\\")

@@ -1,1 +1,1 @@
-"""The part of Consul's HTTP API that finds and registers instances."""
+"""The supported part of Consul's HTTP API: agent, catalog, health, status, keys, sessions and transactions."""

@@ -33,7 +33,7 @@ _STATUS_CODES = {
     "warning": HTTPStatus.TOO_MANY_REQUESTS,
     "passing": HTTPStatus.OK,
 }
-"""By aggregated status, the worst first."""
+"""The HTTP status for each aggregated health status, ordered from worst to best."""
 
 
 class AgentRoutes:
@@ -153,7 +153,7 @@ class AgentRoutes:
 
     def _entry(self, record: Record) -> Entry | None:
         service = self._catalog.whole_service(record.service_id)
-        # No route rule applies: an agent shows its services as they were registered.
+        # Route rules do not adjust the weights here: an agent shows its services as they were registered.
         return self._rows.current().encoder.entry(record, EMPTY_TABLE if service is None else RoutingTable(service))
 
 
@@ -178,7 +178,7 @@ def _summary(entry: Entry) -> Json:
 async def _health_response(
     request: ApiRequest, result: BlockingRead, body: AsyncIterator[Piece], status: str | None
 ) -> ApiResponse:
-    """``status`` is None if there is no such service."""
+    """The response of ``agent/health/service``, as JSON or text. ``status`` is None if there is no such service."""
     status_code = HTTPStatus.NOT_FOUND if status is None else _STATUS_CODES[status]
     text = (status or "not found").encode()
     accept = request.raw_headers.get(b"accept", b"")

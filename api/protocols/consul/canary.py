@@ -1,4 +1,4 @@
-"""Shows the share that a route rule gives an instance in the three places where Consul's clients look for it.
+"""Exposes an instance's share of traffic, which a route rule assigns, to Consul's clients in three ways.
 
 - ``Weights``, which consul-template and most client libraries can use.
 - A tag for Traefik, which ignores ``Weights``.
@@ -20,7 +20,7 @@ _NOT_ALPHANUMERIC = re.compile(r"[\W_]+")
 
 
 def with_share(service: Service, share: Share) -> Service:
-    """A service with the weights and tags of a share. Consul allows no weight of 0, so that changes nothing."""
+    """Return ``service`` with the weights and tags for ``share``, or unchanged for weight 0, which Consul forbids."""
     if not share.weight:
         return service
     tags = [tag for tag in service.tags if not _WEIGHT.match(tag)]
@@ -35,7 +35,10 @@ def share_check(service: Service, share: Share) -> Check:
 
 
 def _traefik_services(service: Service) -> list[str]:
-    """The HTTP services in which Traefik makes this instance a server. A tag for any other name would create one."""
+    """The names of the Traefik HTTP services that this instance is a server of.
+
+    A weight tag with any other name would make Traefik create an additional service.
+    """
     if named := [found[1] for tag in service.tags if (found := _LOAD_BALANCER.match(tag))]:
         return list(dict.fromkeys(named))
     tags = [tag.lower() for tag in service.tags]

@@ -120,7 +120,7 @@ class CatalogRoutes:
         """Serve the ``lines`` of the service that the path names."""
 
         def describe(region: str | None, service_id: str | None) -> Content:
-            # The read limit is not in the key, because it either allows the whole service or refuses the request.
+            # The cache key omits the token's read scope, which either allows the whole service or fails the request.
             return Content(
                 (request.parsed(body_key), region),
                 lambda: self._service_version(region, service_id or ""),
@@ -130,7 +130,8 @@ class CatalogRoutes:
         return self._serve(request, describe, request.parsed(_service_name), passing)
 
     def _service_version(self, region: str | None, service_id: str) -> Hashable:
-        # A change of a node gives its services new revisions, but the members are not a service of the registry.
+        # A change of a node raises the revisions of its services. The service ``consul``, which lists the cluster's
+        # members, is synthesized and has no revision, so its version includes the revision of the nodes.
         is_members = canonical(service_id) == MEMBERS_SERVICE
         nodes = self._nodes.revision("any") if is_members else 0
         return self._catalog.service_version(service_id), self._rows.version(region, with_health=is_members), nodes
@@ -189,7 +190,7 @@ class CatalogRoutes:
     async def _list(
         self, request: ApiRequest, name: Hashable, make: Callable[[Rows], AsyncIterator[Piece]]
     ) -> ApiResponse:
-        """Serve a list of the whole catalog. All clients share it under ``name``, unless the request filters it."""
+        """Serve a list of the whole catalog. An unfiltered list is cached for all clients under ``name``."""
         is_shared = name is not None and request.parameters.keys().isdisjoint(("filter", "node-meta", "rule"))
 
         def describe(region: str | None, _service_id: str | None) -> Content:
@@ -200,7 +201,10 @@ class CatalogRoutes:
     def _of_catalog(
         self, request: ApiRequest, region: str | None, make: Callable[[Rows], AsyncIterator[Piece]], name: Hashable
     ) -> Content:
-        """A body that may show any service and any node. ``name``: that of a shared list, or None."""
+        """Describe a cacheable body that depends on the whole catalog.
+
+        ``name``: the cache key of an unfiltered list that clients share, or None to derive the key from the request.
+        """
         regions, scope = (region,) if region else (), request.grant.read_scope
 
         def version() -> Hashable:
@@ -272,7 +276,8 @@ class CatalogRoutes:
         first = [each for each in rows.member_entries() if canonical(each.node["Node"]) == name]
         on_node = rows.entries(wanted=lambda each: canonical(node_name_of(each)) == name)
         others = (entry async for entry in on_node if not entry.is_failover)
-        # Clients take the node's address for all of its services, so that of a scoped token cannot stand for others.
+        # A token that is limited to some services has described this node. Clients use the node's address for all of
+        # its services, so if the node also has a service outside that limit, show the node as that service reports it.
         if node is not None and (scope := rows.encoder.listed_scope(name)):
             uncovered = rows.entries(
                 wanted=lambda each: canonical(node_name_of(each)) == name and not covers(scope, each.key.service_id)
@@ -281,7 +286,7 @@ class CatalogRoutes:
                 first[0] if first else await anext((each async for each in uncovered if not each.is_failover), None)
             )
             node = node if foreign is None else foreign.node
-        # Only its instances know a node that has no registration.
+        # A node that was never registered itself is derived from the first instance on it.
         if node is None and (entry := await anext(others, None)) is not None:
             node, node_checks = entry.node, entry.node_checks
             first.append(entry)

@@ -1,7 +1,7 @@
-"""What the routes of keys, sessions and transactions share: patience, blocking, and their statuses.
+"""What the routes of keys, sessions and transactions share: waiting for a leader, blocking queries, error statuses.
 
-Consul's clients take almost any failure for a lost lock. So a request waits for a leader as long as Consul's would,
-and one that still cannot be served gets 500, which they retry (``api.server.statuses``).
+Consul's clients treat almost any failure as a lost lock. So a request waits for a leader as long as it would in Consul.
+If it still cannot be served, it gets HTTP 500, which those clients retry (``api.server.statuses``).
 """
 
 from __future__ import annotations
@@ -59,12 +59,12 @@ V = TypeVar("V", bound=View)
 
 
 def internal_error(message: str) -> HTTPException:
-    """HTTP 500, which Consul also uses for many faults of a request."""
+    """HTTP 500, which Consul also returns for many invalid requests."""
     return HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, message)
 
 
 class Coordination:
-    """The steps around the handlers of keys, sessions and transactions. The methods raise ``HTTPException``."""
+    """Request handling common to keys, sessions and transactions. The methods raise ``HTTPException``."""
 
     def __init__(self, deps: Dependencies, queries: Queries, predates_restore: Callable[[int], bool]) -> None:
         self._deps = deps
@@ -88,7 +88,7 @@ class Coordination:
         except ArtemisError as exc:
             raise http_error(exc) from None
 
-    # Patience
+    # Waiting for a leader
 
     def _deadline(self, request: ApiRequest, elapsed: Callable[[], float] | None = None) -> Deadline:
         named_ms = request.parsed(self._deps.options.named_timeout_ms)
@@ -96,8 +96,8 @@ class Coordination:
             return Deadline(named_ms, elapsed).started()
         settings, status = self._deps.settings, self._deps.node.serving_status()
         patience_ms = max(settings.request_timeout_ms, min(PATIENCE_MS, settings.request_timeout_ms_max))
-        # The time since the leader was lost counts. A holder on a member that is cut off then uses up its retries, and
-        # stops, before the others can give its lock away.
+        # Subtract the time since the leader was lost. A lock holder that uses a partitioned member then exhausts its
+        # retries, and stops, before the rest of the cluster can give its lock to another client.
         spent_ms = status.apply_lag_ms if status.ready and not status.known_leader else 0
         timeout_ms = max(patience_ms - spent_ms, PATIENCE_MS_MIN)
         return Deadline.default(timeout_ms, settings.request_timeout_ms_max, elapsed).started()
@@ -147,7 +147,7 @@ class Coordination:
     async def read(self, request: ApiRequest, *, may_fall_back: bool = False) -> ReadResult:
         """Wait until the state is as current as the request asks for.
 
-        ``may_fall_back``: as for the catalog, a read that names no consistency is served without a quorum too.
+        ``may_fall_back``: without a quorum, serve a request that names no consistency mode from the local state.
         """
         options, deadline = request.parsed(self._queries.read_options), self._deadline(request)
         falls_back = may_fall_back and options.may_fall_back
@@ -166,7 +166,8 @@ class Coordination:
         query = request.parameters
         known, wait_s = known_index(query), self._queries.wait_ms(query) / 1000
         read, view = await self.read(request, may_fall_back=may_fall_back), look()
-        # A client of the former cluster may have seen writes that the backup lacks.
+        # Return at once if the client's index is outdated, or predates a restore from backup: the client may then have
+        # seen writes that the backup lacks.
         if known < view.consul_index or (known > view.consul_index > 1 and self._predates_restore(known)):
             return BlockingRead(read, view.consul_index), view
         wakeups, clock = self._deps.layer.wakeups, asyncio.get_running_loop().time
@@ -177,17 +178,17 @@ class Coordination:
                 wait = Wait(round(min(step_s, ends_at - clock()) * 1000), lambda: asyncio.shield(gone))
                 topic, revision = view.topic or _NO_CHANGE, self._deps.layer.catalog.revision
                 has_changed = await wakeups.wait(topic, wait) < self._deps.layer.catalog.revision
-                # Silence means "unchanged" only while this node has a leader.
+                # Without a leader, this node may be missing changes, so repeat the consistency check.
                 if read.level != "stale" and not self._deps.node.status().known_leader and not gone.done():
                     read = await self.read(request, may_fall_back=may_fall_back)
                     has_changed = has_changed or revision != read.revision
                 is_over = gone.done() or wakeups.is_draining or clock() >= ends_at - RETRY_S / 5
                 if has_changed or is_over:
                     view = look()
-                    # Without a topic, the caller may have lost its token during the wait.
+                    # No topic means that the caller may read no key, perhaps because its token was revoked meanwhile.
                     if is_over or view.consul_index > known or view.topic is None:
                         break
         finally:
             gone.cancel()
-        now = await self._deps.layer.consistency.wait(STALE)  # never suspends, so the view is still that of the state
+        now = await self._deps.layer.consistency.wait(STALE)  # never suspends, so ``view`` is still current
         return BlockingRead(replace(now, level=read.level), view.consul_index), view

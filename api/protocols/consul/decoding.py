@@ -1,7 +1,8 @@
 """Decodes the bodies of Consul's writes. Everything here raises ``HTTPException`` (400).
 
-Like Consul, it refuses what it does not understand. The exception is a service whose only check has a TTL: release
-0.2.0 accepted it whatever else it contained, so its other faults are warnings (``WarningCollector.lenient``).
+As in Consul, unknown and invalid fields are errors. The exception is a service whose only check is a TTL check. Release
+0.2.0 accepted such a registration whatever else it contained, so errors in its other fields are only warnings
+(``WarningCollector.lenient``).
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _PROBE_OPTIONS = (
 )
 _ONLY_TTL = "Only the TTL applies."
 _NODE_BYTES = 256
-"""Upper bound of what the stored form of an agent's registration has besides its service and checks."""
+"""Upper bound on the stored size of an agent registration, excluding its service and checks."""
 
 
 def status_of(text: str, name: str) -> Status:
@@ -83,7 +84,7 @@ def agent_service(
         name = check.tolerated(check.text, "Name", "") or f"Service '{service.name}' check"
         check.refuse("a check belongs to the service that it is registered with", "ServiceID")
         requests.append(_check(check, check_id, name, settings, removes=True))
-    # That version stored less of a service, so one that it had room for must not exceed the quota now.
+    # Version 0.2.0 stored fewer fields. Drop the extra ones if necessary, so that what fit the quota then still fits.
     if warnings.lenient and len(msgspec.msgpack.encode((service, requests[0].check))) + _NODE_BYTES > bytes_max:
         warnings.add(
             "The registration nears quota_instance_bytes. Its TaggedAddresses, Locality and Notes were left out."
@@ -120,7 +121,10 @@ def check_update(body: object, warnings: WarningCollector) -> tuple[Status, str]
 
 
 def _check(fields: Fields, check_id: str, name: str, settings: HttpSettings, *, removes: bool) -> CheckRequest:
-    """Decode a check for members to run. ``removes``: False for a check of a node, which never deregisters anything."""
+    """Decode a check that the cluster runs.
+
+    ``removes``: whether a lasting failure deregisters the service. False for a check of a node.
+    """
     warnings = fields.warnings
     fields.refuse("only HTTP, TCP, GRPC and TTL checks are supported", *_OTHER_CHECKS, *_OTHER_CHECKS_LATER)
     fields.refuse("probes send no body", "Body")
@@ -152,7 +156,7 @@ def _initial_status(fields: Fields) -> Status:
 
 
 class _ProbeOptions(NamedTuple):
-    """The options of HTTP, TCP and gRPC checks. As in Consul, those of another kind of check have no effect."""
+    """The options of HTTP, TCP and gRPC checks. As in Consul, options that do not fit the check's type are ignored."""
 
     interval_ms: int
     timeout_ms: int
@@ -184,7 +188,7 @@ def _probe_options(fields: Fields) -> _ProbeOptions:
 
 
 def _definition(fields: Fields, settings: HttpSettings) -> CheckDefinition:
-    """Decode what a check does."""
+    """Decode the type of a check, and its TTL or its probe settings."""
     warnings, ttl_path = fields.warnings, fields.path("TTL")
     ttl_ms = _milliseconds(fields, "TTL", saturate=warnings.lenient)
     kinds = [kind for kind in _PROBES if fields.has(kind)] + (["TTL"] if ttl_ms > 0 else [])
@@ -200,7 +204,7 @@ def _definition(fields: Fields, settings: HttpSettings) -> CheckDefinition:
             if options.warning_failures > 0:
                 warnings.add(f"{fields.path('FailuresBeforeWarning')}: has no effect on a TTL check.")
     fields.ignore(*_PROBES, *_PROBE_OPTIONS)
-    # The service layer applies these limits.
+    # Only warn here: the service layer clamps the TTL.
     warnings.clamped(ttl_path, ttl_ms, settings.ttl_ms_min, settings.ttl_ms_max, " ms")
     return CheckDefinition(type="ttl", ttl_ms=max(ttl_ms, 1))
 
@@ -245,7 +249,7 @@ def _probe(fields: Fields, kind: str, options: _ProbeOptions) -> CheckDefinition
         headers=tuple((name, value) for name, values in options.headers.items() for value in values),
         follow_redirects=options.follow_redirects,
     )
-    # As it will be stored, so that a repeated registration is recognized and keeps its verdict.
+    # Normalize to the stored form, so that a repeated registration compares equal and the check keeps its status.
     return without_credentials(probe)
 
 
@@ -259,7 +263,10 @@ def _ignore_token(fields: Fields) -> None:
 
 
 def _with_default_addresses(service: Service, warnings: WarningCollector) -> Service:
-    """Add the tagged addresses that an agent derives from an IP address, and validate those that Consul does."""
+    """Add the tagged addresses that a Consul agent derives from the service's IP address.
+
+    Also check the IP version of the given ones, except for ``wan_ipv6``, which Consul does not check either.
+    """
     tagged = dict(service.tagged_addresses)
     for version in (4, 6):
         for name in (f"lan_ipv{version}", f"wan_ipv{version}"):
@@ -315,7 +322,10 @@ def _service(fields: Fields, name_field: str) -> Service:
 
 
 def _ignore_sidecar(fields: Fields) -> None:
-    """Warn about a sidecar, because even an empty one asks for a proxy. Any other use of ``Connect`` is rejected."""
+    """Ignore ``SidecarService`` with a warning, and reject any other use of ``Connect``.
+
+    An empty ``SidecarService`` gets the warning too, because in Consul it requests a proxy.
+    """
     connect = fields.take("Connect")
     if isinstance(connect, dict):
         options = Fields(connect, fields.path("Connect"))
@@ -338,7 +348,8 @@ def _tagged_address(value: object, path: str) -> tuple[str, int]:
 def _weights(fields: Fields | None) -> tuple[int, int]:
     if fields is None:
         return 1, 1
-    # Release 0.2.0 took the text of any value as the metadata entry ``weight``, where 0 drains the instance.
+    # The fallback for lenient requests allows 0 and numeric strings: release 0.2.0 copied any value to the metadata
+    # entry ``weight``, where 0 drains the instance.
     passing = whole_number(str(fields.peek("Passing")))
     if passing is None or passing > WEIGHT_MAX:
         passing = 1

@@ -1,4 +1,9 @@
-"""Encodes instances as Consul's nodes, services and checks, whichever protocol registered them."""
+"""Encodes instances as Consul's nodes, services and checks, whichever protocol registered them.
+
+Here, a *node* is a machine in Consul's catalog, and a *member* is a server of the Artemis cluster. A node's
+*description* is the address and metadata that were written through the catalog API. If a *scoped* token (one limited to
+some services) wrote the description, it applies only to those services.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ class Entry(NamedTuple):
     service_checks: list[Json]
     node_checks: list[Json]
     is_failover: bool = False
-    """The instance stands in from another datacenter, so its node is not one of this catalog."""
+    """Whether failover added the instance from another datacenter, in which case its node is not in this catalog."""
 
     @property
     def checks(self) -> list[Json]:
@@ -82,7 +87,7 @@ class Entry(NamedTuple):
 
 
 class Encoder:
-    """Encodes instances for one state of the members."""
+    """Encodes instances and nodes, given a snapshot of the cluster's members and their health."""
 
     def __init__(self, datacenter: str, members: Mapping[Member, bool], nodes: NodeReads | None) -> None:
         """``members``: whether each is alive. ``nodes``: None for another datacenter."""
@@ -102,7 +107,8 @@ class Encoder:
         node, node_checks = self.node(member or registration.node, region=region, service_id=record.service_id)
         service, instance = registration.service, record.instance
         if member is not None and not service.address and registration.node.address != node["Address"]:
-            # A member's node does not show the address that a scoped token gave it, so the service has to.
+            # A scoped token cannot change the address of a member's node, so show the registered address on the
+            # service.
             service = replace(service, address=registration.node.address)
         if stored is not None:
             service = with_role(service, instance)
@@ -139,8 +145,9 @@ class Encoder:
     ) -> tuple[Json, list[Json]]:
         """Encode a node and its own checks. A description in the catalog takes precedence over ``node``.
 
-        ``region``: the node is in that imported region, so an entry with its name describes another machine.
-        ``service_id``: show only what applies to this service. ``scope``: only the checks that apply to one of these.
+        ``region``: the remote region that the node is in. A local catalog entry of the same name is then ignored.
+        ``service_id``: show only the description and checks that apply to this service. ``scope``: show only the checks
+        that apply to a service in this scope.
         """
         checks = [_serf_health(is_alive=is_alive)] if node.is_agent else []
         entry = None if region else self._entry_of(node.name)
@@ -178,7 +185,7 @@ class Encoder:
         return None if entry is None else self.node(entry.listed)
 
     def listed_scope(self, name: str) -> Scope:
-        """The services to which the description in ``registered_node`` applies. Empty: all."""
+        """The services to which the node description that ``registered_node`` returns applies. Empty means all."""
         entry = self._entry_of(name)
         scopes = [] if entry is None else [each.scope or () for each in entry.descriptions]
         return scopes[-1] if scopes and all(scopes) else ()
@@ -209,7 +216,7 @@ class Encoder:
 
 
 class RemoteEncoder(Encoder):
-    """Encodes imports as their own datacenter shows them: ``?dc=eu`` has named the region, so the ids do not."""
+    """Encodes the instances imported from another region for a ``?dc=`` request, without ``@region`` in their ids."""
 
     def __init__(self) -> None:
         super().__init__("", {}, None)
@@ -280,7 +287,7 @@ def _output(status: CheckStatus) -> str:
 
 
 def _maintenance(subject: str, check_id: str, reason: str | None) -> Check:
-    """The check that stands for maintenance mode, or for an operator's pull-out if ``reason`` is None."""
+    """The check that represents maintenance mode or, if ``reason`` is None, an operator's draining of the instance."""
     notes = "" if reason is None else reason or _NO_REASON.format(subject.lower())
     output = f"status: {State.PULLED_OUT}" if reason is None else ""
     return Check(check_id, f"{subject} Maintenance Mode", notes, "maintenance", "critical", output)
@@ -303,7 +310,7 @@ def encode_check(node: str, check: Check, service: Service | None, revision: int
         "ServiceName": "" if service is None else service.name,
         "ServiceTags": () if service is None else service.tags,
         "Type": check.type,
-        "Definition": without_secrets(check.definition),  # earlier releases stored them
+        "Definition": without_secrets(check.definition),  # earlier releases stored credentials unmasked
         **_indexes(revision),
     }
 

@@ -24,16 +24,16 @@ T = TypeVar("T")
 Expression = Callable[[Any, "Evaluation"], Awaitable[bool]]
 
 COST_PER_WORK = 200
-"""A unit of cost takes up to 10 ns, and a unit of work in ``slicing`` about 2 µs."""
+"""Converts the cost of a match (up to 10 ns per unit) to the work that a ``Slicer`` counts (about 2 µs per unit)."""
 INLINE_COST_MAX = 400_000
 COST_MAX = 100_000_000
-"""About one second at worst. A pattern of 100 instructions may search the longest value that can be stored."""
+"""The highest cost of one match: about a second, and enough for 100 RE2 instructions on the longest storable value."""
 PATTERN_BYTES_MAX = 64 * 1024
 """Memory for one compiled regular expression."""
 
 
 class SharedThread:
-    """A thread that clients use in turn. Each has one job in its queue at most, however many requests it sends."""
+    """A thread shared fairly: each client has at most one job in its queue, however many requests it sends."""
 
     def __init__(self, name: str) -> None:
         self._executor = ThreadPoolExecutor(1, name)
@@ -41,7 +41,7 @@ class SharedThread:
         """For each client with jobs, a future that is done when the last of them has ended."""
 
     async def run(self, client: Client, job: Callable[[], T]) -> T:
-        """Return the result of ``job``. Raises ``WorkStopped``; a job that has not begun by then is dropped."""
+        """Return the result of ``job``. If the request is abandoned, raise ``WorkStopped`` and drop a queued job."""
         loop = asyncio.get_running_loop()
         earlier, ended = self._jobs.get(client), loop.create_future()
         self._jobs[client] = ended
@@ -67,7 +67,7 @@ class SharedThread:
 
 
 class Evaluation(Slicer):
-    """Counts the work of one request's filter, and runs its regular expressions."""
+    """Runs the regular expressions of one request's filter, and yields to the event loop as its work adds up."""
 
     def __init__(self, thread: SharedThread, client: Client, timeout_ms: int) -> None:
         """``timeout_ms``: the CPU time that all matches together may take."""

@@ -104,7 +104,7 @@ def _negation(operand: Expression) -> Expression:
 
 
 def _combination(operands: Sequence[Expression], *, deciding: bool) -> Expression:
-    """``or`` if the first true operand is ``deciding``, ``and`` if the first false one is."""
+    """Combine ``operands`` with a short-circuiting ``or`` if ``deciding`` is True, and with ``and`` if it is False."""
 
     async def test(row: Any, evaluation: Evaluation) -> bool:
         for operand in operands:
@@ -164,7 +164,7 @@ def _select(path: Sequence[str], kind: object, operator: str, value: str, *, neg
 
 
 def _counted(comparison: Callable[[Any], bool]) -> Expression:
-    """Count the work of a comparison, which may search a long text or list."""
+    """Wrap a comparison so that its work counts towards yielding to the event loop. Its input may be long."""
 
     async def test(found: Any, evaluation: Evaluation) -> bool:
         await evaluation.spend(1 + (len(found) // INSTANCE_BYTES if isinstance(found, str | list | tuple) else 0))

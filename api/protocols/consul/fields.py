@@ -39,7 +39,7 @@ def boolean_of(name: str, text: str) -> bool:
 
 
 def is_empty(value: object) -> bool:
-    """Whether a value says nothing. Go clients send every field of their structs, also those that they do not use."""
+    """Whether a value is a zero value, or an object of only zero values. Go clients send those for unused fields."""
     pending = [value]
     while pending:
         each = pending.pop()
@@ -55,7 +55,7 @@ class Fields:
     missing field or a null has the zero value."""
 
     def __init__(self, value: object, path: str = "", warnings: WarningCollector | None = None) -> None:
-        """``path``: the place of the object in the body, for messages. ``warnings``: those of the whole request."""
+        """``path`` locates the object in the body, for messages. ``warnings`` is the collector of the whole request."""
         if not isinstance(value, dict):
             raise bad_request(f"{path or 'body'}: must be a JSON object")
         self.warnings = warnings or WarningCollector()
@@ -135,13 +135,13 @@ class Fields:
             self.take(name)
 
     def refuse(self, reason: str, *names: str) -> None:
-        """Fail, or warn in a lenient request, if one of these fields is in use."""
+        """Fail, or warn in a lenient request, if any of the fields ``names`` is not empty."""
         for name in names:
             if not is_empty(self.take(name)):
                 self.warnings.reject(f"{self.path(name)}: {reason}")
 
     def finish(self) -> None:
-        """Fail, or warn in a lenient request, if a field that is in use has not been taken."""
+        """Fail, or warn in a lenient request, if a non-empty field was never taken and is therefore unknown."""
         for name, value in self._left.values():
             if not is_empty(value):
                 self.warnings.reject(f"{self._prefix}{shown(name)}: is not a known field", reason="unknown-field")

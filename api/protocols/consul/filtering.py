@@ -18,7 +18,7 @@ from artemis.api.service.work import hold
 Predicate = Callable[[Any], bool]
 
 BYTES_PER_CHARACTER = 200
-"""Memory for the rest of a compiled expression, for each character of its text."""
+"""Estimated memory of a compiled filter per character of its text, excluding its regular expressions."""
 COMPILED_BYTES_MAX = 2 * 1024 * 1024
 
 
@@ -47,7 +47,7 @@ class Filters:
         self._compiler = SharedThread("consul-filter")
         self._matcher = SharedThread("consul-regex")
         self._compiled: BoundedCache[tuple[str, int], Expression] = BoundedCache(COMPILED_BYTES_MAX, _compiled_bytes)
-        """By text and by the identity of the schema, which is a constant."""
+        """Compiled filters, keyed by their text and the ``id`` of their schema. Schemas are constants."""
 
     async def of(self, request: ApiRequest, schema: Schema, *conditions: Predicate | None) -> RowFilter:
         """The filter expression of a request, if any, together with ``conditions``. Raises ``HTTPException`` (400)."""
@@ -56,7 +56,8 @@ class Filters:
         if not text:
             return RowFilter(given)
         client = self._deps.resources.client_of(request.scope)
-        # A blocking query keeps its patterns while it waits. The first is free, like the rest of a request.
+        # Charge the regular expressions to the request's memory, because a blocking query keeps them while it waits.
+        # The first one counts as ordinary request overhead, which is not charged.
         hold(max(0, text.count("matches") - 1) * PATTERN_BYTES_MAX)
         expression = self._compiled.get((text, id(schema)))
         if expression is None:

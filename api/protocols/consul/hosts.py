@@ -14,7 +14,7 @@ HOPS_MAX = 16
 
 
 class Hosts:
-    """Believes ``X-Forwarded-For`` only as far as trusted proxies have written it."""
+    """Finds the client's address, using only the ``X-Forwarded-For`` entries that trusted proxies have added."""
 
     def __init__(self, trusted_proxies: Iterable[str]) -> None:
         self._trusted = [ip_network(each) for each in trusted_proxies]

@@ -36,7 +36,7 @@ from artemis.outcomes import KeyVersion
 UINT64_MAX = 2**64 - 1
 _FILTERED = b"x-consul-results-filtered-by-acls", b"true"
 _RAW_HEADERS = (b"x-content-type-options", b"nosniff"), (b"content-security-policy", b"sandbox")
-"""A value must not run as a page of the console's origin."""
+"""Keep browsers from running a raw value as a page, which would have the same origin as the web console."""
 
 
 def encode_key(key: str, value: bytes, version: KeyEntry | KeyVersion) -> Json:
@@ -84,7 +84,8 @@ class KeyRoutes:
                 return KeyView((), EMPTY_INDEX, None, f"dc: the keys of {region} are not imported")
             return self._keys.view(self._authorizer.refreshed(request.principal), topic)
 
-        # Applications that have never had a key started without a quorum before version 0.4.0, and still do.
+        # A caller that has never had a readable key is served without a quorum. Applications that look for keys at
+        # startup could start without a quorum before version 0.4.0, and must still be able to.
         is_blank = region is not None or self._keys.is_blank(request.principal)
         result, view = await self._coordination.blocking(request, look, may_fall_back=is_blank)
         headers: Headers = [] if view.denial is None else [_FILTERED, warning_header(view.denial)]
@@ -152,8 +153,9 @@ def _topic_of(request: ApiRequest) -> Topic:
 def _key_of(request: ApiRequest) -> str:
     """The key that the path names. As in Consul, empty segments, ``.`` and ``..`` are resolved, unless escaped.
 
-    A write to such a path is refused: ``DELETE kv/$UNSET/?recurse`` must not delete everything. Consul redirects it,
-    but some clients would then repeat it there, and the Go client would only read the key and report success.
+    A write to such a path is refused: ``DELETE kv/$UNSET/?recurse`` must not delete everything. Consul redirects to the
+    resolved path instead, but some clients would repeat the write there, and the Go client would only read the key and
+    report success.
     """
     sent, is_read = request.scope["raw_path"].partition(b"/kv/")[2], request.method == "GET"
     segments: list[bytes] = []
@@ -169,7 +171,7 @@ def _key_of(request: ApiRequest) -> str:
         return unquote_to_bytes(path).decode()
     except UnicodeDecodeError:
         if is_read:
-            return "\0"  # no key has a control character
+            return "\0"  # matches nothing, because no key has a control character
         raise bad_request("key: must be UTF-8") from None
 
 

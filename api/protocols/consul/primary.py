@@ -1,7 +1,8 @@
-"""Shows the result of an election on services that were registered through the Consul API.
+"""Marks the elected primary instance of a service that was registered through the Consul API.
 
-Their tags come from the stored registration, which an election does not change. The instance's metadata is derived from
-the same registration, and the state adds the tag ``primary`` and its token to it, or hides a client's own.
+Consul's tags and ``Meta`` come from the stored registration, which an election does not change. An election changes
+only the instance's metadata, which was derived from that registration: it adds the tag ``primary`` and a fencing token,
+or hides such marks if the client set them itself. This module applies the same changes to the tags and ``Meta``.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ _TOKEN_TAG = f"{PRIMARY_TOKEN}="
 
 
 def with_role(service: Service, instance: Instance) -> Service:
-    """``service`` with the tag and the token exactly if ``instance``, which was derived from it, shows them."""
+    """Return ``service`` with the primary tag and fencing token added or removed to match ``instance``."""
     shown = instance.metadata or {}
     token = shown.get(PRIMARY_TOKEN)
     own_tokens = [tag.removeprefix(_TOKEN_TAG) for tag in service.tags if tag.startswith(_TOKEN_TAG)]
     own_token = service.meta.get(PRIMARY_TOKEN, own_tokens[-1] if own_tokens else None)
-    # An entry "tags" in Meta replaces the plain tags in the metadata, which then cannot tell whether one is hidden.
+    # If Meta has a "tags" entry, the instance's metadata has that entry instead of the service's tags. A primary tag
+    # that is missing from the metadata then does not mean that the election has hidden it.
     has_own_tag = "tags" not in service.meta and any(map(is_primary_tag, service.tags))
     shows_tag = any(map(is_primary_tag, (shown.get("tags") or "").split(",")))
     if token == own_token and (shows_tag or not has_own_tag):

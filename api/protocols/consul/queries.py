@@ -37,10 +37,11 @@ from artemis.model import canonical
 WAIT_MS = 300_000
 STALE = ReadOptions("stale", 0, None, Deadline(1))
 INDEX_FORMAT = 7
-"""From this log format on, an index is a revision plus 1."""
+"""The first version of the Raft log format in which ``X-Consul-Index`` is the revision plus 1."""
 
 DIGEST_INSTANCES_MAX = 5_000
-"""A blocking query wakes for every change if its response is made from more instances. Most changes concern it."""
+"""Above this many instances, a blocking query returns on every change instead of comparing digests of its body. Most
+changes affect such a response anyway."""
 _READ_OPTIONS = frozenset(("index", "wait", "token", "stale", "consistent", "cached", "max_stale"))
 """Parameters that decide when and for whom a body is read, but not what it contains."""
 _LEVELS = {"linearizable": b"consistent", "stale": b"stale"}
@@ -169,7 +170,7 @@ class Queries:
 
     async def _wait_for_read(self, request: ApiRequest) -> ReadResult:
         read = await wait_for_read(self._deps, request.parsed(self.read_options))
-        verify(request.grant)  # the wait may have brought a new read limit
+        verify(request.grant)  # the token's read scope may have changed during the wait
         return read
 
     async def blocking(
@@ -198,7 +199,7 @@ class Queries:
             raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, message)
         if service is not None:
             request.grant.follow((service,))
-            # Before the wait, which may last for minutes.
+            # Record the reader before the wait, which may last for minutes.
             self._deps.readers.record(request, "consul", (service,), watching=known > 0, passing=passing)
         index = self._consul_index(service, named)
         # An index from the future belongs to another cluster, and its client needs the current state.
@@ -227,8 +228,9 @@ class Queries:
     ) -> None:
         """Wait until a service, or the whole catalog, has changed in a way that the body shows.
 
-        An index moves with every change of a service or of the catalog, but ``?passing``, ``?tag=`` and the list of
-        service names show only a few of those. A digest only saves responses: whenever there is none, the query wakes.
+        The index rises with every change of the service or catalog, but most changes do not affect a body that is
+        filtered by ``?passing`` or ``?tag=``, or the list of service names. So the wait continues while the body's
+        digest stays the same. This is only an optimization: without a digest, any change ends the wait.
         """
         named = region or self._imports.region_named_by(service)
         watched, nodes = None if service is None else [canonical(service)], _node_topic(service, named)
@@ -239,7 +241,7 @@ class Queries:
             return self._consul_index(service, named)
 
         async def digest() -> bytes | None:
-            # A filter may be expensive, so it runs only within the limits of a request.
+            # A filter may be expensive, and digests are built outside the request's time and memory limits.
             if describe is None or "filter" in request.parameters:
                 return None
             if self._size_of(service, region) > DIGEST_INSTANCES_MAX:
@@ -262,7 +264,7 @@ class Queries:
             await self._responses.wait_until_expired(describe(region, service))
 
     def _size_of(self, service: str | None, region: str | None) -> int:
-        """The number of instances that a response is made from, or more."""
+        """An upper bound on the number of instances that a response is built from."""
         if service is None:
             return self._catalog.instance_count([region] if region else ())
         return len(self._catalog.whole_service(service) or ())
@@ -279,9 +281,11 @@ class Queries:
         region: str | None = None,
         nodes: NodeTopic | None = None,
     ) -> bool:
-        """Wait for a change of these services, or of any that is local or imported from ``region``. False if none came.
+        """Wait for a change of ``services``, and return whether there was one.
 
-        Changes that lookups hide count too. ``nodes``: the changes of nodes that also end the wait.
+        If ``services`` is None, watch all local services or, with ``region``, all that are imported from that region.
+
+        Changes of instances that lookups hide count too. ``nodes``: which changes of nodes also end the wait.
         """
         regions = () if region is None else (region,)
         client = self._deps.resources.client_of(request.scope)
@@ -293,11 +297,14 @@ class Queries:
             return bool(getattr(await next_changes(subscription, request, wait_ms), "changes", True))
 
     async def read_again(self) -> ReadResult:
-        """Read after a wait. That needs no second barrier: the state was current, and has only advanced since."""
+        """Read after a wait, without another read barrier: the state was current, and has only advanced."""
         return await wait_for_read(self._deps, STALE)
 
     def read_options(self, request: ApiRequest) -> ReadOptions:
-        """Check a read, and translate its consistency mode. The default serves ``cached`` and ``max_stale`` as well."""
+        """Validate the parameters of a read, and translate its consistency mode.
+
+        Requests with ``cached`` or ``max_stale`` get the default, a linearizable read, which satisfies both.
+        """
         reject_unsupported(request)
         query = request.parameters
         for name in ("stale", "cached"):
@@ -323,15 +330,20 @@ class Queries:
         return self._index_of(max(revision, 0 if topic is None else self._deps.layer.consul.nodes.revision(topic)))
 
     def _index_of(self, revision: int) -> int:
-        """The index of a revision. Clients treat 0 as no index, yet the first change must raise it.
+        """Convert a revision to a Consul index, by adding 1.
 
-        Members of version 0.3.0 report the revision itself, so the others do too until all are upgraded.
+        Clients treat 0 as no index, so revision 0 needs index 1, and the first change needs a higher one.
+
+        Members of version 0.3.0 report the revision itself, so newer members do too until all are upgraded.
         """
         return revision + 1 if self._catalog.log_format >= INDEX_FORMAT else max(revision, 1)
 
 
 def _node_topic(service: str | None, region: str | None) -> NodeTopic | None:
-    """The changes of nodes on which a read depends, besides those that it sees as changes of services."""
+    """Which changes of catalog nodes affect a read: all of them for the whole catalog, and none for a remote region.
+
+    A read of one service needs only ``shared``: the node changes that are not also published as service changes.
+    """
     if region is not None:
         return None
     return "any" if service is None else "shared"

@@ -1,4 +1,4 @@
-"""The elements of Consul's lists, in batches of bounded size. The lines of each service are cached.
+"""Encodes the elements of Consul's lists, one JSON line each, in bounded batches. Lines are cached by service.
 
 These lists can be far larger than the state. Each instance repeats its node with the node's metadata and checks, and
 each check repeats the tags of its service. So batches end by their encoded size, and an element with many checks is
@@ -35,11 +35,11 @@ from artemis.weights import CANARY
 Shape = Callable[[Entry], Iterable[Json]]
 """Returns the elements that one instance contributes to a list. It is a cache key, so define each only once."""
 Line = bytes | Json
-"""An encoded element, or one that is too large to be encoded at once. Its last field is then ``Checks``."""
+"""An encoded element, or a dict if it is too large to encode at once. The last field of such a dict is ``Checks``."""
 Lines = list[Line]
 
 CACHED_WEIGHT = LIGHT_BATCH_SIZE // HEAVY_BATCH_SIZE
-"""So many cached lines take as long as one that has to be encoded."""
+"""The cost of encoding a line, as a multiple of the cost of serving a cached one."""
 
 
 class _Part(NamedTuple):
@@ -48,7 +48,7 @@ class _Part(NamedTuple):
     version: Hashable
     lines: bytes
     end: int
-    """The position of the first instance that the next part has."""
+    """The position after the last instance of this part, where the next part starts."""
 
 
 _PartKey = tuple[Shape, bool, str, int, str]
@@ -56,7 +56,7 @@ _PartKey = tuple[Shape, bool, str, int, str]
 
 
 class Rows:
-    """Lists for one state of the members and nodes."""
+    """Produces Consul's lists for one version of the cluster's members and the catalog's nodes."""
 
     def __init__(
         self,
@@ -66,7 +66,8 @@ class Rows:
         encoder: Encoder,
         version: Hashable,
     ) -> None:
-        """``version`` identifies that state. It is stored with cached lines, so it must not refer to the state."""
+        """``version`` identifies the state of the members and nodes. It is stored with cached lines, so it must not
+        hold references that would keep that state in memory."""
         self._discovery = deps.layer.discovery
         self._router = deps.layer.router
         self._rule = CANARY
@@ -84,7 +85,7 @@ class Rows:
         return rows
 
     def with_rule(self, rule: str) -> Rows:
-        """These lists with the weights of the route rule that has this canonical name."""
+        """Return a variant that takes its weights from the route rule with the canonical name ``rule``."""
         if rule == self._rule:
             return self
         rows = copy(self)
@@ -92,7 +93,7 @@ class Rows:
         return rows
 
     def within(self, scope: ServiceScope | None) -> Rows:
-        """These lists with only the services in ``scope``. Their nodes are the members and those of these services."""
+        """Return a variant that lists only the services in ``scope``, their nodes, and the nodes of the members."""
         if scope is None:
             return self
         rows = copy(self)
@@ -119,7 +120,7 @@ class Rows:
     ) -> AsyncIterator[Lines]:
         """The lines of one service or of all, in batches. ``members``: include the service ``consul``.
 
-        ``service`` is the id in the registry, which names the region of an import.
+        ``service`` is the id in the registry, such as ``orders@eu`` for a service that is imported from another region.
         """
         services, slicer = await self._services(service), Slicer()
         if members and canonical(service) in ("", MEMBERS_SERVICE):
@@ -200,7 +201,7 @@ class Rows:
                 yield node, checks
             await slicer.spend(_work_of_node(node, checks))
         async for lines in self.of_instances(_node_with_checks, members=False):
-            # An instance on a registered node has added nothing new, and only those can be too large for a line.
+            # Unencoded elements can be skipped: only a registered node can be that large, and those were yielded above.
             for row in map(orjson.loads, dict.fromkeys([line for line in lines if isinstance(line, bytes)])):
                 if is_new(row["Node"]):
                     yield row["Node"], row["Checks"]
@@ -233,8 +234,11 @@ class RowSource:
         self._remote_rows = Rows(deps, views, self._parts, RemoteEncoder(), None)
 
     def version(self, region: str | None, *, with_health: bool) -> Hashable:
-        """What the lists depend on besides services and nodes. Finding the health of the members takes a tenth of the
-        time of a request, and only the members' own checks show it."""
+        """A cache version for what the lists depend on besides the revisions of their services and nodes.
+
+        ``with_health``: include the health of the members. It is optional because computing it takes a tenth of a
+        request's time, and only the members' own checks show it.
+        """
         if region is not None:
             return None
         if with_health:
@@ -247,7 +251,8 @@ class RowSource:
             return self._remote_rows.of_region(region)
         catalog, health = self._deps.layer.catalog, health_of(self._deps.node.status())
         members = {each: name in health and health[name].status == "up" for name, each in catalog.members.items()}
-        # A change of a node gives its services new revisions, so cached lines need not name it.
+        # Most node changes raise the revisions of the node's services, which invalidates their cached lines. The
+        # "shared" revision covers the remaining node changes.
         nodes = self._deps.layer.consul.nodes
         version = tuple(members.items()), nodes.revision("shared")
         if self._rows is None or self._rows.version != version:
@@ -303,7 +308,7 @@ async def selected(batches: AsyncIterator[Lines], wanted: RowFilter) -> AsyncIte
 
 
 async def encoded(rows: AsyncIterator[Json], wanted: RowFilter, key: str | None = None) -> AsyncIterator[Lines]:
-    """Encode the ``wanted`` elements. With ``key``, as the members of an object that are named by that field."""
+    """Encode the ``wanted`` elements. With ``key``, encode each as a JSON object member named ``row[key]``."""
     slicer = Slicer()
     async for row in rows:
         if await wanted.accepts(row):

@@ -136,7 +136,7 @@ def _decode(fields: Fields) -> SessionRequest:
     checks, node_checks, service_checks = (_ids(fields, each) for each in ("Checks", "NodeChecks", "ServiceChecks"))
     if not has_node_checks:  # an empty ``Checks`` is how older clients drop the default
         node_checks = () if has_checks and not checks else (AGENT_CHECK,)
-    if checks == (AGENT_CHECK,):  # their default, which Consul drops
+    if checks == (AGENT_CHECK,):  # the default of older clients, which Consul does not store
         checks = None
     fields.ignore("ID", "CreateIndex", "ModifyIndex")
     fields.warnings.lenient = True
@@ -184,7 +184,7 @@ def _ttl_ns(text: str) -> int:
 
 
 def _encode(session: Session) -> Json:
-    """A native session appears with the terms that describe it best."""
+    """Encode a session. One created through the native API has no Consul settings, and gets the closest equivalents."""
     terms = session.terms or SessionTerms(node="", releases_keys=False, ttl=f"{session.ttl_ms // TTL_FACTOR}ms")
     services = (
         None if terms.service_checks is None else [{"ID": each, "Namespace": ""} for each in terms.service_checks]

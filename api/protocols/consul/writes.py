@@ -29,7 +29,7 @@ from artemis.api.service.registration.checks import NOTE_BYTES_MAX, truncated_no
 from artemis.api.service.writes.retries import idempotency_key
 
 _PARAMETERS = ("dc", "enable", "note", "reason", "replace-existing-checks")
-"""The parameters that say what a write does."""
+"""The query parameters that affect what a write does, and so are part of its idempotency key."""
 
 
 class WriteRoutes:
@@ -82,7 +82,8 @@ class WriteRoutes:
         check_id = path_name(request, "a check id")
         note = request.parameters.get("note", "")
         shortened = check_id
-        if check_name(check_id) != check_id:  # only a default id is shortened, and its prefix may be left out
+        # Registration shortens a generated check id that is too long. Clients may omit that id's ``CHECK_PREFIX``.
+        if check_name(check_id) != check_id:
             shortened = check_name(CHECK_PREFIX + check_id.removeprefix(CHECK_PREFIX))
         warnings = WarningCollector(lenient=True)
         body = b""
@@ -126,7 +127,7 @@ class WriteRoutes:
     def _agent_write(
         self, request: ApiRequest, warnings: WarningCollector | None = None, body: bytes = b"", service_id: str = ""
     ) -> tuple[Write, Host]:
-        """Parse what all writes of the agent API share, and find the host that stands for the agent."""
+        """Parse what all writes of the agent API share, and identify the calling host, which acts as the agent."""
         with (warnings or WarningCollector()).tolerating():
             reject_unsupported(request)
         host = self._hosts.of(request)
@@ -139,7 +140,8 @@ class WriteRoutes:
         return _described(self._write(request, body, ""), node, service_id)
 
     def _write(self, request: ApiRequest, body: bytes, host: str) -> Write:
-        """The same call means something else from another host, so the host is part of its fingerprint."""
+        """Build the context of a write. The idempotency key includes ``host``, because the same request from another
+        host is a different write."""
         options = self._deps.options.write(request)
         key = None
         if options.request_id is not None:
@@ -157,7 +159,10 @@ class WriteRoutes:
 
 
 async def _write_check(write: Callable[[str], Awaitable[int]], check_id: str, shortened: str) -> int:
-    """Call ``write`` with the shortened id, or else with the full one: ``ID@HOST`` and catalog ids can be long too."""
+    """Call ``write`` with the shortened check id and, if there is no such check, with the full id.
+
+    Only generated ids are stored shortened. A long id may also be ``ID@HOST``, or come from the catalog API.
+    """
     if shortened != check_id:
         with suppress(NotFound):
             return await write(shortened)
@@ -165,7 +170,7 @@ async def _write_check(write: Callable[[str], Awaitable[int]], check_id: str, sh
 
 
 def _described(write: Write, node: str, named_id: str) -> Write:
-    """Let the audit line repeat the ids of the request, in case it fails before they are resolved to instances."""
+    """Add the request's node and id to the audit log entry, in case the write fails before they are resolved."""
     most = RESOURCE_CHARACTERS_MAX
     write.call.describe = lambda: {"consul_node": node[:most], "consul_id": named_id[:most] or None}
     return write

@@ -1,4 +1,4 @@
-"""Decodes the requests of this protocol, and encodes its responses and errors."""
+"""Decodes the requests of the coordination API (sessions, locks, primaries, keys), and encodes its responses."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Codec:
         return call, decode_body(content, schema)
 
     async def read(self, request: ApiRequest, schema: type[S]) -> tuple[ReadResult, S]:
-        """Parse the query of a read, and wait for its consistency, which is linearizable whatever the settings say."""
+        """Parse a read's query, and wait for its consistency. The default is linearizable, regardless of settings."""
         query = _parse_query(request, schema)
         options = self._deps.options.read(request, default="linearizable")
         return await self._deps.layer.consistency.wait(options), query
@@ -86,7 +86,7 @@ class Codec:
         return call_context(request, self._deps.options.write(request)), _parse_query(request, schema)
 
     def wait(self, request: ApiRequest, wait_ms: int | None) -> Wait:
-        """A wait that ends early if the client leaves. None is the default of watches."""
+        """A wait that ends early if the client disconnects. If ``wait_ms`` is None, ``WATCH_WAIT_MS`` applies."""
         most = self._deps.settings.watch_wait_ms_max
         if wait_ms is not None and wait_ms > most:
             raise bad_request(f"wait_ms: must be 0 to {most}, not {wait_ms}")
@@ -100,7 +100,7 @@ class Codec:
         return ApiResponse(encoded, "success", self._deps.node.serving_status(), body.revision, level)
 
     async def respond_changes(self, response: KeyChangesResponse) -> ApiResponse:
-        """Encode in slices, because the deletion of a prefix is one batch however many keys it had."""
+        """Encode key changes incrementally, because deleting a prefix puts any number of changes into one response."""
 
         async def pieces() -> AsyncIterator[Piece]:
             yield b'{"revision":%d,"changes":[' % response.revision
@@ -140,7 +140,10 @@ def parse_since(text: str) -> Since:
 
 
 def parse_topic(prefix: str | None, field: str, name: str | None) -> Topic:
-    """The selection of a query that has ``prefix``, or one ``name`` in the parameter ``field``. Neither means all."""
+    """Select by ``prefix``, by the exact ``name``, or everything if both are None.
+
+    ``field``: the query parameter that ``name`` came from, for the error message.
+    """
     if name is None:
         return Topic("prefix", prefix or "")
     if prefix is not None:
@@ -149,7 +152,7 @@ def parse_topic(prefix: str | None, field: str, name: str | None) -> Topic:
 
 
 def _parse_query(request: ApiRequest, schema: type[S]) -> S:
-    if not request.query:  # this also bounds the number of parameters
+    if not request.query:  # reading ``request.query`` also enforces the limit on the number of parameters
         pairs = []
     else:
         # Strictly, because replacing an invalid byte would read or list another key.

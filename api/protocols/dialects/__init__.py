@@ -64,7 +64,7 @@ class Dialect(Protocol):
     success: bytes
     """The encoded status field of a successful response."""
     service: ServiceEncoder
-    """Encodes a service for lookups. Instances whose lease is held by protection are marked."""
+    """Encodes a service for lookups. Marks an instance as ``held`` if only self-preservation keeps it listed."""
     listed_service: ServiceEncoder
     """Encodes a service for the list of all services."""
     revised_service: ServiceEncoder
@@ -79,7 +79,7 @@ class Dialect(Protocol):
     def encode_write_result(self, kind: ResponseKind, failures: Sequence[ItemFailure], *, by_key: bool) -> bytes:
         """The response to a write that succeeded except for ``failures``.
 
-        ``by_key``: the request named keys, so its client knows only the closed set of codes.
+        ``by_key``: the request had ``instance_keys``, so the client knows only the error codes of the Rust server.
         """
         ...
 
@@ -128,7 +128,7 @@ class DialectPolicy(NamedTuple):
     """Selects the dialect on one path. A snake_case request gets a snake_case response on every path."""
 
     default: Dialect
-    """For requests whose spelling could be either."""
+    """The dialect for requests that could be either camelCase or snake_case."""
     camel: Dialect
 
 

@@ -30,7 +30,8 @@ from artemis.health.definitions import INSTANCE_CHECKS_MAX
 
 INT64_MIN = -(2**63)
 CHECKS_PARSED_MAX = 16
-"""More checks in one instance fail the whole request unparsed. Fewer, but too many, fail only their instance."""
+"""An instance with more checks fails the whole request before they are parsed. An instance with up to this many, but
+more than ``INSTANCE_CHECKS_MAX``, fails alone."""
 
 _LISTS = frozenset(("instances", "instance_keys"))
 _INSTANCE_FIELDS = frozenset(InstanceSpec.__struct_fields__)
@@ -49,9 +50,9 @@ class WriteBody(msgspec.Struct, frozen=True):
     keys: Sequence[InstanceRef] | None
     naming: Naming | None
     ignored: Mapping[int, Sequence[str]] | None = None
-    """The first unknown fields of each of ``items`` that has any, by its position."""
+    """The first few unknown field names of each item that has any, by its position in ``items``."""
     ignored_outside: Sequence[str] = ()
-    """The first unknown fields beside the lists."""
+    """The first few unknown field names at the top level of the body."""
 
     @property
     def items(self) -> list[WriteItem]:
@@ -99,7 +100,7 @@ _service = _decoders(schemas.ServiceRequest, schemas.CamelServiceRequest)
 
 
 def _exact(decoders: Decoders[Schema], body: BoundedJson) -> tuple[Schema | None, Naming]:
-    """Decode a body against its exact schema. Returns None for it if it does not match, and the guessed spelling."""
+    """Decode a body against its exact schema. Returns the result (None on a mismatch) and the guessed spelling."""
     # A wrong guess costs time but never changes the result.
     naming: Naming = "camel" if b'"serviceId"' in body.content else "snake"
     try:
@@ -131,7 +132,7 @@ async def _read_write_leniently(body: BoundedJson) -> WriteBody:
         # Unknown fields are ignored, but ignoring a condition would turn the write into an unconditional one.
         if top.get(name) is not None:
             raise ValidationError(f"{top.path(name)}: must be inside an instance or key")
-    # Counted before any is converted, which costs many times as much.
+    # Check the lengths first, because converting the elements is far more expensive.
     _check_number("instances", top.items("instances"), body)
     _check_number("instanceKeys", top.items("instance_keys"), body)
     ignored: list[Sequence[str]] = []
@@ -167,7 +168,7 @@ def _instance(fields: JsonObject) -> InstanceSpec:
     try:
         return msgspec.convert(fields.values, InstanceSpec)
     except msgspec.ValidationError:
-        # A value needs a lenient conversion, or is wrong and gets its error message there.
+        # The lenient parser either converts the offending value or raises an error that names it.
         return _instance_leniently(fields)
 
 
@@ -205,7 +206,7 @@ def _checks(instance: JsonObject) -> list[CheckSpec] | None:
 
 
 def _check(value: object, where: str) -> CheckSpec:
-    """Parse a check. An unknown field is an error, or a misspelled one would change what is probed."""
+    """Parse a check. An unknown field is an error, because ignoring a misspelled one would change what is probed."""
     fields = JsonDocument(_recognise_check_field).fields(value, where)
     if isinstance(value, dict):
         for sent in value:
@@ -257,7 +258,7 @@ async def read_lookup(body: BoundedJson) -> LookupBody:
 
 
 def read_single_lookup(body: BoundedJson) -> ServiceBody | None:
-    """Parse a lookup of one instance. Returns None if the body is not one."""
+    """Parse a lookup that asks the node to choose one instance. Returns None without ``discovery_config``."""
     document = JsonDocument()
     top = document.fields(parse(body), "")
     config = top.child("discovery_config")

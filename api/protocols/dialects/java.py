@@ -1,4 +1,4 @@
-"""camelCase with nulls and sorted keys (``java-http.md`` 2 to 4)."""
+"""The JSON format of the Java server: camelCase with nulls and sorted keys (``java-http.md`` 2 to 4)."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class Java(Dialect):
         return _service(service_id, None, None, list_at_once)
 
     async def encode_whole(self, service_id: str, parts: Sequence[bytes], routes: Routes | None) -> bytes:
-        """Wrap the encoded ``parts`` of a service. Without any, its instances are null."""
+        """Encode a service from ``parts``, chunks of encoded instances. Without parts, ``instances`` is null."""
         return await framed(_service if parts else _service_without_instances, service_id, parts, routes)
 
     def encode_delta(self, delta: DataMap, version: int) -> bytes:
@@ -156,7 +156,7 @@ def _instance(instance: Instance) -> bytes:
 
 
 def _route(rule: Route, listed: ListInstances) -> dict[str, object]:
-    """A rule with its groups, as the SDK reads them."""
+    """A route rule with its groups, as the Java client reads them."""
     groups = [
         {
             "groupKey": group.key.path,
@@ -185,12 +185,12 @@ _encode_row = msgspec.json.Encoder(order="deterministic").encode
 
 
 def _row(encoded: bytes) -> bytes:
-    """Encode ``instance_fields`` straight from the stored bytes, which takes a third of the time."""
+    """Encode a stored instance like ``instance_fields``, but three times as fast as through an ``Instance``."""
     return _encode_row(_Row(*_in_order(_decode_values(encoded))))
 
 
 def _shown(records: Iterable[Record], table: RoutingTable) -> Iterable[Record]:
-    """Java clients without an RPC library ignore route rules, so an instance with a share of 0 is left out."""
+    """Omit the instances to which the route rule gives no traffic. Java clients without an RPC library ignore rules."""
     return filterfalse(table.excludes, records) if table.shares else records
 
 

@@ -51,7 +51,7 @@ class FieldName(NamedTuple):
     name: str
     """In snake_case."""
     naming: Naming | None
-    """The spelling that the client used. None if both are the same, as for ``port``."""
+    """The spelling that the client used. None if the name is the same in camelCase and snake_case, as ``port`` is."""
 
 
 def _recognise(sent: str) -> FieldName | None:
@@ -122,7 +122,7 @@ class JsonObject:
         return f"{self._where}." * bool(self._where) + (spellings[-1] if spellings else name)
 
     def ignored(self, used: Set[str], most: int) -> list[str]:
-        """The first names, as sent but truncated, that have a value and stand for none of the ``used`` fields."""
+        """The names of up to ``most`` non-null fields that are not in ``used``, spelled as sent but truncated."""
         if len(self.values) == len(self._source) and self.values.keys() <= used:
             return []
         sent = (name for name, value in self._source.items() if value is not None)
@@ -227,8 +227,8 @@ _decoder = msgspec.json.Decoder(float_hook=str.encode)
 def parse(body: BoundedJson) -> object:
     """Decode JSON. Raises ``HTTPException`` (400).
 
-    Integers are exact, because ids may have 21 digits. Other numbers are the bytes of their spelling: as a string,
-    ``1.10`` is not ``1.1``.
+    Integers are exact, because ids may have 21 digits. Other numbers are returned as their source text, in bytes, so
+    that ``1.10`` does not become ``"1.1"`` in a string field.
     """
     try:
         return decode_json(_decoder.decode, body.content.removeprefix(BOM_UTF8))

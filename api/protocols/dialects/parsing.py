@@ -1,4 +1,4 @@
-"""Parses requests in any dialect. The spelling of a request selects the dialect of its response."""
+"""Parses requests of the native API. Their spelling (camelCase or snake_case) selects the response's JSON dialect."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The exact request schemas of well-formed clients.
 
-Decoding a closed schema is several times faster than lenient parsing, and success proves the spelling. So every schema
-needs a field whose name differs between the two spellings. Other requests (different case, unknown fields, numbers as
-strings) are parsed again by ``lenient_json``.
+Decoding against a strict schema is several times faster than lenient parsing. Success also tells whether the request is
+in camelCase or snake_case, so every schema needs a field whose name differs between the two. Other requests (different
+case, unknown fields, numbers as strings) are parsed again by ``lenient_json``.
 """
 
 from __future__ import annotations

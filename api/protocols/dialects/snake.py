@@ -1,4 +1,4 @@
-"""JSON without nulls and with a closed set of codes (``rust-http.md`` 1).
+"""The JSON format of the Rust server: no nulls, and a fixed set of error codes (``rust-http.md`` 1).
 
 Names are in snake_case, or in camelCase for later clients of the Rust server (``java-client-and-push.md`` 10.1).
 
@@ -147,7 +147,7 @@ class Snake(Dialect):
         return orjson.dumps(rows)[1:-1]
 
     def _service(self, service_id: str, rows: bytes, routes: Routes | None, listed: ListInstances) -> bytes:
-        """The Rust server had no routes, and its clients ignore these fields."""
+        """Encode a service. The Rust server had no route rules or logical instances, and its clients ignore them."""
         fields: dict[str, object] = {
             self._names.service_id: service_id,
             "instances": orjson.Fragment(b"[%b]" % rows),

@@ -49,7 +49,7 @@ class _ServiceName(NamedTuple):
 
     stem: str
     under_service: bool
-    """False if the name does not end with that label, so that all of it is the stem."""
+    """False if the name has no ``.service`` suffix. ``stem`` is then the whole name."""
     region: str | None = None
     """The imported region that follows ``.service``."""
 
@@ -71,7 +71,7 @@ class NameDirectory:
         self._filters = filters
         self._skipped = skipped
         self._dotted_tags: dict[str | None, DottedTags] = {}
-        """By imported region. Those of the local services are under None."""
+        """The index of the tags that contain dots, by imported region. The key None is for the local services."""
         self._service_suffixes = (".service", f".service.{region}")
         self._node_suffix = f".node.{region}"
         self._fixed_names = tuple(f"{name}.{region}" for name in ("service", "node", "addr"))
@@ -117,7 +117,7 @@ class NameDirectory:
             return True  # ``_tcp`` or a tag, below which any service may be
         if await self._is_above_dotted_tag(split):
             return True
-        # What remains are the last labels of a service id with dots, such as ``orders`` in ``eu.orders``.
+        # Last case: the name is a suffix of a service id with dots, such as ``orders`` for ``eu.orders``.
         endings = [f".{stem}"] if split.under_service else []
         labels, underscore, _ = stem.rpartition("._")
         if underscore:
@@ -129,7 +129,10 @@ class NameDirectory:
         return False
 
     async def _is_above_dotted_tag(self, name: _ServiceName) -> bool:
-        """Whether the stem is like ``2`` in ``_orders._v1.2``, or like ``2.orders`` in ``v1.2.orders.service``."""
+        """Whether ``name`` is a parent domain of a name whose tag contains dots.
+
+        For the tag ``v1.2``, the stem ``2`` is a parent of ``_orders._v1.2``, and ``2.orders`` of ``v1.2.orders``.
+        """
         tags = self._dotted_tags.get(name.region)
         if tags is None:
             for removed in self._dotted_tags.keys() - {None, *self._catalog.regions}:
@@ -165,8 +168,9 @@ class NameDirectory:
     async def _hosts(
         self, table: RoutingTable, records: Sequence[Record], tag: str | None, *, with_text: bool
     ) -> tuple[list[Host], bool]:
-        """Return the instances that get traffic, as many as fit into a DNS message, and whether they name a primary."""
-        # HAProxy divides SRV weights by 256, so shares use the whole range.
+        """Return the instances that get traffic, as many as fit into a DNS message, and whether the response identifies
+        the service's elected primary, by the queried tag or in TXT data."""
+        # HAProxy divides SRV weights by 256, so scale the traffic shares to the full 16-bit range to keep precision.
         weights = integer_weights([share.fraction for share in table.shares.values()], SRV_WEIGHT_MAX, reduce=False)
         hosts: list[Host] = []
         size, names_primary = 0, False

@@ -1,7 +1,7 @@
-"""Finds tags with dots by their last labels.
+"""An index of the tags that contain dots, searchable by their trailing DNS labels.
 
-A tag such as ``v1.2`` spans several labels of a name, so ``2.orders.service`` and ``2.service`` lie above existing
-names. Every query for a missing name has to rule that out, and must not read all instances to do so.
+A tag such as ``v1.2`` spans several labels, so ``2.orders.service`` and ``2.service`` are parents of existing names and
+must not get NXDOMAIN. Every query for a missing name needs this check, so it must not read all instances.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from artemis.changes import IMPORTED, LOCAL
 from artemis.model import canonical
 
 PAUSE_S_PER_RECORD = 0.000_2
-"""Time until the next refresh, for each instance that the last one read. Refreshes then take about 4 % of the time."""
+"""Delay before the next refresh, per instance that the last refresh read. Limits refreshes to about 4% of the time."""
 _END = "\0"
 
 
@@ -27,10 +27,10 @@ class _ServiceTags(NamedTuple):
 
 
 class DottedTags:
-    """The tags with dots of all instances that get traffic. They take no more memory than their metadata."""
+    """Indexes the dotted tags of all instances that get traffic. It is no larger than those instances' metadata."""
 
     def __init__(self, catalog: CatalogReads, router: Router, region: str | None) -> None:
-        """``region``: read the services that are imported from it, instead of the local ones."""
+        """``region``: the remote region whose imported services are indexed, or None for the local services."""
         self._catalog = catalog
         self._router = router
         self._region = region

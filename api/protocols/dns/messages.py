@@ -71,4 +71,4 @@ class NameResult(msgspec.Struct, frozen=True, array_like=True):
     hosts: msgspec.Raw = msgspec.Raw(b"\x90")
     """An encoded list of ``Host``."""
     is_volatile: bool = False
-    """The name stands for a primary, so resolvers must not cache the response."""
+    """Whether the result identifies a service's elected primary, in which case resolvers must not cache it."""

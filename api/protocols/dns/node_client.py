@@ -19,7 +19,7 @@ CACHE_OVERHEAD_BYTES = 800
 BATCH_SIZE = 100
 """Maximum number of names in one message to the node."""
 TIMEOUT_SECONDS = 1.0
-"""How long to wait for the node before responding with SERVFAIL, so that resolvers try another one."""
+"""How long to wait for the node before responding with SERVFAIL, so that resolvers try another server."""
 REPORT_SECONDS = 1.0
 """Interval of the counter reports while there are no queries. The node also uses them as heartbeats."""
 
@@ -108,8 +108,8 @@ class NodeClient:
             return
 
     async def _wait(self) -> None:
-        """Wait for a query or for the next report. Raises ``ConnectionError`` as soon as the node is gone, because
-        its successor needs the port."""
+        """Wait for a query or for the next report. Raises ``ConnectionError`` as soon as the node is gone, so that this
+        process exits and frees the DNS port for a restarted node."""
         self._has_pending.clear()
         if self._pending:
             return

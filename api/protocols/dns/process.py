@@ -47,7 +47,7 @@ class DnsProcess:
         limits = {**DEFAULT_LIMITS, **http.rate_limits}
         self._sockets = sockets
         self._setup = DnsServerSettings(
-            node_fd=-1,  # a new one for each process
+            node_fd=-1,  # ``setup`` fills this in for each process
             udp_fd=sockets.udp.fileno(),
             tcp_fd=sockets.tcp.fileno(),
             domain=dns.domain,

@@ -88,7 +88,7 @@ class Responder:
         return self._personalize(message, entry)
 
     def _personalize(self, message: bytes, entry: _CachedResponse) -> bytes:
-        """Return the next variant of the response, with the id and the letter case of ``message``."""
+        """Return the next variant (record order) of the response, with the id and the letter case of ``message``."""
         code, variants = entry.response
         self.counts[code] += 1
         entry.variant = (entry.variant + 1) % len(variants)

@@ -82,7 +82,8 @@ class Zone:
         ttl_s = 0 if found.is_volatile else self._ttl_s
         aliases = self._aliases(question, hosts, ttl_s)
         if aliases:
-            # A name may have only one CNAME and no other records, so each variant gets one.
+            # A name may have only one CNAME and no other records. Encode one response per CNAME, to be served in
+            # rotation.
             return EncodedResponse(
                 Rcode.NOERROR, [encode_response(question, Rcode.NOERROR, [each]).variants[0] for each in aliases]
             )

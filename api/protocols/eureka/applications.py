@@ -1,8 +1,8 @@
 """Eureka's lists of applications: the full list, and the delta of the last minutes.
 
-Clients cache all applications and fetch the delta every 30 s. It carries a hash of the full list, which counts
-instances by status (``DOWN_1_UP_12_``), and a client whose cache has another hash fetches everything. Since the hash
-only counts, an incomplete delta could go unnoticed, so it is never sent.
+Clients cache all applications and fetch the delta every 30 s. The delta carries a hash of the full list, which counts
+instances by status (``DOWN_1_UP_12_``), and a client whose cache has another hash fetches everything. Missing changes
+may leave those counts equal, so an incomplete delta is never sent: the client gets the hash ``RESYNC`` instead.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class WireFormat(NamedTuple):
     instance: Callable[[Json], bytes]
     """Encodes an instance as one line."""
     separator: bytes
-    """The line ending, if the last line of a list must not have it."""
+    """The suffix of each line that is removed from the last line of a list. Empty for XML."""
     application: ServiceFrame
     head: Callable[[int, str], bytes]
     """Encodes the start of a list from its revision and hash."""
@@ -120,7 +120,8 @@ class Applications:
 
     def _line(self, shown: ListedInstance, action: Action | None = None) -> bytes:
         if self._offset_ms is None:
-            # Fixed once: the offset jitters, and equal states must produce equal responses.
+            # Read the offset from lease clock to wall clock only once: it jitters, and equal states must encode
+            # equally.
             self._offset_ms = self._deps.layer.clock.next_offset_ms()
         return self.wire_format.instance(describe(shown, shown.record.granted_ms + self._offset_ms, action))
 
@@ -144,14 +145,15 @@ class Applications:
         return encode_lines(self._views.line_cache, encoder, services)
 
     async def with_address(self, name: str, scope: ServiceScope | None, *, secure: bool) -> AsyncIterator[Piece]:
-        """Produce a list of the instances with a canonical virtual address. It has its own hash and, as in Eureka, no
-        version.
+        """Produce the list of the instances that have the virtual address ``name``, given in canonical form. The hash
+        covers only this list and, as in Eureka, the version is -1.
 
         Usually all instances of a service have the address or none has, so the cached lines of services suffice.
         """
         services = await self._deps.layer.discovery.services_with_pulled_out(scope=scope)
         with_it, without_it = set[str](), set[str]()
-        # A name with a comma would match two neighbours, but no line contains a line break.
+        # Each line is a comma-separated list, so a name with a comma could match two adjacent addresses. For such a
+        # name, search for a line break, which never matches.
         entry = _address_key(address_list(name)) if name and "," not in name else b"\n"
         async for batch in encode_lines(self._views.line_cache, _ADDRESSES[secure], services):
             for service_id, lines in batch:
@@ -166,8 +168,8 @@ class Applications:
         async def batches(cached: ServiceEncoder, rows: EncodeRows) -> AsyncIterator[LineBatch]:
             async for batch in encode_lines(self._views.line_cache, cached, whole):
                 yield [each for each in batch if each[1]]
-            # Passing a filter keeps the results of this one-off encoder out of the cache.
-            # It is not made by ``with_rule``, whose variants form a reference cycle with their base.
+            # Passing a filter keeps the results of this one-off encoder out of the cache. The encoder is constructed
+            # directly, because ``with_rule`` would create a reference cycle.
             one_off = ServiceEncoder(rows, lists_hidden=True, rule=CANARY)
             async for batch in encode_lines(self._views.line_cache, one_off, mixed, lambda _: True):
                 yield [each for each in batch if each[1]]
@@ -194,8 +196,8 @@ class Applications:
     ) -> AsyncIterator[LineBatch]:
         """The last change of each instance, by service.
 
-        A change of a canary rule, or of one of its instances, may give any other instance a share of 0 or end that. So
-        all instances of such a service are sent.
+        Under a canary rule, a change of the rule or of one instance may move any other instance's traffic share to or
+        from 0, which changes its Eureka status. So all instances of such a service are sent.
         """
         changes, whole = await self._last_changes(recent, regions)
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
@@ -215,7 +217,7 @@ class Applications:
         yield [(name, part) for name, parts in lines.items() for part in parts if part]
 
     async def _last_changes(self, recent: RecentChanges, regions: Regions) -> tuple[list[InstanceChange], set[str]]:
-        """The last change of each instance, and the services in which a canary may have changed."""
+        """The last change of each instance, and the services whose canary traffic shares may have changed."""
         last: dict[InstanceKey, InstanceChange] = {}
         whole: set[str] = set()
         slicer = Slicer(LIGHT_BATCH_SIZE)
@@ -266,7 +268,7 @@ def _address_lines(records: Iterable[Record], _table: RoutingTable, *, secure: b
 
 
 def _address_key(addresses: str) -> bytes:
-    """A spelling of virtual addresses without a line break. The byte that replaces it never occurs in UTF-8."""
+    """Encode virtual addresses as one line, replacing line breaks with 0xFF, which never occurs in UTF-8."""
     return addresses.encode(errors="surrogatepass").replace(b"\n", b"\xff")
 
 
@@ -290,7 +292,10 @@ def _hash_of(counts: Counter[int]) -> str:
 
 
 def _action_of(change: InstanceChange) -> Action | None:
-    """The action for a change of an instance that is still registered. None: that of its last Eureka write."""
+    """The ``actionType`` for a change of an instance that is still registered.
+
+    None for an instance that was registered through Eureka, whose last Eureka write determines the action.
+    """
     if change.native is not None and change.native.protocol == PROTOCOL:
         return None
     return "ADDED" if change.type == "new" else "MODIFIED"

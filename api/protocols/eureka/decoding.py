@@ -1,6 +1,6 @@
 """Decodes the ``InstanceInfo`` of a registration, with the conversions and defaults of the Eureka server.
 
-Its JSON and XML readers differ in details, on which clients depend. Unknown fields are ignored, as they are there.
+Eureka decodes JSON and XML slightly differently, and clients depend on that. As in Eureka, unknown fields are ignored.
 
 Release 0.2.0 accepted more than Eureka does. Such values get a warning, and are replaced with ones that every client
 can read: Java clients reject the whole registry because of one instance that they cannot decode.
@@ -39,7 +39,7 @@ AMAZON_ID = "instance-id"
 """The entry in the metadata of Amazon's data center that identifies an instance without ``instanceId``."""
 _CLASSES = (DEFAULT_CLASS, "com.netflix.appinfo.MyDataCenterInfo", AMAZON_CLASS)
 _SERVER_BYTES = 128
-"""Upper bound of what the server adds to the stored fields: timestamps and an override."""
+"""Upper bound on the bytes that the server adds to the stored fields: timestamps and a status override."""
 
 
 class InvalidRegistration(ValueError):
@@ -69,7 +69,7 @@ class _Element:
         return _text(self.values.get(name), f"{self.path}.{name}")
 
     def tolerated_text(self, name: str) -> str | None:
-        """As ``text``, for a field that release 0.2.0 did not read. Another type is a warning."""
+        """Like ``text``, but a wrong type is only a warning. For fields that release 0.2.0 accepted without reading."""
         try:
             return self.text(name)
         except InvalidRegistration as exc:
@@ -195,7 +195,8 @@ def _id_presence(sent_id: str | None) -> Literal["given", "empty", "absent"]:
 
 
 def _addresses(host_name: str, ip: str, home_page_url: str | None, warnings: WarningList) -> tuple[str, str]:
-    """``hostName`` and ``ipAddr``. Clients connect to either, so a blank one is replaced with what else is known."""
+    """Return ``hostName`` and ``ipAddr``. Clients connect to either, so a blank one is replaced with the other, or with
+    the host of the home page URL."""
     if not is_blank(host_name) and not is_blank(ip):
         return host_name, ip
     page = endpoint_of(Instance(service_id="", instance_id="", url=home_page_url))
@@ -234,7 +235,7 @@ def _port(sent: _Element | None, default: PortInfo) -> PortInfo | None:
 
 
 def _lease(sent: _Element | None) -> LeaseInfo:
-    """Go clients send 0 for a time that they leave to the server."""
+    """Decode ``leaseInfo``. A time of 0, which Go clients send, selects the default."""
     if sent is None:
         return DEFAULT_LEASE
     interval, duration = (max(sent.clamped(name, INT32_MAX) or 0, 0) for name in LeaseInfo.__struct_encode_fields__)

@@ -43,11 +43,11 @@ class ListedInstance(NamedTuple):
     ip: str
     state: State
     is_excluded: bool
-    """The canary rule gives it a share of 0. Eureka has no weights, so only its status can say that."""
+    """Whether the canary rule gives the instance no traffic. Eureka has no weights, so it is ``OUT_OF_SERVICE``."""
 
     @property
     def pulled_out(self) -> bool:
-        """Whether an operator has taken the instance out of traffic, and no override of its own has."""
+        """Whether the instance is out of traffic because of an operator, rather than a Eureka status override."""
         return self.state is State.PULLED_OUT and not self.fields.drained
 
     @property

@@ -1,6 +1,7 @@
-"""Eureka's ``?regions=``: the imports from the named regions join the local instances of each application.
+"""Eureka's ``?regions=``: merges the instances imported from the named regions into each local application.
 
-The failover records of these regions are left out, because they have the same ids as their imports.
+A local service that has failed over to such a region already has copies of that region's instances. The copies are left
+out, because they have the same ids as the imported instances.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def read_regions(query: Iterable[tuple[str, str]], imported: Collection[str]) ->
 
 
 def is_merged(change: Change, regions: Regions) -> bool:
-    """Whether a change belongs to the list with ``regions``."""
+    """Whether a change affects the list that merges the local instances with those of ``regions``."""
     if change.type == "reload" or change.source == "own":
         return True
     return (change.imported_from in regions) == (change.source == "import")
@@ -35,7 +36,7 @@ def is_merged(change: Change, regions: Regions) -> bool:
 async def merged_lines(
     line_cache: EncodedServices, encoder: ServiceEncoder, services: Sequence[ServiceView], regions: Regions
 ) -> AsyncIterator[LineBatch]:
-    """Encode local and imported ``services``. Those of one application follow each other, under the same name."""
+    """Encode local and imported ``services``. The services of one application are consecutive, under the same name."""
 
     def is_import(service: ServiceView) -> bool:
         return suffix_of(canonical(service.service_id)) in regions
@@ -51,7 +52,7 @@ async def merged_lines(
     slicer = Slicer(HEAVY_BATCH_SIZE)
     for name, parts in applications.items():
         for service in parts:
-            # A filter bypasses the cache, so only the services in failover get one.
+            # Filtering bypasses the cache, so filter only the services that contain failover copies.
             repeats = not is_import(service) and any(record.imported_from in regions for record in service)
             async for batch in encode_lines(line_cache, encoder, [service], is_not_repeated if repeats else None):
                 yield [(name, lines) for _, lines in batch]

@@ -73,7 +73,7 @@ class EurekaRoutes:
             instance, fields = decode_instance(sent, app, stored_max, warnings, is_xml=request.is_xml)
         except InvalidRegistration as exc:
             raise bad_request(str(exc)) from None
-        # The service layer applies these limits.
+        # Only warn here: the service layer clamps the TTL.
         least, most = self._deps.settings.ttl_ms_min, self._deps.settings.ttl_ms_max
         ttl_ms = fields.lease_info.duration_in_secs * 1000
         warnings.clamped("instance.leaseInfo.durationInSecs", ttl_ms, least, most, " ms")
@@ -196,7 +196,7 @@ class EurekaRoutes:
     ) -> ApiResponse:
         """Respond with the list that ``make`` builds from these applications, or from all.
 
-        ``make`` gets the caller's read limit.
+        ``make`` receives the scope of services that the caller may read, or None if there is no restriction.
         """
         scope = self._discovery.read_scope(request.principal, *apps)
         self._deps.readers.record(request, "eureka", tuple(apps) or None)
@@ -224,7 +224,10 @@ class EurekaRoutes:
         make: Callable[[Regions, ServiceScope | None], AsyncIterator[Piece]],
         seconds: float | None = None,
     ) -> ApiResponse:
-        """Respond with a list that all clients fetch, cached under ``name``. See ``SharedList`` for ``seconds``."""
+        """Respond with a list that all clients fetch. It is cached under ``name``.
+
+        ``seconds``: the cache lifetime, for a list whose content also depends on the time.
+        """
         options = view_options(self._deps, request)
         read = await wait_for_read(self._deps, options)
         any_age = options.accepts_any_age(read.level)

@@ -1,4 +1,4 @@
-"""Finds the parts of a Eureka registration that are ignored, as the Eureka server ignores them without a word."""
+"""Warns about the unknown fields and statuses in a Eureka registration, which the Eureka server ignores silently."""
 
 from __future__ import annotations
 

@@ -18,7 +18,8 @@ from artemis.api.service.json_depth import DEPTH_MAX
 MARKS_MAX = 8_000
 """Maximum number of markup characters. An instance has about a hundred, plus three per metadata entry."""
 _ALL_BUT_MARKS = bytes(set(range(256)) - set(b"<=&]_\t\n\r"))
-"""Deleting these leaves the characters that cost the parser, or ``_key``, a hundred times more than others."""
+"""All bytes except the markup characters, which are counted by deleting these. A markup character costs the parser, or
+``_key``, a hundred times more than any other."""
 
 _NO_TEXT = re.compile("[^\\t\\n\\r\\x20-\\ud7ff\\ue000-\\ufffd\\U00010000-\\U0010ffff]")
 """Characters that XML cannot express at all."""
@@ -36,7 +37,7 @@ def element(name: str, value: object) -> str:
         return f"<{name}>{_text(value, _BREAKS)}</{name}>"
     if name == "metadata":
         return f"<{name}>{''.join([element(_name(key), each) for key, each in value.items() if key])}</{name}>"
-    # One pass without a call for ordinary values: an instance has 35 of them, and a list may have 100,000 instances.
+    # Plain values are encoded inline, to save a call: an instance has 35, and a list may have 100,000 instances.
     attributes = content = ""
     for key, each in value.items():
         if key == "$":
@@ -75,7 +76,7 @@ def read(content: bytes) -> dict[str, object]:
         text = content.decode()
         if "<!DOCTYPE" in text:
             raise bad_request("body: must not declare a document type")
-        # Without namespaces: a long one would be copied into the name of each element.
+        # Namespace processing is off, because it would copy a long namespace URI into the name of each element.
         parser, tree = expat.ParserCreate(), ElementTree.TreeBuilder()
         parser.StartElementHandler, parser.EndElementHandler = tree.start, tree.end
         parser.CharacterDataHandler = tree.data
@@ -87,7 +88,7 @@ def read(content: bytes) -> dict[str, object]:
 
 
 def _convert(root: ElementTree.Element) -> object:
-    """Convert a tree from its leaves upwards. With recursion, the interpreter would decide how deep it may be."""
+    """Convert a tree bottom-up without recursion, so that Python's recursion limit does not bound its depth."""
     levels = [[root]]
     while below := [child for each in levels[-1] if each.tag != "metadata" for child in each]:
         levels.append(below)
@@ -101,7 +102,7 @@ def _convert(root: ElementTree.Element) -> object:
 
 
 def _value(found: ElementTree.Element, values: dict[ElementTree.Element, object]) -> object:
-    """Convert one element. ``values`` has those of its children."""
+    """Convert one element. ``values`` has the converted values of its children."""
     attributes = {f"@{name}": value for name, value in found.attrib.items()}
     if found.tag == "metadata":
         return {_key(each.tag): each.text or "" for each in found}
@@ -112,7 +113,7 @@ def _value(found: ElementTree.Element, values: dict[ElementTree.Element, object]
 
 
 def _key(name: str) -> str:
-    # Characters beyond 16 bits are written as two. Raises ``UnicodeError`` for half of one.
+    # Recombine escaped surrogate pairs. A lone surrogate raises ``UnicodeError``.
     return _ESCAPED.sub(_unescaped, name).encode("utf-16-le", "surrogatepass").decode("utf-16-le")
 
 

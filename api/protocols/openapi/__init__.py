@@ -1,1 +1,1 @@
-"""The API document for new clients and its HTML page."""
+"""The OpenAPI document of the native API, and its HTML page."""

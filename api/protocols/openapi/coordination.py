@@ -16,7 +16,7 @@ FAULT = schemas.CoordinationFault
 
 
 class CoordinationOperation(NamedTuple):
-    """The entry of one operation."""
+    """The description of one operation in the OpenAPI document."""
 
     name: str
     """The ``operationId``."""

@@ -113,8 +113,8 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         {**_TEXT, "minLength": 1, "maxLength": REQUEST_ID_CHARACTERS_MAX, "pattern": "^[!-~]+$"},
     ),
 }
-"""Description and schema by name. Headers begin with ``x-``; the others are in the query. ``history:since`` is the
-``since`` of another operation."""
+"""The description and schema of each parameter, by name. Names that begin with ``x-`` are headers, and the others query
+parameters. A qualifier, as in ``history:since``, distinguishes parameters of the same name and is not published."""
 
 _REVISION: Json = {"x-artemis-revision": {"description": "The revision of the response.", "schema": _COUNT}}
 _RETRY_AFTER: Json = {"retry-after": {"description": "Seconds to wait before a retry at this node.", "schema": _COUNT}}
@@ -190,7 +190,7 @@ def document(routes: Iterable[BaseRoute]) -> bytes:
             "security": [{}, {"token": []}],
         }
     )
-    return written.replace(rb'\\Z"', b'$"')  # the end of a text, as JavaScript spells it
+    return written.replace(rb'\\Z"', b'$"')  # convert Python's end-of-string regex anchor to JavaScript's
 
 
 def _for_openapi_3_0(value: Any, *, nulls: bool = False) -> Any:
@@ -357,6 +357,6 @@ def _linked(value: object) -> str:
 
 
 def _text(value: str) -> str:
-    """Prose in which `code` is between backticks, and an empty line begins a paragraph."""
+    """Convert prose to HTML: backticks mark code, and an empty line begins a paragraph."""
     parts = escape(value).replace("\n\n", "</p><p>").split("`")
     return "".join(f"<code>{part}</code>" if position % 2 else part for position, part in enumerate(parts))

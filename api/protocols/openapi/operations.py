@@ -1,6 +1,6 @@
 """The texts, schemas and examples of the OpenAPI document.
 
-``Operation.openapi`` names an entry. Its method and path come from the route that the operation is bound to.
+Each route's ``Operation.openapi`` is the ``name`` of an entry here. The entry gets its method and path from that route.
 """
 
 # mypy: disable-error-code="valid-type"
@@ -30,7 +30,10 @@ Example = Mapping[str, object]
 
 
 class DocumentedOperation(NamedTuple):
-    """The entry of one operation. ``parameters`` are names in ``PARAMETERS``; a final ``!`` marks a required one."""
+    """The description of one operation in the OpenAPI document.
+
+    ``parameters`` are keys of ``document.PARAMETERS``. A final ``!`` marks a required parameter.
+    """
 
     name: str
     """The ``operationId``."""
@@ -97,7 +100,7 @@ _RULE_CHANGE = {"service_id": "orders", "rule": "canary", "reason": "no errors",
 
 
 def _rule_example(summary: str, weight: int, share: float) -> Example:
-    """The effect of a change of a rule whose only group has this weight afterwards."""
+    """An example response to a change of a route rule, whose only group has ``weight`` and ``share`` afterwards."""
     group = {**_ZONE, "group_id": "default", "share": share, "weight": weight, "available": 1, "effective_share": share}
     rule = {"service_id": "orders", "name": "canary", "status": "active", "strategy": "weighted-round-robin"}
     return {"summary": summary, "rule": {**rule, "groups": [group]}, "warnings": [], "needs_confirmation": False}
@@ -737,4 +740,4 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         ),
     ),
 }
-"""By tag."""
+"""The documented operations, by OpenAPI tag."""

@@ -1,7 +1,7 @@
 """The named schemas of the OpenAPI document, derived from the types that handlers decode and build.
 
-``derive`` takes the fields from such a type and adds what it cannot say: the public name, and the stricter rules for
-new clients. Lookups and watches are joined from cached bytes and have no such type for their containers, so those are
+``derive`` copies the fields of such a type, and adds the public schema name and the stricter constraints for new
+clients. Lookup and watch responses are assembled from cached bytes and have no such types, so their schemas are
 declared here. ``tests/contract/test_openapi.py`` validates real responses against all schemas.
 """
 

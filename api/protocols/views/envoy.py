@@ -56,7 +56,9 @@ async def serve_envoy(
     read = await wait_for_read(deps, options)
     catalog, imports = deps.layer.catalog, deps.layer.imports
     if imports.regions:
-        imports.of_services(names, options.max_stale_ms)  # only the regions that the request names are bounded
+        # Called only to enforce ``max_stale_ms``, which applies to the regions that the request names, not to failover
+        # regions.
+        imports.of_services(names, options.max_stale_ms)
         read = read.with_imports(imports.of_services([each for name in names for each in imports.by_priority(name)]))
     rule = read_rule(request.query)
 
@@ -80,7 +82,7 @@ async def _response(deps: Dependencies, views: Views, names: Sequence[str], rule
 
 
 async def _assignment(name: str, tiers: Iterable[list[bytes]], slicer: Slicer) -> dict[str, object]:
-    """Encode a cluster from the lines of each tier. Empty tiers get no priority, because Envoy allows no gaps."""
+    """Encode a cluster from the lines of each failover tier. Empty tiers are skipped: priorities must have no gaps."""
     endpoints: list[dict[str, object]] = []
     for priority, parts in enumerate(filter(any, tiers)):
         localities = await _localities(parts, slicer)

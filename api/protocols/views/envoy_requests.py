@@ -1,8 +1,8 @@
 """Reads Envoy's discovery requests.
 
-With every poll, Envoy describes itself in over 70 kB. Checking and skipping it takes ten times as long as the rest
-of the request. Nearly all of it is the list of extensions, which is the same for all Envoys of one build. So a list
-that has been seen in a valid request is cut out of later ones before they are decoded.
+Every poll contains over 70 kB in which Envoy describes itself. Validating and skipping that description takes ten times
+as long as the rest of the request. Nearly all of it is the list of extensions, which is the same for all Envoys of one
+build. So a list that has been seen in a valid request is cut out of later requests before they are decoded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NAMES_MAX = 1_000
 """Envoy requests each cluster separately, so this is generous."""
 BUILDS_MAX = 8
 EXTENSIONS_BYTES = range(4 * 1024, 128 * 1024)
-"""The sizes of the lists that are remembered, and of the requests that they are taken from."""
+"""A list of extensions is cached only if both its size and the size of its request are in this range."""
 _EXTENSIONS_KEY = re.compile(rb'"extensions":\s*')
 
 

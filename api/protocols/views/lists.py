@@ -1,4 +1,4 @@
-"""The views that are served by a plain GET."""
+"""Handlers of the instance lists that Prometheus and Traefik poll with GET."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from artemis.api.service.discovery.routing import NO_RULE
 from artemis.errors import InvalidInput, Unavailable
 
 LISTS = (
-    # A canary is monitored even while it has no share.
+    # No route rule by default, so that a canary instance is scraped even while it gets no traffic.
     View("prometheus", prometheus.line, default_rule=NO_RULE),
     View(
         "traefik",

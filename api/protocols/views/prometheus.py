@@ -58,7 +58,7 @@ def members(found: Iterable[Member]) -> bytes:
 
 
 def _status(endpoint: Endpoint) -> str:
-    """``pulled-out``, ``failing`` while a check hides the instance, or else its registered status."""
+    """``pulled-out`` for a drained instance, ``failing`` while a check hides it, or else its registered status."""
     if endpoint.state.is_listed:
         return canonical(endpoint.instance.status) or State.UP.value
     return (State.FAILING if endpoint.state.fails_check else State.PULLED_OUT).value

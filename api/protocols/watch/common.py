@@ -29,7 +29,7 @@ SERVICES_MAX = 1_000
 MESSAGES_BYTES_MAX = 1024 * 1024
 """Size of each message cache: enough for batches that reach fast and slow watchers at different times."""
 _ENTRY_BYTES = 200
-"""Overhead of a cached line. It is more than a bookmark itself."""
+"""Memory overhead of a cached line. It matters because it exceeds the size of a line without changes."""
 MESSAGE_CHANGES_MAX = 16
 """A message with more changes is not cached, but joined from cached changes for each watcher."""
 
@@ -111,7 +111,7 @@ def subscribe(
 ) -> AbstractContextManager[Subscription]:
     """Open the watch of a request or WebSocket. Raises ``InvalidInput`` for a region that is not imported.
 
-    Entering it raises ``LimitReached`` if there is no memory for it.
+    Entering the returned context manager raises ``LimitReached`` if the subscription would exceed the memory limit.
     """
     client, reloads = deps.resources.client_of(scope), RELOADS in scope["headers"]
     regions = deps.layer.imports.require("from", params.regions) if params.regions else ()

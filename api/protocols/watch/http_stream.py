@@ -1,12 +1,13 @@
-"""The streamed form of the long poll: one HTTP response that lasts.
+"""The streamed form of the long poll: one long-lived HTTP response.
 
 A client asks for it with ``x-artemis-stream: <milliseconds>``. The response has the type ``application/x-ndjson``, and
 each line is what a long poll would have returned at that moment. The first line comes at once. After that many
-milliseconds without a change follows a bookmark, so a client that hears nothing for longer knows that the node is gone.
+milliseconds without a change, the node sends a *bookmark*, a line with a revision but no changes. So a client that
+hears nothing for longer knows that the node is gone.
 
-An error or ``compacted`` is the last line. The client then continues from the last revision it got, after an error at
-another node. A stream whose token is revoked is broken off, and the next request is told why. A node with
-too many clients ends it with a bookmark that has ``move_to``, the URL of a better one.
+An error or ``compacted`` ends the stream. The client then continues from the last revision it got, and after an error
+it switches to another node. If the token is revoked, the connection is aborted, and the client's next request gets the
+reason. A node with too many clients ends the stream with a bookmark whose ``move_to`` is the URL of a better node.
 
 The header is only a preference: nodes before 0.4.0 ignore it, and respond as to any long poll.
 """
@@ -38,13 +39,13 @@ STREAM = "x-artemis-stream"
 NDJSON = b"application/x-ndjson"
 
 LINE_INTERVAL_S = 0.1
-"""The average time between two lines, at least. Changes of a busy service then share lines, so that neither the node
-nor the client works for each of them."""
+"""Minimum average interval between lines. The changes of a busy service are thus batched, which saves work for both the
+node and the client."""
 BURST_LINES = 10
-"""Lines that may follow each other without that interval."""
+"""Number of lines that may be sent in a burst before ``LINE_INTERVAL_S`` applies."""
 
 _HEADERS = [(b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
-"""The second one keeps nginx from buffering the response."""
+"""``x-accel-buffering`` keeps nginx from buffering the response."""
 
 
 def read_bookmark_s(request: DialectRequest, ms_max: int) -> float | None:
@@ -59,7 +60,8 @@ def read_bookmark_s(request: DialectRequest, ms_max: int) -> float | None:
     if CONNECTION not in request.scope:
         return None  # an ASGI server other than ours, which may collect the whole response
     seconds = max(LINE_INTERVAL_S, min(asked_ms, ms_max) / 1000)
-    # The feed rounds long waits up to its grid, and a bookmark must not be late.
+    # The change feed rounds the end of a long wait up to a multiple of ``GRID_SECONDS``, and a bookmark must not be
+    # late.
     return seconds - GRID_SECONDS if seconds >= 10 * GRID_SECONDS else seconds
 
 
@@ -91,7 +93,7 @@ class WatchStream(ApiResponse):
         self._grant = request.grant
         self._is_chunked = request.scope["http_version"] != "1.0"
         self._paid_until = -inf
-        """When the lines so far would have been sent at one for each ``LINE_INTERVAL_S``."""
+        """Rate limiter state: the time by which all lines so far would be sent at one per ``LINE_INTERVAL_S``."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = split_headers(self.node_headers) + self.raw_headers
@@ -137,7 +139,7 @@ class WatchStream(ApiResponse):
             gone.cancel()
 
     async def _send_changes(self, subscription: Subscription, send: Send) -> bytes:
-        """Send what ``_deliver`` leaves over, and return the last line. Raises ``Unavailable``."""
+        """Send the batches that ``_deliver`` declines, and return the stream's last line. Raises ``Unavailable``."""
         feed = self._deps.layer.feed
         while not feed.draining:
             batch = await subscription.next(self._bookmark_s, self._deliver)
@@ -145,7 +147,7 @@ class WatchStream(ApiResponse):
                 self._watches.counters.resyncs += 1
                 return self._encoder.compacted(batch)
             is_caught_up = batch.revision >= feed.revision
-            # Wait for room in the send buffer before encoding: a line that waits would not be counted as memory.
+            # Wait for room in the send buffer before encoding, because the memory limit does not count a waiting line.
             await _send_line(send, b"")
             self._watches.check_health(idle=not batch.changes)
             await _send_line(send, self._encoder.line(batch))
@@ -157,7 +159,7 @@ class WatchStream(ApiResponse):
         raise Unavailable("this node is stopping", definite=True)
 
     def _deliver(self, batch: ChangeBatch) -> bool:
-        """Send a small batch without waking the task of the request. Anything unusual is left to that task."""
+        """Fast path: send a small batch without waking the request's task. Returns False to leave it to that task."""
         if len(batch.changes) > MESSAGE_CHANGES_MAX or self._connection.move_to is not None:
             return False
         if not (self._connection.is_drained and self._grant.is_current()):
@@ -172,7 +174,7 @@ class WatchStream(ApiResponse):
         return True
 
     def _is_within_rate(self) -> bool:
-        """Count one line against the rate limit, unless the burst is used up."""
+        """Count one line against the rate limit. Returns False, without counting, if the burst is used up."""
         now = self._connection.loop.time()
         if self._paid_until >= now + BURST_LINES * LINE_INTERVAL_S:
             return False

@@ -56,7 +56,7 @@ class WatchPoll:
         wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
         bookmark_s = read_bookmark_s(request, most)
         if options.max_stale_ms is not None:
-            bookmark_s = None  # the lines of a stream have no headers, which would tell the age of imports
+            bookmark_s = None  # do not stream: only response headers can report the age of imported data
         level: Consistency = "linearizable" if params.since == NOW else "session"
         since = await self._watches.wait_for_revision(params.since, options.deadline)
         with subscribe(self._deps, request.scope, request.grant, since, params) as subscription:

@@ -75,7 +75,7 @@ class WatchSocket:
             params = params or _read_message(await socket.receive_message())
             while True:
                 writer = socket.connection.begin(self._write(socket, dialect, params))
-                del params  # its ids count towards the memory limit only while the writer runs
+                del params  # free the service ids with the writer, after which the memory limit no longer counts them
                 try:
                     params = _read_message(await socket.receive_message())
                 finally:
@@ -130,7 +130,7 @@ class WatchSocket:
             begun = True
 
     def _deliver(self, socket: ApiSocket, encoder: BatchEncoder, batch: ChangeBatch) -> bool:
-        """Send a small batch without waking the writing task. Anything unusual is left to that task."""
+        """Fast path: send a small batch without waking the writing task. Returns False to leave it to that task."""
         if len(batch.changes) > MESSAGE_CHANGES_MAX or not socket.connection.is_ready:
             return False
         if not self._watches.may_deliver(batch):

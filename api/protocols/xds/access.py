@@ -1,4 +1,4 @@
-"""Authorizes xDS streams by the rules of HTTP. It runs in the node, which has the tokens."""
+"""Authorizes xDS streams like HTTP requests. This runs in the node, which has the tokens, not in the xDS process."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ _NO_CREDENTIALS = "xDS requires the read permission; see --caller-token-file and
 
 
 class StreamGrants:
-    """The grants of the open streams of one xDS process."""
+    """Tracks the authorization (``Grant``) of each open stream of one xDS process."""
 
     def __init__(self, guard: Guard, send: Callable[[Admit | Deny], None]) -> None:
         self._guard = guard
         self._send = send
         self._grants: dict[int, Grant] = {}
         self._waiting: dict[int, asyncio.Future[object]] = {}
-        """The streams whose JWT cannot be judged yet."""
+        """By stream id, the authenticator's pending work that must finish before the stream's JWT can be verified."""
 
     def open(self, stream: Opened) -> None:
         """Admit or deny a stream. An admitted one is denied as soon as it loses its permission."""
@@ -38,7 +38,7 @@ class StreamGrants:
             return
 
         def resume(_waited: object) -> None:
-            if self._waiting.pop(stream.stream_id, None) is not None:  # otherwise it has closed meanwhile
+            if self._waiting.pop(stream.stream_id, None) is not None:  # otherwise the stream has closed meanwhile
                 self._decide(stream, credentials)
 
         self._waiting[stream.stream_id] = asyncio.ensure_future(pending)
@@ -56,7 +56,8 @@ class StreamGrants:
             return
         grant = self._grants[stream.stream_id] = Grant(self._guard.authorizer, XDS, credentials, XDS.name, principal)
         if principal is not None and self._guard.authorizer.mode == "enforce" and _ends_with_jwt(principal):
-            # A stream cannot change its JWT, so each one ends like this. A client without a new one is refused next.
+            # A stream cannot replace its JWT, so closing it at expiry is routine, and is not reported as a problem. A
+            # client that has no new JWT is refused when it reconnects.
             grant.renewal_due_ms = principal.expires_at_ms
         self._guard.monitor(grant, partial(self._deny, stream.stream_id))
         stream_id = stream.stream_id
@@ -84,6 +85,6 @@ class StreamGrants:
 
 
 def _ends_with_jwt(principal: Principal) -> bool:
-    """Whether the caller has a JWT that expires before its tokens do."""
+    """Whether the caller has a JWT that expires before the Artemis tokens that give the JWT its permissions."""
     token_ends = [policy.token.ends_at_ms for policy in principal.policies if policy.token is not None]
     return principal.subject is not None and principal.expires_at_ms not in token_ends

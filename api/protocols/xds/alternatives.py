@@ -1,7 +1,7 @@
 """Finds out whether another member could serve the xDS clients of a node that has no quorum.
 
-Raft cannot tell: its links are equally silent whether this node is cut off or the others are down. So the node asks
-their readiness probes, at the addresses that clients use.
+Raft cannot tell: its connections are equally silent whether this node is partitioned or the other members are down. So
+the node requests their ``/readyz``, at the addresses that clients use.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ TIMEOUT_SECONDS = 2.0
 
 
 async def find_alternative(urls: Iterable[str | None], tls: ssl.SSLContext | None) -> Alternative:
-    """Return the best that the members at these URLs offer. None stands for a member that cannot be asked."""
+    """Probe the members at ``urls``. Return ``ready`` if any can serve xDS, ``none`` if none can, else ``unknown``.
+
+    A URL of None stands for a member that cannot be probed.
+    """
     best: Alternative = "none"
     for url in urls:
         # One at a time, because the node shares its few threads with other jobs.
@@ -46,7 +49,7 @@ def _probe(url: str, tls: ssl.SSLContext | None) -> Alternative:
             connection.request("GET", f"{parts.path}/readyz")
             with connection.getresponse() as response:
                 status = response.status
-                serves_xds = response.getheader(XDS_HEADER) != "off"  # versions up to 0.5.0 do not say
+                serves_xds = response.getheader(XDS_HEADER) != "off"  # versions up to 0.5.0 lack the header
     except ConnectionRefusedError:
         return "none"
     except (OSError, HTTPException, ValueError):

@@ -1,4 +1,4 @@
-"""Where grpcio's TLS library differs from that of the HTTP server: it accepts weaker certificates, and fewer keys."""
+"""Certificate checks for grpcio, which accepts weaker certificates and fewer key types than the HTTP server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _CURVES = ("secp256r1", "secp384r1")
 
 
 def weakness(chain: bytes) -> str | None:
-    """Return why OpenSSL's security level 2, which HTTP has, refuses a chain of PEM certificates, or None."""
+    """Return why the HTTP server (OpenSSL security level 2) would refuse a chain of PEM certificates, or None."""
     for certificate in x509.load_pem_x509_certificates(chain):
         key = certificate.public_key()
         if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:

@@ -15,7 +15,7 @@ ALL_SERVICES = "*"
 NAME_BYTES_MAX = 255
 NAME_RULE = f"must have 1 to {NAME_BYTES_MAX} bytes, and neither be * nor begin with xdstp:"
 NAMES_MAX = 10_000
-"""Names in one request."""
+"""Maximum number of resource names in one xDS request."""
 TICK_SECONDS = 0.5
 """Interval of ``NodeState`` and ``Report``, which are also the heartbeats of the two processes."""
 TOKEN_KEY = "artemis.token"
@@ -60,7 +60,7 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False):
     region: str
     zone: str
     weight_class: str
-    """Targets of one class have the same weight. Unlike the weight, it does not change with other instances."""
+    """A label shared by targets of equal weight. Unlike the weight, it stays the same when other instances change."""
 
 
 # From the node
@@ -74,7 +74,7 @@ class NodeState(msgspec.Struct, frozen=True, tag=True):
     """False if the node may have missed changes, as without a quorum."""
     revision: int
     alternative: Alternative = "unknown"
-    """Meaningful only while the node is not current."""
+    """Whether another member could serve this node's clients. Meaningful only while ``is_current`` is False."""
 
 
 class TlsSettings(msgspec.Struct, frozen=True, tag=True):
@@ -99,7 +99,7 @@ class Update(msgspec.Struct, frozen=True, tag=True):
 
 
 class Admit(msgspec.Struct, frozen=True, tag=True):
-    """The stream may be served. It is sent again when ``scope`` changes."""
+    """Authorizes a stream. The node sends this message again when ``scope`` changes."""
 
     stream_id: int
     scope: ServiceScope | None = None

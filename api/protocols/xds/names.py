@@ -6,8 +6,8 @@
 | ``orders.service.eu`` | ``orders@eu``, as in DNS. gRPC Java cannot dial a name with ``@`` |
 | ``primary.orders`` | the instances of ``orders`` with the tag ``primary`` |
 
-The forms can be combined. A service id may itself look like any of them, and then takes precedence. A port is
-not removed: while a service ``orders:2`` has no instances, its calls would go to ``orders``.
+The forms can be combined. A service id may itself look like any of them, and then takes precedence. A ``:port`` suffix
+is not stripped, because calls for a service named ``orders:2`` would then go to ``orders`` while it has no instances.
 """
 
 from __future__ import annotations

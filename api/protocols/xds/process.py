@@ -89,7 +89,7 @@ class XdsProcess:
         await self.child.supervise(lambda: self.child.converse(self._spawn, self.talk))
 
     async def list_watchers(self, service_id: str) -> tuple[int, list[Listener]]:
-        """Return the number of streams that follow a service (empty: any), and the first of them."""
+        """Return the count and a capped list of the streams that subscribe to a service (empty id: to any)."""
         request_id = next(self._list_ids)
         try:
             # One at a time, so that requests cannot pile up in the xDS process.
@@ -211,13 +211,14 @@ class XdsProcess:
             urls = {member.node_id: member.url for member in self._deps.layer.catalog.members.values()}
             own_url = urls.pop(node.status().node_id, None)
             tls = None if self._certificates is None else self._certificates.current.dialer
-            # A URL that members share, such as a load balancer's or one on loopback, says nothing about one of them.
+            # Do not probe a member that has this node's URL, such as a load balancer's or a loopback URL: the response
+            # might come from another member.
             self._alternative = await find_alternative([None if url == own_url else url for url in urls.values()], tls)
 
     def _tls(self) -> TlsSettings | None:
         if self._certificates is None:
             return None
         certificate, key, cas, revocation_lists = self._certificates.contents
-        # grpcio cannot ask for a client certificate without insisting on it, so ``accepted`` acts like ``required``.
+        # grpcio has no optional client certificates, so the policy ``accepted`` acts like ``required``.
         client_cas = None if self._certificates.policy.clients == "ignored" else cas
         return TlsSettings(certificate, key, client_cas, revocation_lists)

@@ -1,4 +1,4 @@
-"""Follows the routing tables of the names that xDS streams subscribe to. It runs in the node."""
+"""Runs in the node, and sends the xDS process the endpoints of the resource names that its streams subscribe to."""
 
 from __future__ import annotations
 
@@ -29,13 +29,14 @@ LOCALITY_CHARACTERS_MAX = 64
 """Regions and zones are truncated to this, so that a few instances cannot make a response too large."""
 SWEEP_SECONDS = 1.0
 SWEEP_NAMES = 2_000
-"""All names are compared every second, or this many per second if there are more. The feed does not report a new
-failover policy or a stale region."""
+"""The sweep checks all watched names for changes every ``SWEEP_SECONDS``, but at most this many per second on average.
+It is needed because the change feed does not report a new failover policy or a region that has become stale."""
 NAME_WORK = 5
 """Publishing a name takes about as long as encoding this many instances."""
 PAUSE_FACTOR = 3
 PAUSE_SECONDS_MAX = 1.0
-"""After each pass the publisher pauses for a multiple of its duration, which leaves the node most of its time."""
+"""Upper bound of the pause after each publishing pass. The pause is ``PAUSE_FACTOR`` times the duration of the pass,
+which leaves the node most of its time."""
 LINGER_SECONDS = 600.0
 """How long a service stays in the list of all services after its last instance, so that Envoy keeps its cluster."""
 
@@ -49,7 +50,8 @@ def _line(endpoint: Endpoint) -> bytes:
 def _primary_line(endpoint: Endpoint) -> bytes:
     if PRIMARY_TAG not in map(canonical, endpoint.tags):
         return b""
-    return _encode_target(endpoint, max(1, endpoint.weight))  # a weight of 0 keeps other calls away from a primary
+    # A primary may have weight 0 to avoid the service's ordinary calls, but must still get those for ``primary.NAME``.
+    return _encode_target(endpoint, max(1, endpoint.weight))
 
 
 def _encode_target(endpoint: Endpoint, weight: int) -> bytes:
@@ -62,8 +64,12 @@ def _encode_target(endpoint: Endpoint, weight: int) -> bytes:
 
 
 def _weight_class(endpoint: Endpoint) -> str:
-    """Name what the weight of an instance follows from: its own weight, and its pools in the route rule."""
-    # The usual pool of a canary is the group's name, so the class also stays when that rule is set or deleted.
+    """Return a stable label for the inputs of an instance's effective weight: its registered weight, and its pools.
+
+    A pool is a set of instances that a route rule gives a share of the traffic.
+    """
+    # Default to the group's name, which a canary rule usually uses as the pool. Setting or deleting that rule then does
+    # not change the label.
     pools: tuple[str, ...] = (group_name(endpoint.instance),)
     if endpoint.share is not None and endpoint.share.pools:
         pools = endpoint.share.pools
@@ -96,10 +102,10 @@ class Publisher:
         self._names_by_service: dict[str, set[str]] = {}
         """The watched names that may stand for each service."""
         self._due: dict[str, None] = {}
-        """The names to compare in the next pass."""
+        """The names to check for changes in the next publishing pass, as an ordered set."""
         self._has_due = asyncio.Event()
         self._last_seen: dict[str, float] = {}
-        """The list of all services: when each last existed, by canonical id."""
+        """The services listed under ``ALL_SERVICES``, by canonical id, each with the time at which it last existed."""
 
     def watch(self, name: str) -> None:
         """Send the content of a canonical name soon, and then its changes."""
@@ -143,7 +149,8 @@ class Publisher:
                 for service_id in {change.service_id for change in batch.changes}:
                     self._mark_service_due(service_id)
                     if "@" in service_id:
-                        self._mark_service_due(plain_id(service_id))  # an import may be one of its lower priorities
+                        # An imported service such as ``orders@eu`` may be a failover priority of the local ``orders``.
+                        self._mark_service_due(plain_id(service_id))
                     elif service_id not in self._last_seen:
                         self._mark_due(ALL_SERVICES)
                 await asyncio.sleep(0)  # ``next`` does not yield while there is a backlog
@@ -196,7 +203,7 @@ class Publisher:
         return selectors[-1]
 
     def _version_of(self, name: str) -> Hashable:
-        """Return a value that differs whenever the content of a service's or a primary's name does."""
+        """Return a value that changes whenever the endpoints of ``name`` do. Not for ``ALL_SERVICES``."""
         service_ids = self._layer.imports.by_priority(self._resolve(name).service_id)
         services = map(self._layer.catalog.service, service_ids)
         revisions = [None if service is None else service.revision for service in services]

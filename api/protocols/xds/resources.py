@@ -1,4 +1,4 @@
-"""Encodes xDS resources. A field that is omitted here is a default that gRPC callers cannot change.
+"""Encodes xDS resources. Fields that are omitted here keep their defaults, which gRPC clients cannot override.
 
 Concatenating two encoded protobuf messages merges them. So each resource is encoded as a ``DiscoveryResponse`` with
 nothing else in it, and the endpoints of a service are encoded once for all streams and spellings of its name.
@@ -34,7 +34,7 @@ CLUSTER = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 CALLS_IN_FLIGHT_MAX = 2**31 - 1
-"""As good as no limit, like a direct channel. By default, gRPC fails all calls beyond 1,024 (gRFC A32)."""
+"""Effectively unlimited, as on a channel without xDS. By default, gRPC fails all calls beyond 1,024 (gRFC A32)."""
 DEFAULT_ROUTE = Route(match={"prefix": ""})
 
 _target_decoder = msgspec.json.Decoder(Target)
@@ -92,13 +92,14 @@ def assignment(name: str, encoded_localities: bytes) -> bytes:
 
 
 def localities(tiers: Iterable[bytes], *, for_envoy: bool) -> bytes:
-    """Encode the content of an ``Update`` as an assignment without a name."""
+    """Encode a ``ClusterLoadAssignment`` without a cluster name. Each tier is one priority's targets, as JSON lines."""
     message = ClusterLoadAssignment()
     for priority, targets in enumerate(_distinct(tiers)):
         groups: defaultdict[tuple[str, str, str], list[Target]] = defaultdict(list)
         for target in targets:
-            # gRPC follows the weights of localities and ignores those of endpoints, so each class gets a locality.
-            # It reconnects to an endpoint whose locality is renamed, so the name must not contain the effective weight.
+            # gRPC uses the weights of localities and ignores those of endpoints, so each class of equally weighted
+            # targets gets its own locality. gRPC reconnects to an endpoint whose locality is renamed, so the name must
+            # not contain the effective weight, which changes.
             sub_zone = "" if for_envoy else target.weight_class
             groups[target.region, target.zone, sub_zone].append(target)
         for (region, zone, sub_zone), members in groups.items():
@@ -120,7 +121,7 @@ def localities(tiers: Iterable[bytes], *, for_envoy: bool) -> bytes:
 def _distinct(tiers: Iterable[bytes]) -> list[list[Target]]:
     """Decode the tiers, without the repeated addresses and the gaps between priorities that gRPC rejects.
 
-    Instances that share an address get the sum of their weights, in the best tier that has it.
+    Instances of one tier that share an address get the sum of their weights. Lower tiers omit that address.
     """
     found: list[list[Target]] = []
     taken: set[tuple[str, int]] = set()
@@ -130,7 +131,7 @@ def _distinct(tiers: Iterable[bytes]) -> list[list[Target]]:
             address = target.host, target.port
             if address in targets:
                 first = targets[address]
-                # No class has the sum as its weight, so the address becomes a class of its own.
+                # All targets of a weight class must have the same weight, so the merged target gets its own class.
                 targets[address] = msgspec.structs.replace(
                     first, weight=first.weight + target.weight, weight_class=f"{target.host}:{target.port}"
                 )

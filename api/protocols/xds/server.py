@@ -37,11 +37,12 @@ from artemis.consensus.tls.certificates import RevocationLists
 SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 REQUEST_BYTES_MAX = 1024 * 1024
 SILENT_TICKS_MAX = 10
-"""A node that has sent nothing for this long is stalled, and its clients are sent to other members."""
+"""After this many ticks without a message, the node counts as stalled, and its clients are sent to other members."""
 OUTDATED_TICKS_MAX = 60
 """A node that may be out of date disconnects its clients at this interval, unless no other member can serve them."""
 MOVE_SECONDS = 2.0
-"""How long new connections are then refused or delayed. Clients reconnect after about a second."""
+"""How long an outdated node refuses or delays connections after it has disconnected its clients, so that they move to
+another member. Clients reconnect after about a second."""
 STOP_SECONDS = 0.5
 """Time for the streams to deliver their status before their connections are closed."""
 OPTIONS = {
@@ -54,7 +55,8 @@ OPTIONS = {
     # When a member dies, all its clients arrive at once. By default, grpcio cancels some once 1,000 are waiting.
     "grpc.server.max_pending_requests": STREAMS_MAX,
     "grpc.server.max_pending_requests_hard_limit": STREAMS_MAX + 1_000,
-    # grpcio has one connection for all its targets. Beyond this number it would queue them, and get no refusal.
+    # A grpcio client has one connection for the streams of all its targets. Beyond this limit it would queue streams
+    # silently, so the limit exceeds ``STREAMS_MAX``, at which the client gets an error.
     "grpc.max_concurrent_streams": STREAMS_MAX + 1_000,
     "grpc.server_handshake_timeout_ms": 10_000,
     "grpc.max_connection_idle_ms": 10_000,
@@ -132,8 +134,9 @@ class XdsServer:
                     stream.fail("UNAVAILABLE", problem)
                 if problem != _OUTDATED or self._discovery.state.alternative == "ready":
                     return problem
-                # This node may be cut off, or the last one. So connections are delayed instead of refused: they wait in
-                # the backlog of servers that have not started. Clients with another member move, and no call fails.
+                # This node may be partitioned, or the last member alive. So connections are delayed instead of refused:
+                # they wait in the listen backlog of servers that are bound but not started. Clients that can reach
+                # another member move there, and no call fails.
                 previous = servers
                 servers = [self._create(port, tls) for port in self._ports]
                 await _stop(previous)

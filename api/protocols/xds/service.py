@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
 STREAMS_MAX = 10_000
 UNREAD_BYTES_MAX = 64 * 1024 * 1024
-"""Responses that clients have not taken yet. Beyond this, further ones wait, and are then built from the newest
-state."""
+"""Limit on the size of all responses that clients have not read yet. At the limit, streams wait, and then build their
+responses from the newest state."""
 RETRY_SECONDS = 0.1
 REJECTION_CHARACTERS_MAX = 500
 TOKEN_HEADERS = ("authorization", "x-consul-token")
@@ -51,9 +51,9 @@ TOKEN_BYTES_MAX = 16 * 1024
 FIRST_REQUEST_SECONDS = 5.0
 """How long a stream's admission waits for its first request, which may have a token."""
 FIRST_REQUESTS_MAX = 256
-"""First requests that are read at the same time. Their senders are not authorized yet, and each may send 1 MiB."""
+"""Maximum number of streams whose first request is being read. They are not authorized yet, and each may send 1 MiB."""
 IMPLY_SECONDS = 1.0
-"""How long a stream has, after an acknowledgement, to request endpoints before ``Stream.imply_endpoints`` applies."""
+"""How long after an ACK a gRPC Go client has to request endpoints, before ``Stream.imply_endpoints`` does so for it."""
 PROBLEM_SECONDS = 300.0
 """How long a problem is reported. A refused gRPC client tries again within 2.5 minutes."""
 
@@ -103,7 +103,7 @@ class AggregatedDiscovery:
             self._node.write(frame(message))
 
     def on_decision(self, decision: Admit | Deny) -> None:
-        """Apply the node's decision about a stream, unless that has ended meanwhile."""
+        """Apply the node's authorization decision to a stream, unless the stream has ended meanwhile."""
         stream = self.streams.get(decision.stream_id)
         if stream is None:
             return
@@ -116,13 +116,14 @@ class AggregatedDiscovery:
     def on_update(self, update: Update) -> None:
         """Pass the new content of a name on to its streams."""
         self.topics.apply(update)
-        # People write a target as they would for DNS, and gRPC's own error does not point to the port.
+        # Users add a port to the target out of habit from DNS, and gRPC's own error does not name the port as the
+        # cause.
         if not any(update.content) and re.search(r":[0-9]+\Z", update.name):
             text = f"an xDS client follows {shown(update.name)}, which has no instances; xds:/// targets take no port"
             self._problems["port"] = time.monotonic(), text
 
     def list_streams(self, query: ListStreams) -> None:
-        """Send the node a list of the streams that follow a service, or any."""
+        """Send the node a list of the streams that subscribe to the queried service or, without one, to anything."""
         streams = [stream for stream in self.streams.values() if stream.has_subscriptions]
         if query.service_id:
             subscribers = self.topics.subscribers_of(query.service_id)
@@ -150,7 +151,7 @@ class AggregatedDiscovery:
         assert stream.error is not None
         status = stream.error.status
         self.report.refused[status] = self.report.refused.get(status, 0) + 1
-        # UNAVAILABLE follows from the node's own state, which has findings of its own.
+        # UNAVAILABLE is caused by the node's state, which the health report already covers.
         if status != "UNAVAILABLE" and not stream.error.is_routine:
             self._note_problem(status, stream, f"was refused with {status}: {stream.error.message}")
         context.set_code(grpc.StatusCode[status])
@@ -159,7 +160,7 @@ class AggregatedDiscovery:
     async def _serve(self, stream: Stream, port: Port, context: Context) -> None:
         """Return once the stream has an error. Raises ``StreamError`` or ``LimitReached``."""
         if ":" in stream.address and not port.address.startswith("["):
-            # grpcio takes 0.0.0.0 for [::], which would open the port to clients that HTTP never sees.
+            # grpcio binds 0.0.0.0 as [::], which would admit IPv6 clients that cannot reach the HTTP port.
             raise StreamError("UNAVAILABLE", f"{port.setting} is an IPv4 address, and this client uses IPv6")
         stream_id = next(self._ids)
         metadata = context.invocation_metadata()
@@ -171,7 +172,8 @@ class AggregatedDiscovery:
         reader: asyncio.Task[None] | None = None
         is_announced = False
         try:
-            # gRPC cannot send a token in a header, so the first request is read before the stream is authorized.
+            # gRPC's xDS client cannot send a token in a header, only in its first request, so read that before
+            # authorizing.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_REQUEST_SECONDS), self._first_requests:
                     first_read = asyncio.create_task(context.read())
@@ -202,7 +204,8 @@ class AggregatedDiscovery:
         for pem in properties.get("x509_pem_cert", ()):
             if self.revoked is not None and self.revoked.covers(ssl.PEM_cert_to_DER_cert(pem.decode())):
                 raise StreamError("UNAUTHENTICATED", "the client certificate is revoked")
-            from artemis.api.protocols.xds.certificates import weakness  # only TLS needs its 10 MB
+            # Imported here, because ``cryptography`` takes 10 MB and only TLS needs it.
+            from artemis.api.protocols.xds.certificates import weakness
 
             if reason := weakness(b"\n".join([pem, *properties.get("x509_pem_cert_chain", ())])):
                 raise StreamError("UNAUTHENTICATED", f"the client certificate or its issuer {reason}")
@@ -216,7 +219,7 @@ class AggregatedDiscovery:
             del begun  # it would hold the first request for as long as the stream lasts
             while encoded is not grpc.aio.EOF:
                 self._on_request(stream, _decode(encoded))
-                await self._node.drain()  # new names wait for the node, instead of piling up
+                await self._node.drain()  # backpressure, so that new subscriptions do not pile up for the node
                 encoded = await context.read()
         except LimitReached as exc:
             stream.fail("RESOURCE_EXHAUSTED", exc.message)
@@ -226,7 +229,7 @@ class AggregatedDiscovery:
             stream.fail("UNAVAILABLE", "the node has stopped")
 
     def _on_request(self, stream: Stream, request: DiscoveryRequest) -> None:
-        # A current node ignores the client's version, which may be from before a restore or from another cluster.
+        # An up-to-date node ignores the client's version, which may be from before a restore or from another cluster.
         version = request.version_info
         if not self.state.is_current and version.isdecimal() and int(version[:20]) > self.topics.revision:
             raise StreamError("UNAVAILABLE", "this node may be out of date, and the client has a newer state")
@@ -257,7 +260,7 @@ class AggregatedDiscovery:
             try:
                 self._unread_limit.acquire(stream.client, min(size, self._unread_limit.client_capacity))
             except LimitReached:
-                del response  # thousands of streams may wait here
+                del response  # free its memory, because thousands of streams may wait here
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             try:

@@ -16,16 +16,16 @@ from msgspec import Meta
 from artemis.errors import InvalidInput
 
 METHODS_MAX = 200
-"""Names of services and methods in one config. Each becomes a route."""
+"""Maximum number of service and method names in one config. Each becomes a route."""
 CONFIG_BYTES_MAX = 64 * 1024
 RETRYABLE_CODES = {1: "CANCELLED", 4: "DEADLINE_EXCEEDED", 8: "RESOURCE_EXHAUSTED", 13: "INTERNAL", 14: "UNAVAILABLE"}
 """The only status codes that a route can retry (gRFC A44)."""
 ATTEMPTS_MAX = 5
-"""A direct channel treats a higher ``maxAttempts`` as this (gRFC A6)."""
+"""The cap that gRPC applies to ``maxAttempts`` on a channel without xDS (gRFC A6)."""
 BACKOFF_NANOSECONDS_MIN = 2_000_000
-"""Node rejects a route with a backoff below 1 ms, and with 1 ms, some retries of grpcio hang."""
+"""gRPC for Node.js rejects a route with a backoff below 1 ms, and with 1 ms, some retries of grpcio hang."""
 BACKOFF_MULTIPLIER = 2
-"""Routes have no field for it."""
+"""The only multiplier that is possible with xDS, because routes have no field to set it."""
 
 _DURATION = re.compile(r"([0-9]{1,9}|[0-9]{0,9}\.[0-9]{1,9})s")
 
@@ -37,7 +37,7 @@ class _Section(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_
 
 
 class DurationFields(_Section):
-    """A duration as gRPC Node also accepts it."""
+    """A duration as an object, which gRPC for Node.js accepts besides the string form."""
 
     seconds: Annotated[int, Meta(ge=0, lt=10**9)] = 0
     nanos: Annotated[int, Meta(ge=0, lt=10**9)] = 0
@@ -58,7 +58,7 @@ class MethodName(_Section):
 
     @property
     def path(self) -> str:
-        """The HTTP/2 path of the method, or the prefix that the paths of several share."""
+        """The HTTP/2 path of the method or, without a method, the path prefix of all matching methods."""
         return f"/{self.service}/{self.method or ''}" if self.service else ""
 
 

@@ -1,8 +1,9 @@
-"""The state of xDS streams: what each subscribes to, and which responses it is owed. It does no IO.
+"""The state of xDS streams: their subscriptions and pending responses. This module does no IO.
 
 A stream has no queue, only the names that have changed since its last response. So a slow reader gets the newest state.
 
-A service that a stream may not read has no endpoints. Ending the stream instead would cost Envoy its other clusters.
+A service that a stream may not read is sent without endpoints. Closing the stream would also stop the updates of
+Envoy's other clusters.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ from artemis.errors import InvalidInput
 from artemis.model import canonical
 
 TOPICS_MAX = 2 * NAMES_MAX
-"""Distinct names that the node follows. Each counts for the client that was the first to subscribe to it."""
+"""Maximum number of distinct names that the node watches. Each is charged to the client that first subscribed to it."""
 SUBSCRIPTIONS_MAX = 300_000
-"""Names of all streams and types together. A gRPC channel takes three."""
+"""Maximum number of subscribed names, over all streams and resource types. A gRPC channel takes three."""
 SERVED_TYPES = (LISTENER, CLUSTER, ENDPOINTS)
 TYPES_MAX = 32
 """Resource types that one stream may request, including those that are not served."""
@@ -74,13 +75,14 @@ def metadata_entry(request: DiscoveryRequest, key: str) -> str | None:
 
 @dataclass(eq=False)
 class Topic:
-    """A canonical name that the node follows."""
+    """A canonical resource name that the node watches for this process, with its subscribers and latest content."""
 
     client: Client
     subscribers: set[tuple[Stream, str]] = field(default_factory=set)
     """The streams, each with its spelling of the name."""
     content: list[bytes] | None = None
-    """As in ``Update``. None until the node has sent it, and until then no stream gets a response about it."""
+    """The targets of each priority or, for ``ALL_SERVICES``, the service ids. None until the node's first ``Update``,
+    before which no stream gets a response for this name."""
     encoded: dict[bool, bytes] = field(default_factory=dict)
     """The encoded content, by whether it is for Envoy."""
     service_id: str = ""
@@ -137,7 +139,7 @@ class Topics:
         topic.content = update.content
         topic.encoded.clear()
         for stream, name in topic.subscribers:
-            # Even a response with the same content would tell a stream that a service has changed.
+            # Skip streams that may not read the changed services: even an identical response would reveal the change.
             if is_first or stream.scope is None or any(map(stream.scope.covers, changed)):
                 stream.mark_changed(name)
 
@@ -190,7 +192,7 @@ class Stream:
         self.client = client
         self.address = address
         self.node_id = ""
-        """What the client calls itself."""
+        """The xDS node id that the client has sent."""
         self.actor: Actor | None = None
         self.scope: ServiceScope | None = None
         """The services that the client may read; None for all."""
@@ -208,15 +210,16 @@ class Stream:
         self._names: dict[str, set[str]] = {}
         """The subscribed names, by type."""
         self._changed: dict[str, set[str]] = {}
-        """By type, if a response is owed: the names that it is for. Only endpoints are sent separately."""
+        """The types with a pending response, each with its changed names. Only endpoint responses are limited to the
+        changed names. Responses of other types contain all subscribed resources."""
 
     def fail(self, status: StatusName, message: str, *, is_routine: bool = False) -> None:
-        """Have the stream closed. The first reason counts."""
+        """Mark the stream to be closed with an error. Only the first error is kept."""
         self.error = self.error or StreamError(status, message, is_routine=is_routine)
         self.wakeup.set()
 
     def admit(self, scope: ServiceScope | None) -> None:
-        """Let the stream read these services from now on, and send again what looks different with them."""
+        """Set the services that the stream may read, and resend the resources whose visibility changes as a result."""
         names = self._names.get(ENDPOINTS, set()) | (self._names.get(CLUSTER, set()) & {ALL_SERVICES})
         before = {name: self._readable_in(name) for name in names if self.error is None}
         self.scope = scope
@@ -275,10 +278,11 @@ class Stream:
         """
         if not self._names:  # gRPC describes itself in the first request only
             self._read_service_config(request)
-            self.identify(request)  # the request may have come too late for the admission
+            self.identify(request)  # the stream may have been authorized before its first request arrived
         type_url = request.type_url
         if type_url == ENDPOINTS and self._has_implied_endpoints:
-            # The client was only slow, and has ignored the endpoints that it got before this request.
+            # The client requests endpoints after all, and has ignored those sent by ``imply_endpoints``. Reset the
+            # subscription, so that they are sent again.
             self._has_implied_endpoints = False
             self._set_names(ENDPOINTS, set())
         names = self._names_in(request)
@@ -303,10 +307,10 @@ class Stream:
         return ENDPOINTS not in self._names and LISTENER in self._names and self._agent.startswith("gRPC Go")
 
     def imply_endpoints(self) -> None:
-        """Subscribe a client that ``lacks_endpoints`` to those of its listeners.
+        """Subscribe a client that ``lacks_endpoints`` to the endpoints of the listeners that it has requested.
 
-        When Go returns from a fallback server to its first one, it requests only what it had requested there before:
-        the listener. It would then never get another change, but it does accept endpoints that it has not requested.
+        When gRPC Go returns from a fallback server to its primary server, it requests only what it had requested there
+        before: the listener. It would never get another endpoint update, but it does accept unrequested endpoints.
         """
         self._has_implied_endpoints = True
         try:
@@ -328,7 +332,7 @@ class Stream:
     def _names_in(self, request: DiscoveryRequest) -> set[str]:
         type_url = request.type_url
         if type_url not in SERVED_TYPES:
-            # There are no resources of this type. Ending the stream would also cost Envoy its endpoints.
+            # Respond with no resources. Closing the stream would also stop Envoy's endpoint updates.
             if not is_resource_name(type_url):
                 raise StreamError("INVALID_ARGUMENT", f"the type {shown(type_url)} {NAME_RULE}")
             if len({*self._names, *SERVED_TYPES, type_url}) > TYPES_MAX:
@@ -338,7 +342,7 @@ class Stream:
         names_max = NAMES_MAX // len(self._routes) if type_url == LISTENER else NAMES_MAX
         if (count := len(request.resource_names)) > names_max:
             raise StreamError("RESOURCE_EXHAUSTED", f"a request may have {names_max} resource names, not {count}")
-        # No names mean all clusters, unless the stream has named some before: then they mean none.
+        # An empty list subscribes to all clusters, unless the stream has named some before: then it unsubscribes.
         if type_url == CLUSTER and not count and self._names.get(CLUSTER) in (None, {ALL_SERVICES}):
             return {ALL_SERVICES}
         return set(request.resource_names)
@@ -361,7 +365,7 @@ class Stream:
                 self._topics.subscribe(self, name)
 
     def next_response(self) -> Response | None:
-        """Return a response that is owed, until ``mark_sent`` is called with it. Raises ``StreamError``."""
+        """Return the next pending response, or None. It stays pending until ``mark_sent``. Raises ``StreamError``."""
         names: set[str] = set()
         if LISTENER in self._changed:
             type_url = LISTENER

@@ -1,6 +1,6 @@
 """Handlers of lookup, service, services and services-delta (``java-http.md`` 6, ``rust-http.md`` 1.2).
 
-The dialects encode each service, and ``api/http/cache.py`` caches the result.
+A dialect (the JSON format of one client family) encodes each service, and ``api/http/cache.py`` caches the result.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class DiscoveryRoutes:
         read, found = await self._discovery.lookup(options, permitted, body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", tuple(permitted))
         encoder = dialect.revised_service if options.instance_revisions else dialect.service
-        if len(names) == 1 and found:  # the usual case; the general one would add a tenth to its cost
+        if len(names) == 1 and found:  # fast path for one service; the general path below costs 10% more
             service = found[names[0]]
             if service.routed:
                 encoder = encoder.with_rule(_rule(request))
@@ -144,13 +144,13 @@ class DiscoveryRoutes:
         else:
             fragment = dialect.unknown_service(service_id)
         if len(fragment) >= HOLD_STEP_BYTES:
-            hold(len(fragment))  # the response copies it
+            hold(len(fragment))  # charge the response's copy of the fragment to the request's memory
         response = read_response(read, dialect.encode_service(fragment))
         response.identity = identity
         return response
 
     async def services(self, request: DialectRequest) -> ApiResponse:
-        """List every service at one revision. The contract ignores the region and zone in the body."""
+        """List every service at one revision. As the API contract specifies, the body's region and zone are ignored."""
         options = self._deps.options.read(request)
         await parse_scope(request, self._deps.settings)
         dialect = request.dialect
@@ -160,7 +160,8 @@ class DiscoveryRoutes:
         encoder = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
         encoder, wanted = encoder.with_rule(_rule(request)), _location_filter(self._deps, request)
         batches = self._services.many(encoder, services, wanted)
-        if wanted is not None or not request.summary.accepts_gzip:  # joining fragments costs less than decompressing
+        # Only unfiltered gzip responses are cached: joining the fragments is cheaper than decompressing a cached body.
+        if wanted is not None or not request.summary.accepts_gzip:
             return await services_response(read, dialect, batches, read.revision)
         head, tail = dialect.encode_services((), read.revision)
         key = "services", encoder, regions, self._discovery.read_scope(options.principal)
@@ -192,7 +193,7 @@ class DiscoveryRoutes:
                 if found is None:
                     found = of_service[change.service_id] = delta[wire_instance(change).service_id] = []
                 entry = trimmed(dialect.encode_delta_entry(change, offset_ms))
-                hold(2 * len(entry))  # the response copies it
+                hold(2 * len(entry))  # charge the request's memory for the entry and its copy in the response
                 found.append(orjson.Fragment(entry))
         return delta
 
@@ -209,10 +210,12 @@ async def services_response(
 
 
 def _rule(request: DialectRequest) -> str:
-    """The route rule whose instances with a share of 0 are left out, because Java clients cannot follow a share.
+    """Return the name of the route rule to apply. Instances to which it gives no traffic are omitted from the response,
+    because Java clients cannot split traffic by weight.
 
-    The Python client reads the same dialect, but applies rules itself and follows watches, which show all instances.
-    Every release of it sends a timeout header, and no Java client does.
+    The Python client uses the Java dialect too, but gets no rule by default: it applies rules itself, and updates its
+    cache from watches, which show all instances. It is recognized by the timeout header, which all its releases send
+    and no Java client does.
     """
     if request.dialect.strict:
         return NO_RULE
@@ -220,7 +223,7 @@ def _rule(request: DialectRequest) -> str:
 
 
 def _regions(request: ApiRequest) -> list[str]:
-    """Parse ``from``: the regions whose imports are listed instead of the local services."""
+    """Parse ``from``: the remote regions whose imported services are listed instead of the local ones."""
     return [region for name, value in request.query if name == "from" for region in value.split(",")]
 
 

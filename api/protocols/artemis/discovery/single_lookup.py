@@ -29,7 +29,8 @@ from artemis.model import Record, canonical
 
 ROUND_ROBIN = "round-robin"
 UP_BYTES_MAX = 32 * 1024 * 1024
-"""Cached records count in full. The registry shares them, but only until they are replaced or removed."""
+"""Size limit of the cache of available instances. Records count at their full size, because the cache keeps them alive
+after the registry has replaced or removed them."""
 
 
 class _SingleInstanceDialect(Snake):
@@ -54,7 +55,7 @@ _SNAKE, _CAMEL = _SingleInstanceDialect(), _SingleInstanceDialect(CAMEL_NAMES)
 class SingleLookup:
     """Chooses an instance: ``round-robin``, or random for any other ``strategy``. All services share one counter.
 
-    Under a route rule, the choice is always random, with the shares as probabilities.
+    If a route rule assigns traffic shares, the choice is always random, weighted by those shares.
     """
 
     def __init__(self, deps: Dependencies) -> None:
@@ -109,4 +110,4 @@ async def _draw(records: Sequence[Record], table: RoutingTable) -> Record:
                 left, chosen = left - share.fraction, record
                 if left < 0:
                     return chosen
-    return chosen  # rounding has left a remainder
+    return chosen  # the fractions added up to slightly less than 1

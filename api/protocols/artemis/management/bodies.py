@@ -1,7 +1,7 @@
 """Parses management requests (``management.md`` 2).
 
-Field names match in any case, unknown fields are ignored, and strings are trimmed. A broken rule raises ``Rejected``,
-and a wrong type raises ``HTTPException`` (400).
+Field names match in any case, unknown fields are ignored, and strings are trimmed. A missing required value raises
+``Rejected``, and a wrong type raises ``HTTPException`` (400).
 """
 
 from __future__ import annotations

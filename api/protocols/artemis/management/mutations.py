@@ -66,7 +66,7 @@ class Mutation(NamedTuple):
     edits: Callable[[JsonObject, EditScope], Iterable[Edit]]
     """Raises ``Rejected``, and ``HTTPException`` for wrong types."""
     by_id: bool = False
-    """Whether it resolves ids, which requires a linearizable read."""
+    """Whether ``edits`` looks up existing rows, usually by id, which requires a linearizable read."""
     audited: bool = True
     """Whether the client must name the operator, token and operation."""
 
@@ -124,7 +124,7 @@ def _checked(body: JsonObject, target: Target) -> Iterator[Edit]:
 
 
 def _operate(body: JsonObject, target: Target, operations: Iterable[str]) -> Iterator[Edit]:
-    """Begin the operations, or end them if ``operationComplete`` is set."""
+    """Start the named operations, which take ``target`` out of traffic, or end them if ``operationComplete`` is set."""
     edit = End if body.flag("operationComplete") else Begin
     return (edit(target, operation) for operation in operations)
 

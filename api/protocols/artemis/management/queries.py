@@ -29,8 +29,8 @@ from artemis.management.part import Management
 from artemis.model import canonical
 
 Rows = Callable[[JsonObject, Management], Iterable[Row | None]]
-"""Returns the rows of a list in id order, with None for hidden ones. They are consumed across event-loop iterations, so
-the function must copy the state that it iterates over."""
+"""Returns the rows of a list in id order, with None for each row to skip. The rows are consumed across event-loop
+iterations, so the function must copy the state that it iterates over."""
 
 
 class ValueQuery(NamedTuple):
@@ -55,7 +55,7 @@ class ListQuery(NamedTuple):
     get: bool = False
     """Whether GET is allowed besides POST."""
     limited_as: str | None = None
-    """Name of its rate limit."""
+    """Name of the rate limit that applies to this query."""
 
 
 def _target(kind: TargetKind, body: JsonObject) -> Target | None:
@@ -177,7 +177,7 @@ _GROUP_FILTERS = ("groupId", "serviceId", "regionId", "zoneId", "name", "appId",
 _LINK_FILTERS = ("routeRuleGroupId", "routeRuleId", "groupId")
 
 LIST_QUERIES = (
-    # Unlike all others, these two compare the region exactly.
+    # Unlike the other queries, these two compare their filters, such as the region, case-sensitively.
     ListQuery("all-instance-operations", "allInstanceOperations", partial(_operations, "instance", str), get=True),
     ListQuery("all-server-operations", "allServerOperations", partial(_operations, "server", str), get=True),
     ListQuery("group/get-groups", "groups", _groups(group_row), _GROUP_FILTERS, limited_as="get-groups"),

@@ -1,6 +1,6 @@
 """Handlers of the management API of the Java server (``management.md``).
 
-Queries have the same consistency as lookups. A request that breaks a rule gets HTTP 200 with ``bad-request``.
+Queries have the same consistency as lookups. A request that fails validation gets HTTP 200 with ``bad-request``.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class EncodedRows(msgspec.Struct, frozen=True):
 
 
 class _PathDialect(Java):
-    """The dialect of one path, whose error responses have the same fields as its successful ones."""
+    """The response format of one route, whose error responses have the same fields as its successful ones."""
 
     def __init__(self, empty: Row) -> None:
         """``empty``: the fields of an error response."""

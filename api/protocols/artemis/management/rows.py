@@ -1,5 +1,8 @@
-"""The JSON rows of the management API (``management.md`` 3.2, 4.1, 5 and 7). A function returns None for a hidden
-row."""
+"""The JSON rows of the management API (``management.md`` 3.2, 4.1, 5 and 7).
+
+A function returns None for a row that must not be listed. An *operation* is a named reason for which an operator has
+taken a target out of traffic. A *logical instance* is defined through this API instead of being registered.
+"""
 
 from __future__ import annotations
 
@@ -86,12 +89,12 @@ def routed_group(group: Group) -> Row | None:
 
 
 def tags_row(group: Group) -> Row | None:
-    """The tags of a group that has some."""
+    """The row with a group's tags, or None if the group has no tags."""
     return {"groupId": group.id, "tags": group.tags} if group.tags else None
 
 
 def member_rows(group: Group) -> Iterator[Row]:
-    """The instances that belong to a group by id."""
+    """One row for each instance id that was explicitly added to ``group``."""
     return ({"groupId": group.id, "id": each.id, "instanceId": each.instance_id} for each in group.members)
 
 

@@ -1,4 +1,4 @@
-"""Encodes services for the management API, with pulled-out instances and lease times (``management.md`` 3.6)."""
+"""Encodes services for the management API, including drained instances and lease times (``management.md`` 3.6)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from artemis.model import Record, encode_instance
 async def encoded_services(
     catalog: CatalogReads, views: Iterable[ServiceView], epoch_offset_ms: int
 ) -> AsyncIterator[list[bytes]]:
-    """Encode frozen ``views``, one batch per event-loop iteration."""
+    """Encode ``views``, which must be immutable snapshots, one batch per event-loop iteration."""
     found: list[bytes] = []
     slicer = Slicer(HEAVY_BATCH_SIZE)
     for view in views:
@@ -44,7 +44,11 @@ async def encoded_service(catalog: CatalogReads, view: ServiceView, epoch_offset
 
 
 def _with_lease(record: Record, catalog: CatalogReads, table: RoutingTable, epoch_offset_ms: int) -> Record:
-    """A copy of ``record`` whose status says only why it is hidden, with its lease times in the metadata."""
+    """Return a copy of ``record`` with its lease times in the metadata.
+
+    The registered status is replaced: ``unhealthy`` if a health check hides the instance from lookups, ``down`` if it
+    is hidden for another reason, and otherwise ``up``.
+    """
     lease = catalog.lease(record.lease_id)
     renewed_ms = record.granted_ms if lease is None else lease.renewed_ms
     times = {

@@ -2,11 +2,12 @@
 
 Every node pushes each committed change to its own sessions, once and in order.
 
-A client that subscribes gets a reload, because its last lookup was earlier and maybe at another node. The new lookup
-contains all changes so far, and later ones are pushed.
+A *reload* is a message that makes the client look a service up again. A client gets one when it subscribes, because it
+may have missed changes since its last lookup, which another node may have served. The new lookup contains all changes
+so far, and later ones are pushed.
 
-The protocol cannot refuse one subscription, and closing the socket would cost the client its others. So a service that
-the client may not read stays subscribed, and nothing is sent about it until the token permits it.
+The protocol cannot refuse a single subscription, and closing the socket would end all of the client's subscriptions. So
+a service that the client may not read stays subscribed, but its changes are sent only once the token permits it.
 """
 
 from __future__ import annotations
@@ -45,7 +46,11 @@ class ChangeMessages:
         return self._deps.change_cache.one(self._encoder, change)
 
     def is_pushed(self, change: Change) -> bool:
-        """False for a new or changed instance of a canary, which may have no share. ``outdated_routes`` covers it."""
+        """Whether to push ``change`` itself.
+
+        A new or changed instance is not pushed if its service has a canary rule, because the rule may give the instance
+        no traffic. The client gets a reload instead (``outdated_routes``).
+        """
         return change.type in ("delete", "reload") or not self._deps.layer.catalog.has_canary(change.service_id)
 
     def reload(self, service_id: str, cause: ReloadCause) -> bytes:
@@ -56,9 +61,11 @@ class ChangeMessages:
     def outdated_routes(self, changes: Iterable[Change]) -> Iterator[str]:
         """The services that need a reload, because ``changes`` of instances affect the routes that lookups show.
 
-        The weights of the rule ``canary`` follow the zones of its instances. The groups of ``canary-route-rule`` list
-        their members, but the client applies ``delete`` to its list of instances only, and goes on routing to the copy
-        in the group. The present routes suffice, because a change of routes is a reload by itself.
+        There are two cases. The weights of the rule ``canary`` depend on the zones of the instances, so any change may
+        alter them. The groups of ``canary-route-rule`` contain copies of their instances, and the client applies
+        ``delete`` only to the service's instance list, so it would keep routing to the copy.
+
+        Checking the current routes is enough, because a change of the routes causes its own reload.
         """
         changed: dict[str, list[InstanceChange]] = {}
         for change in changes:
@@ -139,7 +146,7 @@ class ServiceChangesSocket:
 def _reload_newly_permitted(
     subscription: Subscription, reloads: ReloadQueue, before: ServiceScope | None, after: ServiceScope | None
 ) -> None:
-    """The client has missed the changes of these services, as if it had only just subscribed."""
+    """Queue a reload of each subscribed service that has just become readable. Its changes were withheld so far."""
     for service_id in subscription.services or ():
         if may_read(after, service_id) and not may_read(before, service_id):
             reloads.add(service_id, "subscribed")

@@ -1,8 +1,8 @@
 """Heartbeats of Java clients over WebSocket (``java-client-and-push.md`` 7.2 and 8).
 
-A Java client renews its leases only here. It registers an instance only when a heartbeat returns ``data-not-found`` for
-it, and sends it as the response echoed it. So that code must mean that the log has no such instance, never that there
-is no leader. Bad input does not close the session.
+A Java client renews its leases only here. It registers an instance only when a heartbeat returns ``data-not-found``,
+using the copy of the instance in that response. So that code must mean that the replicated state has no such instance,
+never that there is no leader. Bad input does not close the session.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class HeartbeatSocket:
                 self._resources.memory.release(socket.client_key, len(waiting.get_nowait()["text"]))
 
     async def _enqueue(self, session: PushSession, waiting: asyncio.Queue[Message], message: Message) -> None:
-        """Queue a heartbeat. Reading must go on while earlier ones wait for the log, or pings would time out."""
+        """Queue a heartbeat. The socket must be read while earlier heartbeats await commit, or pings would time out."""
         refusal = LIMITED if waiting.full() else self._admit(session.socket.client_key, len(message["text"]))
         if refusal is None:
             waiting.put_nowait(message)
@@ -88,7 +88,7 @@ class HeartbeatSocket:
 
     async def _respond(self, session: PushSession, message: Message, idle_s: float) -> None:
         try:
-            principal = session.socket.verify()  # its token may have changed while the heartbeat was queued
+            principal = session.socket.verify()  # the client's token may have changed while the heartbeat was queued
             address = None if session.socket.client is None else session.socket.client.host
             for number, response in enumerate(await self._responses(message, principal, address, idle_s)):
                 if number:

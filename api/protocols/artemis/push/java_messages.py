@@ -49,12 +49,12 @@ def change_message(change: Change, epoch_offset_ms: int, bytes_max: int) -> byte
 
 
 def reload_message(service_id: str, change_time_ms: int, revision: int) -> bytes:
-    """A message that makes the client look the service up again. It reads only the service id and the type."""
+    """A message that makes the client look the service up again. The client reads only the service id and the type."""
     return _message(instance_fields(reload_of(service_id)), "reload", change_time_ms, revision)
 
 
 def _message(instance: dict[str, object], change_type: str, change_time_ms: int, revision: int) -> bytes:
-    """The Java server did not send ``version``, but its clients ignore unknown fields."""
+    """Encode a change message. The Java server did not send ``version``, but its clients ignore unknown fields."""
     return orjson.dumps(
         {"changeTime": change_time_ms, "changeType": change_type, "instance": instance, "version": revision}
     )
@@ -63,13 +63,13 @@ def _message(instance: dict[str, object], change_type: str, change_time_ms: int,
 def heartbeat_responses(failures: Sequence[ItemFailure], *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
     """Encode the response to a heartbeat as self-contained messages of at most ``bytes_max``.
 
-    An instance that exceeds the limit by itself is still sent, alone and last. Its client must have a larger buffer,
-    and could never register it otherwise.
+    An instance that exceeds the limit by itself is still sent, alone and last, in case the client has a larger buffer.
+    A client registers only the instances that these responses list, so an omitted one would never be registered.
     """
     encode = partial(JAVA.encode_write_result, "heartbeat", by_key=by_key)
     if not failures:
         yield encode(())
-    for kind in (InstanceSpec, InstanceRef):  # each has a list of its own
+    for kind in (InstanceSpec, InstanceRef):  # a response lists failed instances and failed keys separately
         yield from _split([each for each in failures if isinstance(each.item, kind)], encode, bytes_max)
 
 
@@ -84,7 +84,8 @@ def _split(
         yield whole
         return
     alone = [len(encode((item,))) for item in items]
-    # Two one-element responses have two envelopes, and one response with both elements has one, plus a comma.
+    # Size of a response without its items. Encoding two items separately takes one envelope more, and one comma less,
+    # than encoding them together.
     envelope = len(encode((items[0],))) + len(encode((items[-1],))) - len(encode((items[0], items[-1]))) + 1
     part: list[ItemFailure] = []
     size = envelope

@@ -40,7 +40,7 @@ class ReloadQueue:
         if service_id in self._causes:
             return
         view = self._catalog.service(service_id)
-        # A service without instances may have lost them while the client was away.
+        # An absent service may have lost its last instance while the client was away, so treat it as just changed.
         revision = self._catalog.revision if view is None else view.revision
         self._causes[service_id] = cause
         heapq.heappush(self._order, (-revision, service_id))

@@ -1,4 +1,6 @@
-"""Sessions: the WebSocket connections of existing clients, from handshake to end.
+"""The lifecycle of push sessions, which are the WebSocket connections of Java and Rust clients.
+
+The diagram ends in the values of ``CloseReason``. A node is *current* if it is ready and its state does not lag.
 
 ::
 
@@ -8,13 +10,13 @@
              ├──node not current──> not-current └──breaks a rule──> binary, subscriptions, behind
              └──internal error──> fault
 
-Reading never waits for work. The server answers pings only while messages are being read, and a Java client disconnects
-after a second without a pong.
+The reading task never waits for a message to be processed: the server answers pings only while messages are being read,
+and a Java client disconnects after a second without a pong.
 
-Sending waits for a slow client, and holds one batch meanwhile. A send that finds room in the socket's buffer does not
-yield, so sessions take turns in the work queue. Without that, a thousand instances that expire in one entry would
-send a million messages to a thousand subscribers in a row. No pong or heartbeat would get through, and the cluster
-would elect a new leader.
+Sending waits for a slow client, and keeps one batch of changes in memory meanwhile. A send does not yield to the event
+loop while the socket's buffer has room, so sessions yield regularly through the ``WorkQueue``. Otherwise, a thousand
+instances that expire in one log entry would send a million messages to a thousand subscribers without a pause. No pong
+or heartbeat would get through, and the cluster would elect a new leader.
 
 A node that lags closes its sessions, because their clients would wait for changes that others have long seen. They
 reconnect, are rejected here, and move to another node.
@@ -91,7 +93,7 @@ class PushSession:
         self._ended: asyncio.Future[SessionEnd] = asyncio.get_running_loop().create_future()
 
     async def read(self, take: Callable[[Message], Awaitable[SessionEnd | None]]) -> SessionEnd:
-        """The task that passes each text message to ``take``, until that ends the session."""
+        """The task that passes each text message to ``take``, until ``take`` returns a ``SessionEnd``."""
         end = None
         while end is None:
             message = await self.socket.receive_message()
@@ -103,7 +105,10 @@ class PushSession:
         return end
 
     async def send(self, text: bytes, *, service_id: str | None = None) -> None:
-        """Send a text message, subject to the work queue and to backpressure. ``service_id``: what it is about."""
+        """Send a text message, subject to the work queue and to backpressure.
+
+        ``service_id``: the service that the message is about, if any.
+        """
         self._messages += 1
         if self._messages % ITEMS_PER_STEP == 0 and self.kind in PUSHED_KINDS:
             await self._account.turn()
@@ -112,7 +117,7 @@ class PushSession:
         self._sent[self.kind] += 1
 
     async def caught_up(self) -> None:
-        """Wait until the client has processed all messages so far. It answers pings in order."""
+        """Wait until the client has processed all messages so far, by sending a ping, which it answers after them."""
         await self.socket.connection.round_trip()
 
     def end(self, end: SessionEnd) -> None:

@@ -1,8 +1,8 @@
 """The header ``x-artemis-renewals``, which tells a client whether another process renews its leases too.
 
-A heartbeat that is sent with it gets it back, with one entry for each instance in order, separated by commas:
-``epoch:ttl:previous:current``. The last two are the times of the previous renewal and of this one, in milliseconds
-since the registration. The entry of an instance that was not renewed is empty.
+If a heartbeat request has this header, so does the response, with one comma-separated entry per instance in request
+order: ``epoch:ttl:previous:current``. ``previous`` and ``current`` are the times of the previous renewal and of this
+one, in milliseconds since the registration. The entry of an instance that was not renewed is empty.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ INSTANCES_MAX = 50
 
 
 class RenewalTimes:
-    """Create it before the renewal, and ask for the ``headers`` afterwards."""
+    """Builds the header for one heartbeat. Construct it before the leases are renewed, and call ``headers`` after."""
 
     def __init__(self, catalog: CatalogReads, items: Sequence[WriteItem]) -> None:
         self._catalog = catalog

@@ -1,9 +1,9 @@
 """The replication routes of the Java and Rust servers (``java-http.md`` 1.2 and 8.4, ``rust-http.md`` 3.1).
 
-Their nodes sent each other changes here. These are now ordinary writes to the log, and a heartbeat does not restore a
-missing instance. Mixed clusters are not supported.
+Those servers used these routes to replicate changes between nodes. Here they are ordinary writes to the Raft log, and a
+heartbeat does not restore a missing instance. A cluster cannot include Java or Rust servers.
 
-Regions are checked but zones are not, because a node forwarded the instances of all zones.
+An instance's region is validated but its zone is not, because those servers forwarded the instances of all zones.
 """
 
 from __future__ import annotations

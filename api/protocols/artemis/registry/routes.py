@@ -1,11 +1,13 @@
 """Handlers of register, heartbeat and unregister (``java-http.md`` 4.2 and 4.4, ``rust-http.md`` 1.2).
 
 A write can be conditional: each instance or key may have ``expected_revision`` and ``expected_epoch`` (0: must not
-exist). A request with exactly one instance may use ``If-Match: "<revision>"`` or ``If-None-Match: *`` instead.
+exist). The epoch identifies an instance's lease. A request with exactly one instance may use ``If-Match: "<revision>"``
+or ``If-None-Match: *`` instead.
 
-Responses carry the values to expect next: ``ETag`` and ``x-artemis-lease-epoch`` for a single instance, and the current
-revision and epoch beside each conflict. After a registration of several instances, ``x-artemis-lease-epoch`` belongs to
-the first and ``x-artemis-revision`` to the last. Both increase by one with each instance.
+Responses carry the values for the next conditional write: ``ETag`` and ``x-artemis-lease-epoch`` for a single instance,
+and the current revision and epoch beside each conflict. After a registration of several instances,
+``x-artemis-lease-epoch`` is the first instance's epoch and ``x-artemis-revision`` the last instance's revision. Epoch
+and revision increase by one from each instance to the next.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from artemis.api.service.validation import InstanceSpec, PlacementRule, WritePol
 
 NO_INSTANCES = "request.instances is null or empty."
 UNUSUAL_MAX = 200
-"""Instances of one request whose values are examined, at about 10 µs each."""
+"""Maximum number of instances per request that are examined for suspicious values, at about 10 µs each."""
 _LISTS = spellings_of(("instances",), {"instances": "services items"})
 
 JAVA_POLICY = WritePolicy(require_url=True, check_port=False, ttl_field="leaseTtlMs")
@@ -97,7 +99,8 @@ class RegistryRoutes:
 
         result = await self._registration.renew(call, items, policy, expected_revision)
         response = self._respond("heartbeat", request.dialect, body, result)
-        # The same request would get the same response, so its next arrival can skip this handler (``http/repeats.py``).
+        # An identical heartbeat would get the same response. Given the leases, ``http/repeats.py`` can serve it without
+        # this handler.
         response.renewed = result.leases
         return response
 
@@ -105,7 +108,7 @@ class RegistryRoutes:
         return self._rust_policy if dialect.strict else self._java_policy
 
     def _empty_write(self, kind: ResponseKind, dialect: Dialect, body: WriteBody) -> ApiResponse:
-        # The Rust server accepted an empty list. Lists of keys come from its contract, in either spelling.
+        # The Rust server accepted an empty list. Only its API had lists of keys, so those may be empty in any dialect.
         if body.keys is not None or (body.instances is not None and dialect.strict):
             result = WriteResult((), self._deps.layer.catalog.revision, 0, committed=False)
             return self._respond(kind, dialect, body, result)
@@ -146,7 +149,7 @@ def _field_warnings(body: WriteBody) -> Iterator[InputWarning]:
 
 
 def _value_warnings(specs: Sequence[InstanceSpec], result: WriteResult) -> Iterator[InputWarning]:
-    """The warnings of the first registered instances that get any."""
+    """Warnings about suspicious values, for up to ``UNUSUAL_MAX`` of the successfully registered instances."""
     failed = {id(failure.item) for failure in result.failures}
     unusual = (spec for spec in specs if id(spec) not in failed and not looks_usual(spec))
     return (warning for spec in islice(unusual, UNUSUAL_MAX) for warning in value_warnings(spec))

@@ -1,1 +1,1 @@
-"""Status of a node and of the cluster: status plane, probes and peers."""
+"""Routes that report the status of a node, its leases and the cluster, and the nodes that clients may use."""

@@ -1,7 +1,7 @@
 """Encodes the leases for ``status/leases.json`` (``java-http.md`` 4.5).
 
-The state has only lease clock times, and that clock pauses while leases cannot be renewed. Times are converted with the
-current offset to the wall clock, so older ones are shifted by however long the lease clock has been paused since.
+The state stores times on the lease clock, a logical clock that pauses while leases cannot be renewed. Times are
+converted with its current offset to the wall clock, so they are shifted by however long it has been paused since.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ async def report(
     async for service_id, instance, term in leases:
         before = b","
         if service_id != open_service:
-            # The list of another service is still open if there was one.
+            # Close the previous service's array, if any, and open the array of this service.
             before, open_service = b"%b%b:[" % (b"]," if total else b"", orjson.dumps(service_id)), service_id
         row = {
             "creationTime": local_time(term.granted_ms + epoch_offset_ms),
-            # The lease has not ended. The name is misspelled as by the Java and Rust servers.
+            # 0, because the lease has not expired. The Java and Rust servers misspelled the name in this way.
             "evitionTime": local_time(0),
             "instance": instance_text(instance),
             "renewalTime": local_time(term.renewed_ms + epoch_offset_ms),

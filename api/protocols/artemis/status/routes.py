@@ -82,15 +82,15 @@ class StatusRoutes:
         return self._sockets.open
 
     async def connections(self, _request: DialectRequest) -> ApiResponse:
-        """Count the open WebSockets of Java clients. As on the Java server, the counts are strings and have no
-        status."""
+        """Count the open WebSockets of Java clients. As on the Java server, the counts are strings, and the response
+        has no status object."""
         count = sum(map(Counter, await self._count_all()), Counter[str]())
         counts = {"registry": str(count["java-heartbeat"]), "discovery": str(count["java-changes"])}
         status = self._deps.node.status()
         return ApiResponse(orjson.dumps(counts), "success", status, self._deps.layer.catalog.revision)
 
     async def leases(self, request: DialectRequest, *, legacy: bool = False) -> ApiResponse:
-        """List the leases of instances without the ``java_registry`` mark or, if ``legacy``, of those with it."""
+        """List the leases of instances that lack the metadata key ``java_registry`` or, if ``legacy``, that have it."""
         body = await self._which_leases(request)
         dialect = select_dialect(request, body.naming)
         scope = self._deps.layer.discovery.read_scope(request.principal, *body.service_ids)
@@ -99,7 +99,7 @@ class StatusRoutes:
             status, state = self._deps.node.status(), reports.summary()
             offset_ms = self._deps.layer.clock.offset_ms()
             leases = await report(reports.leases(body.service_ids, scope, legacy=legacy), dialect, offset_ms)
-            # The two client families use different names for the list.
+            # Rust and Java clients use different names for the list.
             name = "leasesStatus" if dialect.strict else "leases"
             fields = {**safety(state), "leaseCount": leases.total, name: DataMap()}
             head, tail = dialect.encode_success(fields).split(b"{}")
@@ -122,9 +122,10 @@ class StatusRoutes:
 
 
 def safety(state: StateSummary) -> dict[str, object]:
-    """Report protection in the fields of the Java server's safe check.
+    """Report protection, which suspends lease expiry like Eureka's self-preservation, in the Java server's fields.
 
-    ``isSafe`` is false while anything is protected. That check compared renewal counts; ours does not, so they are 0.
+    ``isSafe`` is false while any lease is protected. The Java server's "safe check" compared renewal counts. Artemis
+    does not, so the counts are 0.
     """
     return {
         "isSafe": not state.protects_leases,
@@ -138,9 +139,9 @@ def safety(state: StateSummary) -> dict[str, object]:
 def _node_status(
     dialect: Dialect, member: Member, health: MemberHealth, status: NodeStatus, any_zone: bool
 ) -> dict[str, object]:
-    """The JSON fields of one member. Strict dialects add the leader and the Rust server's location fields."""
+    """The JSON fields of one member. The Rust server's (``strict``) dialects add the leader and location fields."""
     node = node_fields(member)
-    allows = None if health.status == "unknown" else any_zone  # the others are assumed to have this setting too
+    allows = None if health.status == "unknown" else any_zone  # assumes that all members share this node's setting
     more: dict[str, object] = {}
     if dialect.strict:
         node |= {"nodeId": member.node_id, "regionId": member.region_id, "zoneId": member.zone_id}
