@@ -98,7 +98,8 @@ def alternate(samplers: Sequence[Callable[[], T]], runs: int) -> list[list[T]]:
     """Call each sampler ``runs`` times, in the opposite order in every second run. Returns the samples of each."""
     samples: list[list[T]] = [[] for _ in samplers]
     turns = list(zip(samplers, samples, strict=True))
-    for run in range(runs):
-        for sampler, taken in reversed(turns) if run % 2 else turns:
+    for _ in range(runs):
+        for sampler, taken in turns:
             taken.append(sampler())
+        turns.reverse()
     return samples

@@ -107,7 +107,9 @@ def main(instances: int, churn: bool) -> None:
     report("all services return", until_finished(log, SetFailover("*", (), 1, Author())))
     report("the import is removed", until_finished(log, DeleteImport(REGION)))
     assert log.registry.record_count == 0
-    for rate in REMOTE_PER_SECOND if churn else ():
+    if not churn:
+        return
+    for rate in REMOTE_PER_SECOND:
         separate, shared = retained_seconds(rate)
         name = f"{rate:,} remote changes per second"
         print(f"{name:<32}local changes are retained for {separate} s; in a shared ring for {shared} s")

@@ -170,12 +170,14 @@ def measure(options: Options) -> Comparison:
     """Start everything, measure, and end and remove everything again."""
     about = machine(RESULTS, "wrk with one thread, at the leader")
     run, failed = _Run(options), list[str]()
-    for turn in range(options.rounds):
-        for system in options.systems if turn % 2 == 0 else reversed(options.systems):
+    order = list(options.systems)
+    for _ in range(options.rounds):
+        for system in order:
             try:
                 run.measure(system)
             except (BenchmarkError, ClusterError, NotSent, Lost) as exc:
                 failed.append(f"{system.name}: {exc}")
+        order.reverse()
     rows = [Row(name=name, values=values, limited=sorted(run.limited[name])) for name, values in run.values.items()]
     found = {name for row in rows for name in row.values}
     versions = {one.name: one.version() or "" for one in options.systems if one.name in found}
@@ -289,4 +291,8 @@ def cpu_row(operation: str) -> str:
 
 def _number(value: float) -> str:
     """Three digits at least where there are so many."""
-    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+    if value >= 100:
+        return f"{value:,.0f}"
+    if value >= 10:
+        return f"{value:,.1f}"
+    return f"{value:,.2f}"

@@ -300,7 +300,9 @@ class Cluster:
 
     def wait_ready(self, nodes: Iterable[str] | None = None, timeout_s: float = READY_S) -> None:
         """Wait until each one ``is_ready``. Raises ``ClusterError`` at the deadline or when one ends."""
-        for node in self.ids if nodes is None else nodes:
+        if nodes is None:
+            nodes = self.ids
+        for node in nodes:
             self.nodes[node].wait_until(functools.partial(self.is_ready, node), "is ready", timeout_s)
 
     def is_ready(self, node: str) -> bool:

@@ -251,5 +251,7 @@ def regions(clusters: dict[str, NamespaceCluster], seconds: float, seed: int) ->
     for each in directions:
         counts = f"{len(each.seen.exported)} changes exported, {len(each.seen.imported)} imported"
         lines.append(f"from {each.name}: {counts}, {len(each.seen.claims)} ages checked")
+    if found:
+        return "invalid", "\n".join([*lines, *found])
     is_enough = all(len(each.seen.exported) >= CHANGES_MIN for each in directions)
-    return "invalid" if found else "valid" if is_enough else "inconclusive", "\n".join([*lines, *found])
+    return ("valid" if is_enough else "inconclusive"), "\n".join(lines)

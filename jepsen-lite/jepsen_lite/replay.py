@@ -88,7 +88,9 @@ def check(streams: Sequence[Stream], reads: Sequence[Read]) -> Report:
     known: dict[int, Change] = {}
     for stream in streams:
         for item in stream.items:
-            for change in item.changes if isinstance(item, Told) else ():
+            if not isinstance(item, Told):
+                continue
+            for change in item.changes:
                 other = known.setdefault(change.revision, change)
                 if other != change:
                     report.faults.append(f"{stream.name} was told {change}, another watcher {other}")

@@ -188,8 +188,9 @@ class _Times:
         for op in ops:
             if op.f == "add":
                 by = self._addition(op).ret
-                for element in elements_of(op.arg) if by is not None else NONE:
-                    self._added_by[element] = by if by is not None else 0
+                if by is not None:
+                    for element in elements_of(op.arg):
+                        self._added_by[element] = by
 
     def narrowed(self, op: Op) -> Op:
         if op.f == "add":
