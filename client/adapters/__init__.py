@@ -3,7 +3,7 @@
 - Callers: ``service_calls`` has the rules for calls by name, and ``httpx_library`` the classes for httpx and httpx2.
 - Servers: ``serving``, ``claims`` and ``ports`` decide when an address is listed. ``gunicorn_master`` and
   ``gunicorn_worker`` apply that to Gunicorn, and ``lifespans``, ``listings``, ``supervisor`` and ``uvicorn_server`` to
-  ASGI applications.
+  ASGI applications. ``server_internals`` checks that the server has what they patch.
 - Both: ``targets`` keeps a call from reaching another service at a reused address.
 - Tests of applications: ``process_registry`` stands in for the cluster.
 """

@@ -14,13 +14,16 @@ import socket
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any
+from urllib.parse import urlsplit
 
 from artemis.client.adapters.claims import Claim
-from artemis.client.adapters.gunicorn_worker import WorkerLink, kind_of
-from artemis.client.adapters.ports import CHECK_INTERVAL_S, Port, is_local_ip
+from artemis.client.adapters.gunicorn_worker import WorkerLink, kind_of, prepare_django
+from artemis.client.adapters.ports import CHECK_INTERVAL_S, Port, is_local_ip, listening_sockets
+from artemis.client.adapters.server_internals import GUNICORN_ARBITER, has_internals, has_path
 from artemis.client.adapters.serving import POLL_S, WARN_AFTER_S, AcceptProbe, Address, ServerOptions, remove_if_last
 from artemis.client.adapters.targets import with_target
 from artemis.client.registration.registrations import Registration
@@ -34,6 +37,15 @@ logger = logging.getLogger("artemis.client")
 DEFAULT_KEEPALIVE_S = 2
 KEEPALIVE_S = 5
 """Replaces Gunicorn's default. Callers reuse a connection for 4 s, and a POST fails on one that is being closed."""
+FIRST_REGISTRATION_S = 1.0
+"""How long ``_BasicMaster`` waits for its registration, to avoid forking workers while a thread is sending it."""
+
+ARBITER_INTERNALS = (
+    *("spawn_worker", "kill_worker", "manage_workers", "handle_term", "stop", "wakeup"),
+    *("LISTENERS", "WORKERS", "master_pid", "reexec_pid", "num_workers", "worker_class", "log"),
+    *("cfg.set", "cfg.address"),
+)
+"""What ``_Master`` needs of the arbiter. Its patches depend on each other, so it applies all or none."""
 
 
 @dataclass(frozen=True)
@@ -46,10 +58,13 @@ class Hook:
     client: ArtemisClient | None = field(compare=False)
 
     def __call__(self, arbiter: Any) -> None:
-        if not hasattr(arbiter, "manage_workers"):
+        if not any(hasattr(arbiter, name) for name in ("manage_workers", "spawn_worker", "WORKERS", "LISTENERS")):
             raise InvalidInput("register(…)", "must be assigned to when_ready")
+        lost = _BasicMaster.limitations(arbiter)
+        is_supported = has_internals(arbiter, GUNICORN_ARBITER, *ARBITER_INTERNALS, otherwise=lost)
+        master_type = _Master if is_supported else _BasicMaster
         try:
-            master = _Master(arbiter, self, self.client or ArtemisClient.from_env())
+            master = master_type(arbiter, self, self.client or ArtemisClient.from_env())
         except InvalidInput as exc:
             raise RuntimeError(f"artemis: {exc}") from exc  # Gunicorn prints this type as one line
         master.install()
@@ -97,6 +112,27 @@ def _listening_address(arbiter: Any, port: int | None) -> Address:
                 addresses.append(socket.getaddrinfo(address[0], address[1], family, socket.SOCK_STREAM)[0][4])
             else:
                 addresses.append(address)
+    return _preferred_address(addresses, port)
+
+
+def _fallback_address(arbiter: Any, port: int | None) -> Address:
+    """Like ``_listening_address``, for an arbiter that may not expose its sockets. Empty if the address is unknown."""
+    with suppress(AttributeError):
+        return _listening_address(arbiter, port)
+    addresses: list[Address] = []
+    if has_path(arbiter, "cfg.bind"):
+        for bind in arbiter.cfg.bind:
+            with suppress(ValueError, OSError):  # not of the form HOST:PORT
+                url = urlsplit("//" + bind.removeprefix("tcp://"))
+                family = socket.AF_INET6 if "[" in bind else socket.AF_INET
+                if url.port:
+                    addresses.append(socket.getaddrinfo(url.hostname or "0.0.0.0", url.port, family)[0][4])
+    with suppress(OSError):
+        addresses += [address for _, address in listening_sockets()]
+    return _preferred_address(addresses or [""], port)
+
+
+def _preferred_address(addresses: list[Address], port: int | None) -> Address:
     with_port = [address for address in addresses if isinstance(address, tuple)]
     matching = [address for address in with_port if address[1] == port]
     return (matching or with_port or addresses)[0]
@@ -108,6 +144,61 @@ def _socket_claim(arbiter: Any, address: Address) -> Claim:
         return Claim(address, file_subject=address)
     # The path of a Unix socket may be relative, and thus the same for unrelated servers.
     return Claim((address, [os.fstat(listener.fileno()).st_ino for listener in arbiter.LISTENERS]))
+
+
+def _uses_tls(cfg: Any) -> bool:
+    return bool(cfg.certfile or cfg.keyfile)
+
+
+def _raise_keepalive(cfg: Any) -> None:
+    if cfg.keepalive == DEFAULT_KEEPALIVE_S:
+        cfg.set("keepalive", KEEPALIVE_S)
+
+
+class _BasicMaster:
+    """The registration of a master whose arbiter cannot be patched. The client unregisters it at interpreter exit."""
+
+    def __init__(self, arbiter: Any, hook: Hook, client: ArtemisClient) -> None:
+        """Raises ``InvalidInput``."""
+        self._arbiter = arbiter
+        self._options = hook.options
+        self._client = client
+        self._cfg: Any = None
+        is_tls = hasattr(arbiter, "cfg") and _uses_tls(arbiter.cfg)
+        self._instance = hook.instance(client, _fallback_address(arbiter, hook.fields["port"]), is_tls=is_tls)
+
+    @staticmethod
+    def limitations(arbiter: Any) -> str:
+        """Describe what is lost in comparison with ``_Master``."""
+        text = (
+            "the server is listed from its start to its exit even if no worker serves, stops without a drain, "
+            "does not refuse calls that were meant for another service, and keeps its first registration on SIGHUP"
+        )
+        if not has_path(arbiter, "cfg.set"):
+            text += "; keepalive, Django's ALLOWED_HOSTS and the protocol may have to be set by hand"
+        return text
+
+    def install(self) -> None:
+        options = self._options
+        self._registration = self._client.register(self._instance, options.ttl_ms, checks=options.checks, wait=False)
+        self._registration.wait(FIRST_REGISTRATION_S)
+        self._extend_configuration()
+        # A reload replaces the configuration, including all server hooks, and then forks new workers.
+        os.register_at_fork(before=self._extend_configuration)
+
+    def _extend_configuration(self) -> None:
+        """Apply the settings that calls by name need, once for each configuration."""
+        if not has_path(self._arbiter, "cfg.set") or self._arbiter.cfg is self._cfg:
+            return
+        cfg = self._cfg = self._arbiter.cfg
+        users_post_worker_init = cfg.post_worker_init
+
+        def post_worker_init(worker: Any) -> None:
+            users_post_worker_init(worker)
+            prepare_django(self._instance, imports_views=not cfg.reload)
+
+        cfg.set("post_worker_init", post_worker_init)
+        _raise_keepalive(cfg)
 
 
 class _Master:
@@ -139,7 +230,7 @@ class _Master:
 
     def _configure(self, hook: Hook, address: Address) -> None:
         """Decide what to register as soon as a worker serves. Raises ``InvalidInput``, and then changes nothing."""
-        instance = hook.instance(self._client, address, is_tls=self._arbiter.cfg.is_ssl)
+        instance = hook.instance(self._client, address, is_tls=_uses_tls(self._arbiter.cfg))
         self._instance = with_target(instance, [address, *(each.getsockname() for each in self._arbiter.LISTENERS)])
         self._hook = hook
         self._address = address
@@ -157,7 +248,7 @@ class _Master:
         self._arbiter.handle_term = self.handle_term
         self._arbiter.stop = self.stop
 
-    def spawn_worker(self) -> object:
+    def spawn_worker(self, *arguments: Any, **options: Any) -> object:
         """Run before each worker starts, which is the first thing after a reload has read the configuration."""
         cfg = self._arbiter.cfg
         if cfg is not self._cfg:
@@ -165,7 +256,7 @@ class _Master:
                 self._apply_reload(cfg.when_ready if isinstance(cfg.when_ready, Hook) else self._hook)
             self._cfg = cfg
             self._extend(cfg)
-        return self._spawn_worker()
+        return self._spawn_worker(*arguments, **options)
 
     def _extend(self, cfg: Any) -> None:
         """Add the adapter's server hooks to a new configuration, after those of the user."""
@@ -175,7 +266,7 @@ class _Master:
 
         def pre_fork(arbiter: Any, worker: Any) -> None:
             users_pre_fork(arbiter, worker)
-            self._links[worker] = WorkerLink(worker, self._instance)
+            self._links[worker] = WorkerLink(arbiter, worker, self._instance)
 
         def post_fork(arbiter: Any, worker: Any) -> None:
             users_post_fork(arbiter, worker)
@@ -188,11 +279,10 @@ class _Master:
         cfg.set("pre_fork", pre_fork)
         cfg.set("post_fork", post_fork)
         cfg.set("post_worker_init", post_worker_init)
-        if cfg.keepalive == DEFAULT_KEEPALIVE_S:
-            cfg.set("keepalive", KEEPALIVE_S)
+        _raise_keepalive(cfg)
         if kind_of(self._arbiter.worker_class) is None:
             text = "workers of the class %s accept calls to other services, and exit before the drain on SIGTERM to all"
-            logger.warning(text, cfg.worker_class_str)
+            logger.warning(text, getattr(cfg, "worker_class_str", self._arbiter.worker_class.__name__))
 
     def _apply_reload(self, hook: Hook) -> None:
         """Follow a change of ``bind`` or of the arguments of ``register``."""
@@ -213,15 +303,15 @@ class _Master:
             self._unregister()
             self._claim = Claim.to_serve(self._instance)
 
-    def kill_worker(self, pid: int, number: int) -> None:
+    def kill_worker(self, pid: int, number: int, *arguments: Any, **options: Any) -> None:
         link = self._links.get(self._arbiter.WORKERS.get(pid))
         if link is not None and number != signal.SIGUSR1:  # that one only reopens the logs
             link.is_dismissed.set()
-        self._kill_worker(pid, number)
+        self._kill_worker(pid, number, *arguments, **options)
 
-    def manage_workers(self) -> None:
+    def manage_workers(self, *arguments: Any, **options: Any) -> None:
         """Run in each iteration of the arbiter's loop, which takes up to a second unless it is woken."""
-        self._manage_workers()
+        self._manage_workers(*arguments, **options)
         running = list(self._arbiter.WORKERS.values())
         self._links = {worker: link for worker, link in self._links.items() if worker in running}
         if self._terminated_at is not None:
@@ -239,7 +329,9 @@ class _Master:
 
         Each waits for one iteration, in which the master handles its own SIGTERM if all processes got one.
         """
-        asking = [worker.pid for worker, link in self._links.items() if link.asks_to_exit and not link.is_dismissed]
+        # Copied first, because older Gunicorn versions remove workers in a signal handler.
+        links = {pid: self._links.get(worker) for pid, worker in self._arbiter.WORKERS.copy().items()}
+        asking = [pid for pid, link in links.items() if link and link.asks_to_exit and not link.is_dismissed]
         for pid in set(asking).intersection(self._exit_requests):
             self._arbiter.kill_worker(pid, signal.SIGTERM)
         self._exit_requests = asking

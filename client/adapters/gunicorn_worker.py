@@ -16,8 +16,9 @@ from importlib import import_module
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
+from artemis.client.adapters.server_internals import GUNICORN_WORKER, has_internals
 from artemis.client.adapters.targets import TARGET_KEY, AsgiGuard, WsgiGuard, accept_calls_to
-from artemis.client.adapters.uvicorn_server import UvicornServer, guard_loaded_application
+from artemis.client.adapters.uvicorn_server import NO_GUARD, UvicornServer, guard_loaded_application
 from artemis.model import Instance
 
 WorkerKind = Literal["wsgi", "asgi", "uvicorn"]
@@ -30,6 +31,8 @@ _KINDS: dict[str, WorkerKind] = {
     "UvicornWorker": "uvicorn",
 }
 """By the name of a base class, because importing the classes would load gevent or uvicorn."""
+
+_NO_DRAIN = "a SIGTERM to all processes stops the workers before the drain"
 
 
 def kind_of(worker_class: type) -> WorkerKind | None:
@@ -53,7 +56,7 @@ class SharedFlag:
 class WorkerLink:
     """What a master and one of its workers share. The master creates it before the fork."""
 
-    def __init__(self, worker: Any, instance: Instance) -> None:
+    def __init__(self, arbiter: Any, worker: Any, instance: Instance) -> None:
         self.instance = instance
         self.serves = SharedFlag()
         self.cannot_import = SharedFlag()
@@ -61,13 +64,19 @@ class WorkerLink:
         self.is_dismissed = SharedFlag()
         self._worker = worker
         self._kind = kind_of(type(worker))
+        self._master_pid = os.getpid()
+        self._reloads = arbiter.cfg.reload
+        self._log = arbiter.log
+
+    def _has(self, path: str, *, otherwise: str) -> bool:
+        return has_internals(self._worker, GUNICORN_WORKER, path, otherwise=otherwise)
 
     def post_fork(self) -> None:
         """Run in the worker before it installs its signal handlers."""
         worker = self._worker
-        if self._kind == "wsgi":
+        if self._kind == "wsgi" and self._has("handle_exit", otherwise=_NO_DRAIN):
             worker.handle_exit = self._with_consent(worker.handle_exit)
-        elif self._kind == "asgi":
+        elif self._kind == "asgi" and self._has("handle_exit_signal", otherwise=_NO_DRAIN):
             worker.handle_exit_signal = self._with_consent(worker.handle_exit_signal)
 
     def _with_consent(self, handler: Callable[..., None]) -> Callable[..., None]:
@@ -78,7 +87,7 @@ class WorkerLink:
         return handle
 
     def _may_exit(self) -> bool:
-        if os.getppid() != self._worker.ppid:  # the master has died, or the application has forked this process
+        if os.getppid() != self._master_pid:  # the master has died, or the application has forked this process
             return True
         self.asks_to_exit.set()
         return bool(self.is_dismissed)
@@ -87,15 +96,21 @@ class WorkerLink:
         """Run in the worker when it has loaded the application."""
         worker = self._worker
         # Under --reload, Gunicorn replaces an application that has a syntax error with a page that shows the error.
-        application = worker.asgi if self._kind == "asgi" else worker.wsgi
-        is_error_page = worker.cfg.reload and getattr(application, "__module__", "").startswith("gunicorn.")
+        application = getattr(worker, "asgi" if self._kind == "asgi" else "wsgi", None)
+        is_error_page = self._reloads and getattr(application, "__module__", "").startswith("gunicorn.")
         self.cannot_import.set(is_error_page or not self._prepare_application())
         self._guard_application()
+        lost = "the server is listed as soon as the application is imported, before any ASGI lifespan has started"
+        if self._kind == "uvicorn":
+            lost += f", and {_NO_DRAIN}"
+        if not self._has("notify", otherwise=lost):
+            self.serves.set(not self.cannot_import)
+            return
         notify = worker.notify
 
         # Every class of worker sends its first heartbeat from its main loop, which is after an ASGI lifespan's start.
-        def heartbeat() -> None:
-            notify()
+        def heartbeat(*arguments: Any, **options: Any) -> None:
+            notify(*arguments, **options)
             if self.cannot_import and not is_error_page:  # the reloader does not watch a module that has failed
                 self.cannot_import.set(not self._prepare_application())
             if not self.serves and not self.cannot_import:
@@ -108,12 +123,12 @@ class WorkerLink:
     def _prepare_application(self) -> bool:
         """Return whether the application can serve. Without --reload, an error ends the server instead."""
         try:
-            _prepare_django(self.instance)
+            prepare_django(self.instance)
         except Exception:
-            if not self._worker.cfg.reload:
+            if not self._reloads:
                 raise
             if not self.cannot_import:
-                self._worker.log.exception("Unlisted from Artemis until Django's URLconf can be imported")
+                self._log.exception("Unlisted from Artemis until Django's URLconf can be imported")
             return False
         return True
 
@@ -121,21 +136,21 @@ class WorkerLink:
         worker = self._worker
         if TARGET_KEY in (self.instance.metadata or {}):
             accept_calls_to(self.instance)
-        if self._kind == "wsgi":
+        if self._kind == "wsgi" and self._has("wsgi", otherwise=NO_GUARD):
             worker.wsgi = WsgiGuard(worker.wsgi)
-        elif self._kind == "asgi":
+        elif self._kind == "asgi" and self._has("asgi", otherwise=NO_GUARD):
             worker.asgi = AsgiGuard(worker.asgi)
-        elif self._kind == "uvicorn":
+        elif self._kind == "uvicorn" and self._has("config.load", otherwise=NO_GUARD):
             load = worker.config.load
 
-            def load_and_guard() -> None:
-                load()
+            def load_and_guard(*arguments: Any, **options: Any) -> None:
+                load(*arguments, **options)
                 guard_loaded_application(worker.config)
 
             worker.config.load = load_and_guard
 
 
-def _prepare_django(instance: Instance) -> None:
+def prepare_django(instance: Instance, *, imports_views: bool = True) -> None:
     """Let Django accept calls by name, and import its views, which would otherwise fail only at the first request."""
     django_conf = sys.modules.get("django.conf")
     if django_conf is None or not django_conf.settings.configured:
@@ -147,5 +162,5 @@ def _prepare_django(instance: Instance) -> None:
     if settings.DEBUG and not allowed:
         allowed = [".localhost", "127.0.0.1", "[::1]"]  # what Django makes of an empty list then
     settings.ALLOWED_HOSTS = list(dict.fromkeys([*allowed, f"[{host}]" if ":" in host else host]))
-    if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
+    if imports_views and isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
         import_module(urls)

@@ -11,6 +11,7 @@ import time
 
 from artemis.client.adapters.listings import Listing
 from artemis.client.adapters.ports import CHECK_INTERVAL_S, Port, listening_sockets
+from artemis.client.adapters.server_internals import UVICORN_SERVER, has_warned_about
 from artemis.client.adapters.serving import POLL_S, WARN_AFTER_S, Address
 from artemis.client.adapters.supervisor import Supervisor
 from artemis.client.adapters.targets import accept_calls_to, with_target
@@ -52,11 +53,12 @@ class ApplicationRun:
             await asyncio.sleep(POLL_S)
         if server is not None and server.was_told_to_exit:
             return
-        if server is None and self._gets_signals:
+        if server is None and self._gets_signals and not has_warned_about(UVICORN_SERVER):
             text = "%r is not drained when it stops, because its server is not uvicorn; use `artemis run` instead"
             logger.warning(text, self._listing.instance.instance_id)
         if server is not None:  # its sockets were unknown until now
-            self._listing.instance = await asyncio.to_thread(with_target, self._listing.instance, server.listeners())
+            addresses = self._listeners() or []
+            self._listing.instance = await asyncio.to_thread(with_target, self._listing.instance, addresses)
 
         warn_at = time.monotonic() + WARN_AFTER_S
         while True:
@@ -87,8 +89,8 @@ class ApplicationRun:
 
     def _listeners(self) -> list[Address] | None:
         """Return the addresses that the server listens on, or None if the system does not show them."""
-        if self._server is not None:
-            return self._server.listeners()
+        if self._server is not None and (listeners := self._server.listeners()) is not None:
+            return listeners
         try:
             return [address for _, address in listening_sockets()]
         except OSError:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from artemis.client.adapters.claims import Claim
 from artemis.client.adapters.ports import listening_sockets
+from artemis.client.adapters.server_internals import is_called_by
 from artemis.client.adapters.uvicorn_server import UvicornServer
 
 UVICORN_OVERLAPS_WORKERS = (0, 51)
@@ -35,6 +36,8 @@ class Supervisor:
     def detect(cls, server: UvicornServer | None) -> Supervisor | None:
         """Return the parent if it is Gunicorn or uvicorn. Other servers stop their workers without a signal."""
         if "gunicorn.arbiter" in sys.modules and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
+            return cls(is_gunicorn=True)
+        if is_called_by("gunicorn.workers"):  # a release without that module or that variable
             return cls(is_gunicorn=True)
         if server is not None and multiprocessing.parent_process() is not None:
             return cls(is_gunicorn=False, overlaps_workers=server.version >= UVICORN_OVERLAPS_WORKERS)

@@ -8,7 +8,6 @@ SIGTERM is postponed too, because libraries such as sse-starlette end their resp
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 import signal
 import sys
@@ -16,8 +15,22 @@ from collections.abc import Callable, Iterator, Sequence
 from types import MethodType
 from typing import Any
 
+from artemis.client.adapters.server_internals import (
+    UVICORN_SERVER,
+    calling_frames,
+    has_internals,
+    is_called_by,
+    warn_unsupported,
+)
 from artemis.client.adapters.serving import Address
 from artemis.client.adapters.targets import AsgiGuard
+
+RECORDS_SIGNALS = (0, 29)
+"""The first version of uvicorn that records the signals it has received."""
+
+NO_GUARD = "calls that were meant for another service are not refused"
+_NO_DRAIN = "this process exits on SIGTERM without a drain"
+_NO_SERVER = f"{_NO_DRAIN}, and a lifespan only registers: it neither refuses misdirected calls nor detects reloads"
 
 
 class UvicornServer:
@@ -25,30 +38,26 @@ class UvicornServer:
 
     def __init__(self, server: Any) -> None:
         self._server = server
-        self._on_tick = server.on_tick
+        self._on_tick: Any = None  # uvicorn's own method, once ``_tick`` has replaced it
         self._conditions: list[Callable[[], bool]] = []  # one for each adapter, until the server may exit
         self._handler: Any = None  # of SIGTERM: uvicorn's or the application's
         self._postponed_signals: list[int] = []
 
     @classmethod
     def find(cls) -> UvicornServer | None:
-        """Return the server, or None under any other. ASGI has no way to ask, so this inspects the running tasks."""
-        module = sys.modules.get("uvicorn.server")
-        if module is None:
+        """Return the server, or None if it is not uvicorn or is a version that the adapters cannot use."""
+        server = _calling_server()
+        if server is None or not has_internals(server, UVICORN_SERVER, "started", "should_exit", otherwise=_NO_SERVER):
             return None
-        callers = list(_objects_on_stack())
-        servers = {each for each in (*callers, *_objects_in_tasks()) if isinstance(each, module.Server)}
-        if len(servers) > 1:  # they share the event loop
-            servers = {each for each in servers if id(getattr(each, "lifespan", each)) in map(id, callers)}
-        if not servers:
-            return None
-        server = servers.pop()
-        shared = getattr(server.on_tick, "__self__", None)  # that of another adapter in this server
+        # If another adapter has already patched this server, share its wrapper.
+        shared = getattr(getattr(server, "on_tick", None), "__self__", None)
         return shared if isinstance(shared, cls) else cls(server)
 
     @property
     def version(self) -> tuple[int, ...]:
-        return tuple(map(int, re.findall(r"\d+", sys.modules["uvicorn"].__version__)))
+        """The version of uvicorn. A release without ``__version__`` counts as newer than all known ones."""
+        text = getattr(sys.modules["uvicorn"], "__version__", str(sys.maxsize))
+        return tuple(map(int, re.findall(r"\d+", text)))
 
     @property
     def has_started(self) -> bool:
@@ -64,19 +73,28 @@ class UvicornServer:
         """The stop signals that the server has received. Versions before 0.29 do not record them."""
         return [*getattr(self._server, "_captured_signals", ()), *self._postponed_signals]
 
-    def listeners(self) -> list[Address]:
-        """Return the addresses that the server listens on, once it has started."""
+    def listeners(self) -> list[Address] | None:
+        """Return the addresses that the started server listens on, or None if uvicorn does not expose them."""
+        lost = "its sockets cannot be told from others of this process, and only on Linux are misdirected calls refused"
+        if not has_internals(self._server, UVICORN_SERVER, "servers", otherwise=lost):
+            return None
         return [each.getsockname() for listener in self._server.servers for each in listener.sockets or ()]
 
     def guard_application(self) -> None:
         """Refuse misdirected calls on all later connections."""
-        guard_loaded_application(self._server.config)
+        if has_internals(self._server, UVICORN_SERVER, "config", otherwise=NO_GUARD):
+            guard_loaded_application(self._server.config)
 
     def postpone_exit(self, may_exit: Callable[[], bool]) -> None:
         """Keep the server serving, and its application unaware of SIGTERM, until ``may_exit`` returns True."""
+        if not has_internals(self._server, UVICORN_SERVER, "on_tick", otherwise=_NO_DRAIN):
+            return
+        if self.version >= RECORDS_SIGNALS:
+            has_internals(self._server, UVICORN_SERVER, "_captured_signals", otherwise="SIGINT does not skip the drain")
         self._conditions.append(may_exit)
         if self._server.on_tick == self._tick:
             return
+        self._on_tick = self._server.on_tick
         self._server.on_tick = self._tick
         handler = self._handler = signal.getsignal(signal.SIGTERM)
         owner = getattr(handler, "__self__", None)
@@ -92,8 +110,8 @@ class UvicornServer:
         else:
             self._handler(number, frame)
 
-    async def _tick(self, counter: int) -> bool:
-        is_exiting = await self._on_tick(counter)
+    async def _tick(self, *arguments: Any, **options: Any) -> bool:
+        is_exiting = await self._on_tick(*arguments, **options)
         # Ask every adapter, so that their drains overlap.
         if self.was_told_to_exit and False in [may_exit() for may_exit in self._conditions]:
             return False
@@ -107,16 +125,27 @@ class UvicornServer:
 
 def guard_loaded_application(config: Any) -> None:
     """Wrap the application of a ``uvicorn.Config``, after uvicorn has resolved its factory and its interface."""
+    if not has_internals(config, "uvicorn's Config", "loaded_app", otherwise=NO_GUARD):
+        return
     if not isinstance(config.loaded_app, AsgiGuard):
         config.loaded_app = AsgiGuard(config.loaded_app)
 
 
-def _objects_on_stack() -> Iterator[object]:
-    """Yield the ``self`` of each method that has led to this call."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        yield frame.f_locals.get("self")
-        frame = frame.f_back
+def _calling_server() -> Any:
+    """Return the ``uvicorn.Server`` that runs the caller, or None. ASGI does not expose it, so this inspects frames."""
+    server_type = getattr(sys.modules.get("uvicorn.server") or sys.modules.get("uvicorn"), "Server", None)
+    servers = set()
+    callers = []
+    if isinstance(server_type, type):
+        callers = [frame.f_locals.get("self") for frame in calling_frames()]
+        servers = {each for each in (*callers, *_objects_in_tasks()) if isinstance(each, server_type)}
+    if len(servers) == 1:
+        return servers.pop()
+    # Of several servers on one event loop, choose the one whose lifespan is on the call stack.
+    lifespans = {id(each.lifespan): each for each in servers if hasattr(each, "lifespan")}
+    if not lifespans and is_called_by("uvicorn"):
+        warn_unsupported(f"{UVICORN_SERVER} cannot be found", _NO_SERVER)
+    return next((lifespans[id(each)] for each in callers if id(each) in lifespans), None)
 
 
 def _objects_in_tasks() -> Iterator[object]:
