@@ -1,1 +1,1 @@
-"""Second implementations of the seams, and small tools that several suites share."""
+"""Test doubles and small helpers that several test suites share."""

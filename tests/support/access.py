@@ -1,4 +1,4 @@
-"""A node with rights, and clients at other addresses than its own."""
+"""An in-process node with access control, called from remote client addresses."""
 
 from __future__ import annotations
 

@@ -14,9 +14,9 @@ import orjson
 from jepsen_lite.cluster import HOST, free_ports
 
 REQUESTS = 6
-"""Enough for each of two servers, in turn."""
+"""Requests per sample: enough for round-robin to reach both of two servers."""
 Look = Callable[[], set[int]]
-"""The ports of the instances that a program uses now."""
+"""A function that returns the ports of the instances that the program under test currently uses."""
 
 
 def fetch(url: str, body: object = None, **headers: str) -> Any:
@@ -45,7 +45,7 @@ class Backend(BaseHTTPRequestHandler):
 
 @contextlib.contextmanager
 def backend() -> Iterator[int]:
-    """A web server, by its port."""
+    """Run a web server, and yield its port."""
     (port,) = free_ports(1)
     with ThreadingHTTPServer((HOST, port), Backend) as server:
         threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}).start()
@@ -56,7 +56,7 @@ def backend() -> Iterator[int]:
 
 
 def through(port: int) -> Look:
-    """Who answers the requests to a load balancer."""
+    """Return a function that calls the load balancer at ``port`` and returns the ports of the responding backends."""
 
     def look() -> set[int]:
         return {fetch(f"http://{HOST}:{port}/", host="orders.example") for _ in range(REQUESTS)}

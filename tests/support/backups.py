@@ -16,7 +16,7 @@ ORDERS = Target("instance", "lab", "orders", name="i1")
 
 
 def busy(instances: int = 2) -> Replica:
-    """Something of each kind that a restore must bring back."""
+    """Return a replica with each kind of data that a restore must recover."""
     replica = Replica()
     replica.register(*(instance(instance_id=f"i{number}") for number in range(instances)))
     replica.propose(Manage((Begin(ORDERS, "pull-out"),), Author("ann")))

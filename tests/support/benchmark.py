@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 def figures_of(name: str, *options: str, kind: type[T]) -> T:
-    """What ``python -m benchmarks NAME OPTIONS --json`` prints. It must leave nothing behind."""
+    """Run ``python -m benchmarks NAME OPTIONS --json`` and decode its output. Assert that it leaves no result files."""
     before = set(RESULTS.glob(f"{name}-*"))
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks", name, *options, "--json"],

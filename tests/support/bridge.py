@@ -1,4 +1,4 @@
-"""Runs asynchronous tests against a registry in memory, and bridges between that and a mock registry."""
+"""Helpers for async tests of an in-memory registry, and of ``artemis bridge``, which syncs it with a mock registry."""
 
 import asyncio
 import functools
@@ -29,7 +29,7 @@ TIMEOUT_S = 60
 
 
 def in_memory(test):
-    """Run a coroutine whose first arguments are a registry in memory and a client of it. The others are fixtures."""
+    """Decorate an async test so that it receives an in-memory registry and its client, followed by its fixtures."""
 
     @functools.wraps(test)
     def run(**fixtures):
@@ -69,7 +69,7 @@ class World:
         bridge.status = status
         if prefixes := settings.key_prefixes:
             bridge.jobs.append(KeyCopier(http, bridge.registry, status, settings.name, prefixes, settings.interval_s))
-        if self.old.kind == "eureka" and not has_real_cache:  # that of the mock is refreshed by a call, not by time
+        if self.old.kind == "eureka" and not has_real_cache:  # the mock's cache has no refresh timer
             bridge._adapter.refresh_s = 0.001
             bridge.on_wait = lambda _: self.old.refresh()
         return bridge
@@ -89,7 +89,7 @@ class World:
             assert bridge.task.cancelled(), bridge.task.exception()
 
     async def start(self, service, name, port=80, *, up=True, **fields):
-        """An application registers at Artemis."""
+        """Register an instance with Artemis, as a starting application would."""
         place = {"ip": "127.0.0.1", "port": port, "url": f"http://127.0.0.1:{port}/", "region_id": self.region}
         instance = Instance(service_id=service, instance_id=name, status="up" if up else "down", **place | fields)
         await self.registry.register([Write(instance, None)], 3_600_000)
@@ -129,7 +129,7 @@ class World:
             self.old.put_key(marker, value)
             await until_async(lambda: has_marker(value))  # noqa: B023
         self.old.delete_key(marker)
-        self.old.put_key("other/marker", value)  # or the deletion of the last key might look like a restore
+        self.old.put_key("other/marker", value)  # otherwise deleting the last key could look like a snapshot restore
         await until_async(lambda: has_marker(None))
 
     def consul_api(self):
@@ -139,7 +139,7 @@ class World:
         return testing._Transport(self.memory)
 
     async def revision(self):
-        """Of the instances. That of the cluster also counts locks."""
+        """Return each instance's lease epoch. Unlike the cluster's revision, these are unaffected by locks."""
         return {name: row["lease_epoch"] for name, row in (await self.rows()).items()}
 
     async def agree(self, expected, meanwhile=None):

@@ -30,7 +30,7 @@ class StaleResponse(AssertionError):
 
 
 def cached_reads(services, nodes=(), region=None, instance="a"):
-    """The reads of every route that uses the cache. ``region``: an imported one."""
+    """Return sample reads for every route that uses the cache. ``region`` names an imported region to read too."""
     first = services[0]
     targets = [
         "/api/discovery/services",
@@ -48,7 +48,7 @@ def cached_reads(services, nodes=(), region=None, instance="a"):
                 f"?services={first},{services[1]}",
             )
         ),
-        # The delta may be a second old for reads that accept any age.
+        # Request a linearizable delta, because a stale read may get one that is a second old.
         *("/eureka/apps", "/eureka/apps/delta?consistency=linearizable"),
         *(f"/eureka/{path}" for path in (f"vips/{first}", f"svips/{first}", f"instances/{instance}")),
         *(f"/v1/{path}" for path in ("catalog/services", "catalog/nodes", "health/state/any", "health/state/critical")),
@@ -79,7 +79,7 @@ def cached_reads(services, nodes=(), region=None, instance="a"):
 
 
 class Comparison:
-    """Compares the responses of one application. Requests with the same head share what is parsed from it."""
+    """Compares one application's cached and fresh responses. Repeated requests reuse their parsed headers."""
 
     def __init__(self, app, reads):
         self._app = app
@@ -89,7 +89,7 @@ class Comparison:
         """The reads that have succeeded at least once."""
 
     async def run(self, secrets, encodings=("gzip", "identity")):
-        """``secrets``: by the name of each caller."""
+        """Compare every read for every caller. ``secrets`` maps caller names to bearer tokens."""
         cache = self._app.state.deps.responses
         for read in self._reads:
             for caller, secret in secrets.items():

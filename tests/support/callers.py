@@ -163,7 +163,8 @@ class Response:
 
 
 class Caller:
-    """A session of one library. ``options`` are those of ``pick``; ``server_name`` is what certificates must name.
+    """A session of one HTTP library. ``options`` control instance selection, as in the client's ``pick``.
+    ``server_name`` is the host name that server certificates must match.
 
     ``request`` takes ``body`` as bytes, or as a list of chunks that is sent from a generator.
     """

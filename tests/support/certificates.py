@@ -1,7 +1,7 @@
-"""Histories with the evidence that certifies them: what clients saw of a real registry, and the logs of its nodes.
+"""Generates input for the log-based linearizability checker: client histories of a real registry, and node logs.
 
-Clients have one write or read open at a time; every entry takes some of the open writes. Answers get lost, clients
-retry under their request id (so copies land in the log) or give up, and some reads are stale.
+Each client has one operation in flight, and each log entry includes some of the pending writes. Responses get lost,
+clients give up or retry with the same request id (which puts duplicates in the log), and some reads are stale.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _Open:
 
 
 class Cluster:
-    """Fills an ``Evidence``. ``limits`` are those of the registry that answers, which need not be a correct one."""
+    """Generates ``Evidence``. ``limits`` configure the registry, and may be chosen to make it misbehave."""
 
     def __init__(self, seed: int, limits: StateLimits | None = None, *, clients: int = CLIENTS) -> None:
         self.evidence = Evidence()
@@ -53,7 +53,7 @@ class Cluster:
         self._idle = list(range(clients))
         self._open: list[_Open] = []
         self._late: list[_Open] = []
-        """Copies that are still under way."""
+        """Duplicates of writes that have not reached the log yet."""
         self._past: list[tuple[int, dict[str, frozenset[str]]]] = []
 
     def run(self, entries: int) -> Evidence:
@@ -96,7 +96,7 @@ class Cluster:
         return Register(tuple(items))
 
     def _read(self, process: int) -> None:
-        """Between two entries: at the present revision, or stale at an earlier one."""
+        """Record a read between two log entries: either at the current revision, or stale at an earlier one."""
         service, call = self._rng.choice(SERVICES), self._tick()
         stale = self._rng.random() < 0.3 and len(self._past) > 0
         revision, contents = self._rng.choice(self._past) if stale else self._state()
@@ -129,7 +129,7 @@ class Cluster:
 
     def _proposal(self, write: _Open) -> Proposal:
         self._seq += 1
-        # Now and then the budget is over already.
+        # One proposal in five is already past its deadline.
         budget_ms = self._rng.choice((-1, 1_000, 1_000, 1_000, 1_000))
         return Proposal("n1", 1, self._seq, write.request, self._clock_ms + budget_ms, write.command)
 
@@ -139,7 +139,7 @@ class Cluster:
             self._late.append(write)
             copied = True
         if self._rng.random() < 0.1 or (refused and copied):
-            # Unknown: the answer was lost, or a copy may still do what this one was refused.
+            # The outcome is unknown: the response was lost, or the write was refused but its duplicate may succeed.
             self._record(write, None, None)
             self._idle.append(write.process + 1_000)
         else:

@@ -18,7 +18,7 @@ NAME = "localhost"
 
 
 class Authorities:
-    """Probes trust only ``issuing``, which is not a root."""
+    """A CA hierarchy and sample server certificates. Probes trust only the intermediate CA ``issuing``."""
 
     def __init__(self):
         self.root = trustme.CA()

@@ -1,4 +1,4 @@
-"""The blocking and the asyncio client behind one face, on virtual time, so that both pass one suite."""
+"""Drives the blocking and the asyncio client through one interface, in virtual time, so that they share a suite."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from artemis.client.runtime.base import Environment
 from tests.support.fake_cluster import NODES, FakeCluster
 
 TTL_S = 20.0
-"""Of a lease that nothing else is said about."""
+"""The default TTL of a lease."""
 ORDERS = Instance(
     service_id="orders",
     instance_id="orders-1",
@@ -36,13 +36,13 @@ ORDERS = Instance(
 HEARTBEATS = "artemis-client-heartbeats"
 REAL_DEADLINE_S = 10.0
 STEP_S = 0.05
-"""Virtual seconds that pass per look at a condition."""
+"""Virtual seconds that pass each time a condition is polled."""
 
 
 class VirtualTime:
-    """Time that moves by itself when a call waits, and by ``advance``; the heartbeat loop waits for it to move.
+    """A virtual clock. Waits in client calls advance it immediately; the heartbeat loop blocks until it advances.
 
-    ``idle`` keeps runs independent of the machine's speed: time moves on only when the loop has nothing left to do.
+    Drivers call ``advance`` only while the heartbeat loop is ``idle``, so runs do not depend on the machine's speed.
     """
 
     def __init__(self) -> None:
@@ -60,12 +60,12 @@ class VirtualTime:
 
     @property
     def idle(self) -> bool:
-        """The heartbeat loop is waiting, and for something that has not come yet."""
+        """Whether the heartbeat loop is waiting, with its event unset and its timeout not yet reached."""
         waits = self._loop_waits
         return waits is not None and not waits[0].is_set() and self.now < waits[1]
 
     async def wait(self, event: threading.Event, timeout_s: float | None) -> None:
-        """For threads: it never suspends."""
+        """The blocking client's wait. Although it is a coroutine, it blocks the thread instead of suspending."""
         if threading.current_thread().name != HEARTBEATS:
             self.advance(timeout_s or 0.0)
             return
@@ -154,4 +154,4 @@ class AsyncDriver:
 
 Driver = SyncDriver | AsyncDriver
 NewDriver = Callable[..., Driver]
-"""Takes the options of a client."""
+"""A factory that creates a driver from the client's keyword options."""

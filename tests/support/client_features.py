@@ -88,7 +88,7 @@ class Feature:
     methods = ()
     """The public methods that start this feature."""
     subject = None
-    """What the warnings of the feature call it, if not by its name."""
+    """The text that identifies this feature in logged warnings. None means ``name``."""
 
     def __init__(self, app, operator):
         self.app = app
@@ -230,7 +230,7 @@ class FollowedKeys(Feature):
 
 
 class Watch(Feature):
-    """The application applies the events to a copy in a thread of its own. It is told of errors, not the log."""
+    """A watch whose events a thread applies to a local copy. Errors go to the application and are not logged."""
 
     methods = ("watch",)
     subject = ""
@@ -335,7 +335,7 @@ class Lock(Feature):
 
     def check_closed(self):
         assert not self.lock.held
-        self.app.call(self.lock.release())  # another thread may have acquired it, so closing has not freed it
+        self.app.call(self.lock.release())  # closing the client keeps the lock, since another thread may be using it
         assert self.holders() == []
 
 

@@ -21,11 +21,11 @@ from tests.support.loopback import LoopbackCluster
 ORDERS = replace(client_drivers.ORDERS, service_id="Orders")
 DEADLINE_S = 10.0
 SEED = 0
-"""Draws n1 as the first node (the scenarios that need it assert it)."""
+"""A seed with which the client picks n1 first. Scenarios that rely on this assert it."""
 
 
 class ByHost(httpx.AsyncBaseTransport):
-    """Leads ``http://n1.test:8080`` to the application of n1. Hosts in ``refusing`` do not listen."""
+    """Routes requests by host, such as ``n1.test`` to n1's application. Hosts in ``refusing`` refuse connections."""
 
     def __init__(self, cluster: LoopbackCluster, settings: HttpSettings | None = None) -> None:
         settings = settings or HttpSettings()
@@ -47,7 +47,7 @@ Scenario = Callable[[AsyncArtemisClient, LoopbackCluster, ByHost], Awaitable[Non
 
 
 def play(scenario: Scenario, settings: HttpSettings | None = None) -> None:
-    """Three nodes; the client goes first to n1."""
+    """Run a scenario against three nodes, with a client that tries n1 first."""
 
     async def run() -> None:
         cluster = LoopbackCluster("n1", "n2", "n3")

@@ -65,7 +65,7 @@ class Elements(HTMLParser):
         return next(link for link in self.links() if part in link)
 
     def states(self) -> list[str]:
-        """How the instances in a list are marked."""
+        """Return the state of each listed instance, taken from its CSS class."""
         in_list = dropwhile(lambda element: element[1].get("id") != "found", self.found)
         marks = [attributes.get("class") or "" for tag, attributes in in_list if tag == "span"]
         return [mark.removeprefix("state ") for mark in marks if mark.startswith("state ")]
@@ -104,7 +104,7 @@ class Console:
         assert answer.json()["response_status"]["status"] == "success"
 
     def get(self, page: str = "", status: int = 200, **query: str) -> Elements:
-        """The page below ``/ui/``; other status codes are an error."""
+        """Fetch and parse a page below ``/ui/``, asserting that the response has ``status``."""
         return Elements(self.source(page, status, **query))
 
     def source(self, page: str, status: int = 200, **query: str) -> str:
@@ -114,7 +114,7 @@ class Console:
         return answer.text
 
     def post(self, page: str, form: Mapping[str, str], **headers: str) -> httpx.Response:
-        """What a browser gets that sends a form of this page."""
+        """Submit a form to ``page`` as a browser would, and return the response."""
         return self.send(page, urlencode(form).encode(), **headers)
 
     def confirm(self, action: str, preview: Elements, status: int = 303, **typed: str) -> Elements:

@@ -84,7 +84,7 @@ def populated(log_format=7):
 
 
 def view_of(host):
-    """What Consul's clients and the others see, without revisions."""
+    """Return the state as seen through both the Consul API and the native API, without revisions."""
     checks = {(each["Node"], each["CheckID"], each["Status"]) for each in host.get("health/state/any")}
     services = host.api.get("/api/discovery/services").json()["services"]
     listed = {(each["instance_id"], each["ip"]) for service in services for each in service["instances"]}

@@ -67,7 +67,7 @@ class Consul:
             await until_async(waiting.total)
             for write in writes:
                 succeeded(await self.sending(*write))
-            for _ in range(200):  # nothing but the event loop lies between a write and the response
+            for _ in range(200):  # no real I/O is involved, so yielding to the loop is enough to get the response
                 await asyncio.sleep(0)
             query.cancel()
             return query.result() if query.done() else None

@@ -1,9 +1,9 @@
-"""A real Consul with default deny, and a model of it, as transports for the bridge and with the same controls.
+"""A real Consul with default-deny ACLs, and a mock of it. Both are httpx transports with the same test interface.
 
-``tests/unit/api/bridge/test_bridge_doubts.py`` runs against both, which keeps the model true.
+``tests/unit/api/bridge/test_bridge_doubts.py`` runs against both, which keeps the mock accurate.
 
-The token has the permissions of the manual, except those in ``hide``: ``(resource, name)``, or ``(resource, None)`` for
-all names. Each instance has a node of its own, with its name.
+The token of ``artemis bridge`` has the documented permissions, except those passed to ``hide``: ``(resource, name)``,
+or ``(resource, None)`` for all names. Each instance is on its own Consul node, which is named after the instance.
 """
 
 import asyncio
@@ -130,7 +130,7 @@ class RealConsul(MockRegistry):
 
 
 class MockConsul(MockRegistry):
-    """Consul 1.7, which hides results silently."""
+    """A mock of Consul 1.7, which filters results by ACL without reporting it."""
 
     kind, path = "consul", ""
     reports_filtering = False
@@ -153,7 +153,7 @@ class MockConsul(MockRegistry):
         return copy.deepcopy(self._state)
 
     def restore(self, snapshot):
-        """The indexes of the data go back, and that of the next write does not."""
+        """Restore a snapshot. Stored data reverts to its old indexes, but the index for new writes keeps growing."""
         self._state = copy.deepcopy(snapshot)
         self._index = max(self._index, snapshot.catalog_index, snapshot.key_index) + 1
         if not self.reports_filtering:  # Consul 1.7 gives the services of a snapshot the index of its last entry
@@ -220,7 +220,7 @@ class MockConsul(MockRegistry):
         return httpx.Response(status, json=content, headers=headers)
 
     async def handle_async_request(self, request):
-        """A blocking query ends with a higher index or after its wait. A restore ends it with its former result."""
+        """Block a query until the index grows or ``wait`` elapses. A restore ends it with the pre-restore result."""
         state, params = self._state, request.url.params
         response = await super().handle_async_request(request)
         deadline = time.monotonic() + float(params.get("wait", "0s").removesuffix("s"))

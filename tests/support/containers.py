@@ -73,7 +73,7 @@ class Network:
         self._hosts.write_text("127.0.0.1 localhost\n")
         self._machine = self._new_namespace()
         self._namespaces = {MACHINE: self._machine}
-        # Without a hardware address of its own, a bridge changes it as containers are attached.
+        # Pin the bridge's MAC address, which would otherwise change as containers are attached.
         ip(f"-n {self._machine} link add eth0 address 02:00:00:00:00:07 type bridge")
         self._configure(self._machine, 7)
         self._http = stack.enter_context(httpx.Client(timeout=30, headers={"accept": "application/json"}))

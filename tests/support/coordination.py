@@ -58,7 +58,7 @@ class Caller:
         assert self.post("registry/register", instances=instances)["response_status"]["status"] == "success"
 
     def campaign(self, service_id, instance_id, **fields):
-        """Returns the claim of a new session."""
+        """Campaign for the service's primary lock with a new session, and return the resulting claim."""
         instance = {"service_id": service_id, "instance_id": instance_id}
         return self.acquire(f"primary/{service_id}", self.session(), instance=instance, **fields)
 

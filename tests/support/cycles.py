@@ -1,4 +1,4 @@
-"""A node hardly ever makes a full garbage collection, so what a connection leaves in a cycle stays in memory."""
+"""Detects reference cycles. A node rarely runs a full garbage collection, so cycles left by a connection leak."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from inspect import isframe, isfunction
 
 @contextmanager
 def freed_at_once(*kinds: type) -> Iterator[None]:
-    """Fail if the block leaves an object of these kinds to the collector.
+    """Fail if the block leaves an object of these types that only the cyclic garbage collector can free.
 
-    Use it outside of any deadline: its two full collections walk everything that earlier tests of the file have left.
+    Do not use this under a timeout: its two full collections traverse every object left by earlier tests.
     """
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)

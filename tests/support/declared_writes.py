@@ -46,7 +46,7 @@ class Node:
         authorizer = Authorizer(self.member, access, lambda: NOW_MS, own=own, audit=audit)
         deployment = of_http_settings("n1", SETTINGS)
         deployment.reload = AsyncMock(return_value=ReloadResult(["allowed_hosts"], []))
-        deployment.links = AsyncMock()  # accepts every invitation
+        deployment.links = AsyncMock()  # accepts any request to import a region, without contacting it
         self.app = create_app(
             self.member, SETTINGS, now_ms=lambda: NOW_MS, deployment=deployment, authorizer=authorizer
         )

@@ -113,7 +113,7 @@ def accepts(port):
 
 
 class WebServer:
-    """One start of a server, with its own directory, which is also its temporary one."""
+    """One run of a web server. ``directory`` is both its working directory and its temporary directory."""
 
     def __init__(self, deployment, directory, *, names, listen, release):
         kind = deployment.kind
@@ -155,7 +155,7 @@ class WebServer:
 class Deployment(ExitStack):
     """A service with one instance that always works, and one at ``port`` that a test starts and stops.
 
-    Without ``has_adapter`` it is the control, whose address stays registered whatever its server does.
+    Without ``has_adapter``, this is the control case: ``port`` stays registered even while its server is down.
     """
 
     def __init__(self, kind, directory, variables, client, service, *, has_adapter):

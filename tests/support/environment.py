@@ -13,13 +13,13 @@ from jepsen_lite.environment import isolate
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart():
-    # Earlier than a fixture could: workers take their locale from here, and test modules read variables on import.
+    # A fixture would run too late: xdist workers inherit this locale, and test modules read variables on import.
     isolate()
 
 
 @pytest.fixture(autouse=True)
 def _restore_environment():
-    """Undo what a command that ran in this process has done to its variables."""
+    """Restore the environment variables, which a command run in this process may have changed."""
     before = dict(os.environ)
     yield
     for name in os.environ.keys() - before.keys():
@@ -49,7 +49,7 @@ def require(*programs, address=None, open_files=0):
         pytest.skip(f"needs {open_files} open files, which is above the hard limit (ulimit -Hn)")
 
 
-@pytest.hookimpl(tryfirst=True)  # before the fixtures, which may need the same
+@pytest.hookimpl(tryfirst=True)  # skip before setting up fixtures, which may have the same requirements
 def pytest_runtest_setup(item):
     for mark in item.iter_markers("needs"):
         require(*mark.args, **mark.kwargs)

@@ -10,7 +10,7 @@ from hypothesis.internal.constants_ast import Constants
 
 
 def examples(full):
-    """Scale ``max_examples`` of a full run as the current profile scales the default: ``make test`` draws a tenth."""
+    """Scale ``full``, the ``max_examples`` of a full run, to the active profile. ``make test`` draws a tenth."""
     return max(2, full * settings.default.max_examples // settings.get_profile("ci").max_examples)
 
 

@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 SHUTDOWN_S = 0.5
-"""A graceful shutdown takes time. A successor that does not wait for it overlaps."""
+"""Duration of a graceful shutdown. A new copy that starts before the shutdown ends records an overlap."""
 
 
 def shut_down(*_):

@@ -1,7 +1,7 @@
-"""A registry cluster in one object, behind ``httpx.MockTransport``: what a client may meet, without a network.
+"""A fake registry cluster behind ``httpx.MockTransport``, for testing clients against faults without a network.
 
-All nodes share one linearizable state. A request id is answered with its first outcome, as the registry promises.
-``plan(node, trouble, …)`` makes the next requests to a node go wrong, ``down`` all of them.
+All nodes share one linearizable state. A repeated request id gets its first outcome, as in the real registry.
+``plan(node, trouble, …)`` injects faults into the next requests to a node, and ``down`` into all of its requests.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ Trouble = Literal[
     "refused",  # no connection
     "lost-request",  # connected, but nothing was applied and no answer came
     "lost-answer",  # applied, and no answer came
-    "slow",  # applied, and the answer came after the client's patience
+    "slow",  # applied, but the client timed out before the response
     "unavailable",  # service-unavailable, not applied
     "unavailable-unknown",  # service-unavailable, may still be applied
     "http-503",
-    "garbage",  # HTTP 200 from something that is no node
+    "garbage",  # HTTP 200 from a server that is not an Artemis node
     "raises",  # a transport that breaks its own contract
 ]
 Key = tuple[str, str]
@@ -39,7 +39,7 @@ class FakeCluster:
         self.revision = 0
         self.instances: dict[Key, Json] = {}
         self.changes: list[Json] = []
-        """As a watch tells them; ``oldest`` is where they begin."""
+        """All changes, in the format of a watch response. Revisions before ``oldest`` count as compacted."""
         self.oldest = 0
         self.applied: list[tuple[str, Key]] = []
         """Every change that was applied: (operation, key)."""
@@ -182,7 +182,7 @@ class FakeCluster:
         self.changes.append(change)
 
     def _watch(self, params: httpx.QueryParams) -> Json:
-        """At once, whatever ``wait`` says."""
+        """Build a watch response immediately, ignoring the ``wait`` parameter."""
         since, services = int(params["since"]), params.get("services")
         if since < self.oldest:
             status = {"status": "fail", "errorCode": "data-not-found", "message": "too old"}

@@ -32,13 +32,13 @@ def matches(resource, query):
 
 
 class FakeKubernetes:
-    """Tests edit objects with ``create``, ``replace`` and ``delete``. A sync gets a ``Connection``."""
+    """The API server's state. Tests edit it directly; the code under test uses a ``Connection``."""
 
     def __init__(self, families=("IPv4",)):
         self.families = list(families)
         self.objects = {}
         self.log = []
-        """The key, the object before and the object after each write. Its position is its version less one."""
+        """(key, object before, object after) of each write. Entry ``i`` has resource version ``i + 1``."""
         self.changed = asyncio.Event()
         self._numbers = count(1)
 

@@ -47,7 +47,7 @@ class FakeNode:
         self.writes = 0
 
     async def beat(self) -> None:
-        """Renew the own leadership, or take over one that has gone silent."""
+        """Keep renewing this node's leadership, or become leader if the current leader's heartbeat has stopped."""
         while True:
             now = time.monotonic()
             self.db.execute("begin immediate")

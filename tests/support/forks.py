@@ -1,4 +1,4 @@
-"""Work in another process."""
+"""Helpers that run code in a child process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 def holds_in_child(condition: Callable[[], bool]) -> bool:
     """Run ``condition`` in a forked child, which then ends. False also if it raises."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of Python 3.12, if there are threads
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns about forking with threads
         child = os.fork()
     if child == 0:
         code = 1
@@ -25,6 +25,6 @@ def holds_in_child(condition: Callable[[], bool]) -> bool:
 
 
 def printed_with(hash_seed: str, *arguments: str) -> str:
-    """The output of Python with these arguments and this order of sets."""
+    """Run Python with these arguments and this ``PYTHONHASHSEED``, and return its output."""
     command, environment = [sys.executable, *arguments], {**os.environ, "PYTHONHASHSEED": hash_seed}
     return subprocess.check_output(command, env=environment, cwd=Path(__file__).parents[2], text=True, timeout=120)

@@ -1,4 +1,4 @@
-"""Random logs over a small world, so that keys, lease ids, numbers and request ids meet often."""
+"""Random Raft logs from small value pools, so that keys, lease ids, sequence numbers and request ids often collide."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _MEMBERS = [
     for url in ("http://a", "http://b")
 ]
 
-# Revisions and epochs are small numbers and often equal: a condition on the wrong one of them must show.
+# Draw revisions and lease epochs from the same small range, to expose a condition that compares the wrong field.
 _conditions = st.lists(
     st.builds(
         Condition,
@@ -73,7 +73,8 @@ commands: st.SearchStrategy[Command] = st.one_of(
         st.sampled_from(_QUOTAS).map(SetQuota),
     ),
 )
-# Mostly a fresh number of the present start; sometimes one that was used, left out, or of another start.
+# (incarnation delta, sequence delta). Mostly the next sequence number; sometimes a gap, a reused number, or another
+# incarnation of the proposing node.
 _numbers = st.sampled_from([(0, 1)] * 12 + [(0, 3), (0, 0), (0, -2), (1, 1), (-1, 1)])
 _requests = st.sampled_from([*[None] * 12, *_REQUESTS])
 _budgets_ms = st.sampled_from([5_000] * 8 + [0, -1])
@@ -81,7 +82,7 @@ _budgets_ms = st.sampled_from([5_000] * 8 + [0, -1])
 
 @st.composite
 def logs(draw: st.DrawFn, size_max: int = 14) -> list[tuple[int, Entry]]:
-    """(index, entry) pairs. Indices jump now and then, stamps go back now and then, and the log format may grow."""
+    """Draw (index, entry) pairs. Indexes may skip, lease clock values may go back, and the log format may grow."""
     found: list[tuple[int, Entry]] = []
     index, clock_ms, incarnation, seq = 1, 0, 1, 1
     log_format = draw(st.sampled_from([2, 2, LOG_FORMAT]))

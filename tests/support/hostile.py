@@ -23,7 +23,7 @@ HOSTILE = st.fixed_dictionaries(
 
 
 def hostile_instances(count: int) -> list[dict[str, Any]]:
-    """Some of them, always the same."""
+    """Return up to ``count`` deterministic examples of ``HOSTILE``."""
     found: list[dict[str, Any]] = []
 
     @settings(max_examples=count, database=None)

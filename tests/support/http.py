@@ -76,7 +76,7 @@ def spelled(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 def camel_instance(service_id: str = "svc1", instance_id: str = "i1", **changed: Any) -> dict[str, Any]:
-    """All 13 fields, in the order in which the earlier servers wrote them."""
+    """Return a camelCase instance with all 13 fields, in the Java server's order."""
     return {
         "groupId": "g1",
         "healthCheckUrl": "http://10.0.0.1:8090/health",
@@ -96,7 +96,7 @@ def camel_instance(service_id: str = "svc1", instance_id: str = "i1", **changed:
 
 
 def snake_instance(service_id: str = "test-service", instance_id: str = "i1", **changed: Any) -> dict[str, Any]:
-    """The fields that the earlier snake_case server demanded."""
+    """Return a snake_case instance with the fields that the Rust server required."""
     return {
         "region_id": "local",
         "zone_id": "zone1",

@@ -1,4 +1,4 @@
-"""The Java SDK of the earlier servers, as published, in a process of its own (``tests/java_sdk``)."""
+"""Runs the published SDK of the Java server in a separate JVM (``tests/java_sdk``)."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ import orjson
 
 PROJECT = Path(__file__).parents[1] / "java_sdk"
 RESOLVE_S = 120.0
-"""For the artifacts, where they have to be fetched first."""
+"""Timeout for Maven to resolve the dependencies, which may include downloading them."""
 CALL_S = 60.0
-"""The first call of a client loads its classes and connects, on a busy machine."""
+"""Timeout of one SDK call. The first call loads classes and connects, which is slow on a busy machine."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
-# A heap as it needs it, and a compiler that starts quickly: there are several of them beside a cluster.
+# Keep the heap small and startup fast, because several JVMs run alongside a cluster.
 QUICK = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 JVM = ("-Xmx96m", *QUICK)
 _CONNECTED = re.compile(r"connected to: ws://127\.0\.0\.1:(\d+)/artemis/websocket/(\w+)/")
@@ -30,11 +30,11 @@ _ALARM = re.compile(r"^\S+ \[[^]]*\] (?:WARN|ERROR) (.*)$", re.MULTILINE)
 
 
 class Unavailable(Exception):
-    """No Java, no Maven, or no way to the artifacts."""
+    """Java or Maven is missing, or the SDK cannot be downloaded."""
 
 
 def build(directory: Path) -> str:
-    """Compile the program into ``directory``; the class path to run it with. Raises ``Unavailable``."""
+    """Compile the driver program into ``directory``, and return its class path. Raises ``Unavailable``."""
     for program in ("java", "javac", "mvn"):
         if shutil.which(program) is None:
             raise Unavailable(f"{program} is not installed")
@@ -105,7 +105,7 @@ class Sdk:
         self._process.kill()
 
     def ports(self, plane: str) -> list[int]:
-        """Of every WebSocket so far, ``registry`` or ``discovery``; the last one is the present one."""
+        """Return the server port of each WebSocket so far, oldest first. ``plane``: ``registry`` or ``discovery``."""
         return [int(port) for port, found in _CONNECTED.findall(self._log()) if found == plane]
 
     def unexpected_alarms(self) -> list[str]:
@@ -143,7 +143,7 @@ class Sdk:
 
     @contextlib.asynccontextmanager
     async def running(self, class_path: str, region: str, zone: str) -> AsyncIterator[Sdk]:
-        """Ends it at the end; it ends by itself when this process does, with its input."""
+        """Run the JVM for the duration of the block. If this process dies, the JVM exits on EOF of its stdin."""
         log = ("showDateTime=true", "dateTimeFormat=HH:mm:ss.SSS")
         properties = [f"-Dregion.id={region}", f"-Dzone.id={zone}"]
         properties += [f"-Dorg.slf4j.simpleLogger.{one}" for one in log]
@@ -179,15 +179,16 @@ HURRIED = {
     "instance-registry.heartbeat-interval": 1_000,
     "instance-registry.instance-ttl": 6_000,
     "websocket-session.health-check.dynamic-scheduled-thread.run-interval": 250,
-    # It picks any node again, the dead one too: five tries, its default, all go there once in 243 times.
+    # The SDK reconnects to a random node, even a dead one. With three nodes, its default of five attempts would all hit
+    # the dead node once in 243 times.
     "websocket-session.reconnect-times.rate-limiter.default-rate-limit": 60,
 }
-"""As often as the SDK lets itself be set; its defaults are 5 s, 20 s, 1 s and 5 in 20 s."""
+"""The fastest settings that the SDK accepts. Its defaults are, in order, 5 s, 20 s, 1 s, and 5 reconnects per 20 s."""
 FAILED_HEARTBEAT = "org.mydotey.artemis.client.registry.InstanceRegistry - send heartbeat failed."
 EXPECTED_ALARMS = (
     "org.mydotey.scf.source.stringproperty.propertiesfile.PropertiesFileConfigurationSource - file not found",
-    # Its watchdog begins as if it had never beaten.
+    # Logged at startup, when the SDK treats its first heartbeat as overdue.
     "org.mydotey.artemis.client.registry.InstanceRegistry - heartbeat interval time is more than",
-    # Where the machine is slow: it asks for the connection that it is just making.
+    # Logged on a slow machine, when the SDK tries to use a connection that it is still opening.
     "org.mydotey.artemis.client.websocket.WebSocketSessionContext - WebSocketSession is not available now",
 )

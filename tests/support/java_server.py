@@ -15,16 +15,16 @@ from tests.support.spring import BUILD_S, QUICK, START_S
 PROJECT = Path(__file__).parents[1] / "java_server"
 REGION, ZONE = "lab", "zone1"
 SETTINGS = {
-    # Without peers and without management, it opens no connection.
+    # Without peers and management, the server opens no outgoing connection.
     "artemis.management.enabled": "false",
     "region.id": REGION,
     "zone.id": ZONE,
-    # As in the configuration that it ships with.
+    # These values match the configuration that the server ships with.
     "artemis.service.cluster.node.status.force-up": "true",
     "artemis.service.registry.allow-from-other-zone": "true",
     "artemis.service.discovery.allow-from-other-zone": "true",
     "artemis.service.registry.instance.lease-manager.clean-task.run-interval": "100",
-    # The shortest that it allows, instead of 90 s.
+    # The shortest TTL that the server allows. The default is 90 s.
     "artemis.service.registry.legacy-instance.lease-manager.lease.ttl": "10000",
     "server.address": "127.0.0.1",
     "spring.main.banner-mode": "off",

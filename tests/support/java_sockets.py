@@ -1,4 +1,4 @@
-"""What the tests of Java's WebSockets share: heartbeats, registrations, and a log that takes its time."""
+"""Helpers for tests of the Java clients' WebSockets: heartbeats, registrations, and a node with delayed commits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def unregistered(node: LoopbackNode, *ids: str, service_id: str = "svc1") 
 
 
 async def closed_with(talk: Talk) -> int | None:
-    """The close code, after whatever comes before it."""
+    """Discard messages until the WebSocket closes, and return the close code."""
     try:
         while True:
             await talk.connection.recv()
@@ -37,7 +37,7 @@ async def closed_with(talk: Talk) -> int | None:
 
 
 class SlowLog(LoopbackNode):
-    """Its log takes as long as a test wants."""
+    """A node whose proposals block until the test sets ``released``."""
 
     released: asyncio.Event
 

@@ -1,4 +1,4 @@
-"""A node of the region ``lab`` with its API. Tests play the importer, and commit the batches of its links."""
+"""A node of the region ``lab`` that imports other regions. Tests replace the import job, and commit its batches."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def at(region, service_id, number=1, **fields):
 
 
 def header(region, state="current", age_ms=CLOCK_STEP_MS):
-    """The value of ``x-artemis-import``. By default, that of a link that was confirmed just now."""
+    """Build an ``x-artemis-import`` header value. The defaults describe an import that has just synced."""
     return f"{region};state={state};age-ms={age_ms};revision={EXPORTER_REVISION}"
 
 
@@ -56,7 +56,7 @@ class LinkedNode:
         self.wait(0)
 
     def wait(self, duration_ms, *confirming):
-        """Move the lease clock, while the links to these regions stay current."""
+        """Advance the lease clock, committing empty batches so that imports of ``confirming`` do not go stale."""
         step_ms = 1_000 if confirming else STALE_AFTER_MS
         for elapsed_ms in range(0, duration_ms, step_ms):
             self.cluster.advance(min(step_ms, duration_ms - elapsed_ms))

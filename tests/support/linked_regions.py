@@ -132,7 +132,7 @@ class Region:
         self.post("/api/registry/unregister", {"instance_keys": keys})
 
     def failover(self, service_id, *regions, **fields):
-        """Set a policy or, without regions, delete it."""
+        """Set the failover policy of a service, or delete it if no regions are given."""
         return self.post("/api/failover", {"service_id": service_id, "regions": regions, **fields})
 
     def ids(self, service_id):
@@ -153,7 +153,7 @@ class World:
         self.requests = []
         """Every request between regions."""
         self.intercept = None
-        """An async function that responds to such requests in place of the exporter. None passes one on."""
+        """An async hook that may respond to a request between regions. If it returns None, the request is delivered."""
         self._runner = asyncio.Runner(loop_factory=_WarpingLoop)
         self.loop = self._runner.get_loop()
 

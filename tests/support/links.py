@@ -1,4 +1,4 @@
-"""Real links on loopback, and a hand-driven dialer to misbehave with."""
+"""Real peer transports on loopback, and a raw dialer for sending invalid traffic."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ RUNNERS: list[Callable[[], asyncio.Runner]] = [asyncio.Runner, uvloop_runner]
 
 
 def run_clean(new_runner: Callable[[], asyncio.Runner], scenario: Callable[[], Coroutine[None, None, None]]) -> None:
-    """Run it; afterwards no task is left and no callback of the loop has failed."""
+    """Run ``scenario``, and assert that it leaves no task behind and that no loop callback raised."""
 
     async def watched() -> None:
         failures: list[Mapping[str, object]] = []
@@ -47,13 +47,13 @@ def run_clean(new_runner: Callable[[], asyncio.Runner], scenario: Callable[[], C
 
 
 class Recorder:
-    """What one node was told, in order."""
+    """Records the transport events and messages that one node receives, in order."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, str]] = []
         self.messages: list[tuple[str, messages.Message]] = []
         self.finished = 0
-        """How many of the messages belong to reads that have finished."""
+        """Length of ``messages`` at the last ``on_read_finished`` call."""
         self.on_each: Callable[[str, messages.Message], None] | None = None
 
     def on_message(self, peer: str, message: messages.Message) -> None:
@@ -97,7 +97,7 @@ def bound_socket(port: int = 0) -> socket.socket:
 
 
 class Nodes:
-    """Some nodes of one cluster; ``async with`` starts ``started`` of them and closes all."""
+    """The transports of one cluster. ``async with`` starts those in ``started`` (default: all), and closes all."""
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class Nodes:
         secret: bytes | str | None = "same",
         settings: TransportSettings | None = None,
     ) -> None:
-        """Also after ``stop``: on the same port, as a restarted process."""
+        """Start a node's transport. After ``stop`` it reuses the same port, like a restarted process."""
         server_socket = self.sockets.pop(name, None) or bound_socket(self.members[name][1])
         links = TcpTransport(
             node_id=name,
@@ -166,7 +166,7 @@ class Nodes:
 
 
 class RawDialer:
-    """A member's connection to ``listener`` that can send what no honest one would."""
+    """A peer connection that completes the handshake, and then lets the test send arbitrary bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, key: bytes | None) -> None:
         self.reader = reader
@@ -194,7 +194,7 @@ class RawDialer:
 
 
 async def closed_by_peer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
-    """Waits for the other end to close; what it said before. An orderly end and a reset are both an end."""
+    """Wait until the peer closes or resets the connection, and return the bytes received until then."""
     said = b""
     async with asyncio.timeout(DEADLINE_S):
         try:

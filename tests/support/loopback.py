@@ -1,8 +1,8 @@
 """The replicated registry in memory: several nodes on one log, each with its own state machine.
 
-What is proposed goes through the real command bytes and the real ``Registry.apply``. There is no network, disk or
-election; instead a test says what is wrong: no leader, a node cut off, a node behind, an answer lost. Every wait gives
-up the turn once, so a handler that relies on not being interrupted shows.
+Proposals go through the real encoding and the real ``Registry.apply``. There is no network, disk or election. Instead,
+tests set faults directly: no leader, a partitioned or lagging node, a lost response. Every async call yields to the
+event loop, which exposes handlers that assume they are not interrupted.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from artemis.registry import Registry
 
 START_CLOCK_MS = 1_000
 EPOCH_MS = 1_699_999_999_000
-"""Wall clock of entries at the beginning of the lease clock."""
+"""The wall-clock time that corresponds to lease clock 0, used to timestamp entries."""
 
 
 class LoopbackCluster:
-    """``clock_ms`` is the lease clock; it moves by ``advance`` only."""
+    """The shared log and its nodes. ``clock_ms`` is the lease clock, which tests move with ``advance``."""
 
     def __init__(
         self,
@@ -48,9 +48,9 @@ class LoopbackCluster:
         self.term = 3
         self.leader_id: str | None = (node_ids or ("n1",))[0]
         self.order_delay_ms = 0
-        """Lease time that passes between taking a proposal and ordering it."""
+        """How far the lease clock advances between accepting a proposal and appending it to the log."""
         self.sweeps = True
-        """False: a sweep goes on only with ``advance``."""
+        """Whether ``propose`` also finishes work deferred to later entries. If False, tests call ``advance``."""
         self.members = initial_configuration(node_ids or ("n1",))
         self.nodes = {node_id: LoopbackNode(self, node_id, limits) for node_id in node_ids or ("n1",)}
         for node_id in self.nodes:
@@ -105,9 +105,9 @@ class LoopbackCluster:
 class LoopbackNode:
     """One member. Implements ``ReplicatedRegistry``.
 
-    ``follows`` False: it applies what others propose only when it proposes or waits itself. ``cut_off``: it reaches no
-    majority. ``loses_answers``: that many proposals are applied, and then their answer is lost. ``delay_ms``:
-    how long a proposal or a barrier takes.
+    If ``follows`` is False, the node lags, and catches up only when it proposes or waits for a read. With ``cut_off``
+    it cannot reach a quorum. The next ``loses_answers`` proposals are applied, but their responses are lost.
+    ``delay_ms`` is the latency of a proposal or a read barrier.
     """
 
     def __init__(self, cluster: LoopbackCluster, node_id: str, limits: StateLimits | None) -> None:
@@ -218,7 +218,7 @@ class LoopbackNode:
         )
 
     def install_snapshot(self, source: LoopbackNode) -> None:
-        """Take over the state of ``source``, as a node does that was away for longer than the log reaches back."""
+        """Install a snapshot of ``source``, like a follower whose missing entries have been compacted."""
         self._registry = snapshot.decode(b"".join(snapshot.encode(source.registry.freeze())))
         for listener in self._listeners:
             listener(self._registry.applied_index)
@@ -252,7 +252,7 @@ class LoopbackNode:
         self._listeners.append(listener)
 
     def catch_up(self) -> dict[int, Outcome | None]:
-        """Apply the rest of the log; the outcome of the one proposal of each entry, by index."""
+        """Apply the rest of the log. Return each entry's outcome by index; an entry has at most one proposal."""
         outcomes: dict[int, Outcome | None] = {}
         for index in range(self._registry.applied_index + 1, len(self.cluster.log) + 1):
             made = self._registry.apply(index, decode_entry(self.cluster.log[index - 1]))
@@ -263,5 +263,5 @@ class LoopbackNode:
 
 
 def _has_the_shape(node: LoopbackNode) -> ReplicatedRegistry:
-    """For the type checker: the loopback node is what the application is written against."""
+    """Make the type checker verify that ``LoopbackNode`` implements ``ReplicatedRegistry``."""
     return node

@@ -1,4 +1,4 @@
-"""One node's core alone: the test plays its peers by hand and its disk by calling ``sync``."""
+"""One Raft core in isolation. The test supplies its peers' messages, and completes disk writes by calling ``sync``."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Immediate:
 
 
 class Member:
-    """Node n1 of n1, n2, n3, and everything its core says."""
+    """The Raft core of n1, with a record of its sent messages, applied entries and role changes."""
 
     def __init__(self, members: tuple[str, ...] = ("n1", "n2", "n3"), limits: Limits | None = None) -> None:
         self.time = 100.0
@@ -80,9 +80,9 @@ class Member:
     def now(self) -> float:
         return self.time
 
-    # the test's hand
+    # controls for tests
     def sync(self) -> None:
-        """Write the journal and let go what waited for it."""
+        """Sync the journal, and release the messages that were waiting for durability."""
         self.journal.begin_sync(self.queue, lambda error: None if error is None else pytest.fail(str(error)))
         jobs, self.queue.jobs = self.queue.jobs, []
         for job in jobs:
@@ -95,7 +95,7 @@ class Member:
         return sent
 
     def last_reply(self) -> tuple[int, int, bool, bool]:
-        """(term, next_index, success, reset) of the newest reply, once it may leave."""
+        """Sync the journal, and return (term, next_index, success, reset) of the newest ``AppendReply``."""
         self.sync()
         replies = [message for _, message in self.take_sent() if isinstance(message, AppendReply)]
         return replies[-1].term, replies[-1].next_index, replies[-1].success, replies[-1].reset

@@ -18,7 +18,7 @@ from tests.simulation.harness.directed import (
 
 
 def cluster_of(seed: str, members: int = 3, limits: Limits | None = None) -> Cluster:
-    """A settled cluster that gives a vote after half a second."""
+    """Return a settled cluster that promotes learners after half a second."""
     cluster = new_cluster(seed, members, limits)
     cluster.settings.timing = replace(cluster.settings.timing, promotion_ms=500)
     cluster.start_all()
@@ -27,7 +27,7 @@ def cluster_of(seed: str, members: int = 3, limits: Limits | None = None) -> Clu
 
 
 def changed(cluster: Cluster, via: str, verb: ChangeVerb, node: str, timeout_ms: int = 5_000) -> ArtemisError | None:
-    """Ask ``via`` for the change; its answer."""
+    """Submit a membership change through the node ``via``. Return its error, or None on success."""
     answers: list[ArtemisError | None] = []
     address: Address | None = (node, 1) if verb == "add" else None
     engine, process = engine_of(cluster, via), cluster.machines[via].process
@@ -42,7 +42,7 @@ def voters_on(cluster: Cluster, node: str) -> set[str]:
 
 
 def join(cluster: Cluster, node: str) -> None:
-    """Add and start a member, and wait for its vote."""
+    """Add and start a member, and wait until it is promoted to voter."""
     assert changed(cluster, cluster.members[0], "add", node) is None
     cluster.add_machine(node)
     cluster.start(node)

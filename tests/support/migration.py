@@ -25,7 +25,7 @@ def blocks(heading: str) -> list[str]:
 
 
 class Procedure:
-    """The page, for one old registry and one Artemis cluster."""
+    """The documented migration procedure, applied to one old registry and one Artemis cluster."""
 
     def __init__(self, kind: str, old_port: int, server: str, directory: Path) -> None:
         (assignments,) = blocks(SECTIONS[kind])
@@ -35,7 +35,7 @@ class Procedure:
         self.credentials: list[str] = []
         """Flags for the old registry, which are added to every command."""
         self.reaper: Reaper | None = None
-        """While a bridge runs: what a restart of its process needs."""
+        """The ``Reaper`` of the running bridge, which a test needs in order to restart the bridge process."""
 
     def arguments(self, heading: str) -> list[str]:
         """What follows ``artemis bridge`` in the command below a heading."""
@@ -51,7 +51,7 @@ class Procedure:
 
     @contextlib.contextmanager
     def bridge(self, heading: str = "3. Start the bridge", *flags: str) -> Iterator[BridgeProcess]:
-        """Run the bridge, from the end of its first pass on."""
+        """Run the bridge for the duration of the block, which starts after its first sync pass."""
         process = BridgeProcess([*self.arguments(heading), *flags], self._directory)
         with contextlib.closing(Reaper()) as self.reaper, contextlib.closing(process) as bridge:
             try:

@@ -51,7 +51,10 @@ def bound() -> DnsSockets:
 async def name_server(
     node: ReplicatedRegistry, filters: DiscoveryFilters | None = None, ttl_s: int = 0
 ) -> AsyncIterator[Server]:
-    """Both sides in this process. Only ``test_a_new_process_takes_over`` starts a real one."""
+    """Run the DNS server and the node's end of its IPC socket in this process.
+
+    Only ``test_a_new_process_takes_over`` starts a real DNS subprocess.
+    """
     sockets, settings = bound(), DnsSettings(ttl_s=ttl_s)
     process = DnsProcess(node, SkippedInstances(), sockets, settings, HttpSettings(region_id="lab"), filters)
     near, far = socket.socketpair()

@@ -1,6 +1,6 @@
-"""Mock registries for the tests of the bridge, as httpx transports. They model what the real servers were seen to do.
+"""Mock registries for tests of ``artemis bridge``, as httpx transports that model the real servers' observed behavior.
 
-Both have the same controls. ``start`` and ``stop`` are an application's own calls, and ``listed`` is what callers get.
+In the mocks, ``start`` and ``stop`` register and unregister an application, and ``listed`` returns what callers find.
 """
 
 import copy
@@ -118,7 +118,10 @@ class MockEureka(MockRegistry):
 
 
 class MockJava(MockRegistry):
-    """The Java server 2.x, with its two lease tables. Its clients ignore the status, so down means pulled out."""
+    """The Java server 2.x, which has a separate lease table for instances with ``java_registry`` metadata.
+
+    Its clients ignore an instance's status, so ``up=False`` is modelled as an operator's pull-out (drain).
+    """
 
     kind, path = "artemis", ""
     SUCCESS = {"responseStatus": {"status": "success", "errorCode": "success", "message": ""}}  # noqa: RUF012

@@ -35,7 +35,8 @@ class Server:
         self.node = self.cluster["n1"]
         self.now_ms = NOW_MS
         self.app = create_app(self.node, self.settings, now_ms=lambda: self.now_ms, metrics=self.metrics)
-        tracker = RequestAgeTracker(asyncio.get_running_loop().time)  # error messages name the time that was left
+        # Virtual time, because error messages include the remaining timeout.
+        tracker = RequestAgeTracker(asyncio.get_running_loop().time)
         self.config = uvicorn_config(
             self.app,
             connections_max=1_000,
@@ -50,7 +51,7 @@ class Server:
         await self.node.propose(command, timeout_ms=1_000)
 
     async def connect(self, request, *names, ttl_ms=20_000):
-        """Register instances, and return a connection on which ``request`` is a repeat."""
+        """Register instances, and return a connection on which ``request`` has already been served once."""
         await self.commit(register(*(instance("orders", name) for name in names), ttl_ms=ttl_ms))
         connection = HttpProtocol(config=self.config, server_state=ServerState(), app_state={})
         connection.connection_made(ToldTransport())

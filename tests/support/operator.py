@@ -41,7 +41,7 @@ class Operator:
         self.cluster.restart(node, "--peers", f"{node}={self.address(node)}", *flags)
 
     def add(self, via, node, *flags):
-        """Add ``node``, start it as the command says, and wait for its vote. Returns the command's warnings."""
+        """Add ``node``, start it with the printed command, and promote it. Return the warnings of ``member add``."""
         code, start, warnings = self.run(via, "member", "add", node, self.address(node))
         assert code == 0
         self.cluster.restart(node, *shlex.split(start)[1:], *flags)

@@ -22,12 +22,12 @@ POLICY = RetryPolicy(attempts_max=3, backoff_max_s=0.02)
 
 
 class PollingCluster(FakeCluster):
-    """Its long polls wait for changes."""
+    """A ``FakeCluster`` whose long polls block until there are changes."""
 
     def __init__(self) -> None:
         super().__init__()
         self.polls: list[str] = []
-        """Services of the polls that wait now."""
+        """The ``services`` parameter of each long poll that is currently blocked."""
         self.has_majority = True
         self.closed = False
 
@@ -35,7 +35,7 @@ class PollingCluster(FakeCluster):
         self._register({"serviceId": service_id, "instanceId": instance_id, "url": f"http://{instance_id}/", **fields})
 
     def waits(self, request: httpx.Request) -> Iterator[None]:
-        """Yields as long as a poll has nothing to tell."""
+        """Yield repeatedly while a long poll should keep blocking. The caller sleeps between iterations."""
         if request.method != "GET":
             return
         names, ends_at = request.url.params["services"], time.monotonic() + int(request.url.params["wait"]) / 1000

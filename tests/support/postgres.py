@@ -15,13 +15,13 @@ USER = "nobody" if os.geteuid() == 0 else None
 
 
 def find_program(name):
-    """Debian keeps the server's programs off the path."""
+    """Find a PostgreSQL program, also in ``/usr/lib/postgresql``, which Debian does not put on ``PATH``."""
     return shutil.which(name) or max(map(str, Path("/usr/lib/postgresql").glob(f"*/bin/{name}")), default=None)
 
 
 @contextmanager
 def database_directory():
-    """An initialized data directory. It is not below pytest's, which other users cannot enter."""
+    """Yield an initialized data directory. It is outside pytest's temporary directory, which ``USER`` cannot enter."""
     with tempfile.TemporaryDirectory(prefix="artemis-postgres-") as directory:
         if USER:
             shutil.chown(directory, USER)

@@ -6,7 +6,7 @@ import pytest
 
 
 class NoLag:
-    """Keeps a busy test machine from turning timeouts into missing results."""
+    """A lag meter that reads zero, so that probe timeouts are not discarded as overload on a busy test machine."""
 
     def read(self):
         return 0.0

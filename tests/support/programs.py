@@ -31,7 +31,7 @@ def snippets(section: str, page: Path = PAGE) -> list[str]:
 
 @contextlib.contextmanager
 def running(directory: Path, name: str, *arguments: str) -> Iterator[NodeProcess]:
-    """The program ``name`` from the path."""
+    """Run the program ``name`` from ``PATH`` for the duration of the block. Skips the test if it is missing."""
     require(name)
     process = NodeProcess(name, [shutil.which(name), *arguments], directory / f"{name}.log", {})
     reaper = Reaper()
@@ -52,10 +52,10 @@ class Place:
     dns_port: int
     directory: Path
     port: int
-    """Where it listens."""
+    """The port on which the program listens."""
 
     def snippets(self, section: str, page: Path = PAGE) -> list[str]:
-        """Those of the page, with the addresses of this registry."""
+        """Return the configuration files in a section of ``page``, with this registry's ports substituted."""
         found = []
         for text in snippets(section, page):
             for number, address in enumerate(self.cluster.addresses.values(), 1):
@@ -129,7 +129,7 @@ def nginx(at: Place) -> list[str]:
 def nginx_command(directory: Path, http: str) -> list[str]:
     """The command that runs nginx in ``directory``, with these directives in its ``http`` block."""
     folders = "".join(f"{name}_temp_path {name}; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    # One process: workers would survive its end.
+    # Run a single process, because workers would outlive a killed master.
     process = "user root root; daemon off; master_process off; pid nginx.pid; events {}\n"
     config = directory / "nginx.conf"
     config.write_text(f"{process}http {{ access_log off; {folders}\n{http} }}\n", encoding="utf-8")

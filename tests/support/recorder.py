@@ -11,7 +11,7 @@ _READ_BYTES = 65_536
 
 @dataclass(slots=True)
 class Recorded:
-    """One connection, as the client had it."""
+    """The bytes that the client sent and received on one connection."""
 
     sent: bytearray = field(default_factory=bytearray)
     heard: bytearray = field(default_factory=bytearray)
@@ -29,7 +29,7 @@ class Recorder:
         self.connections: list[Recorded] = []
 
     async def start(self, port: int = 0) -> None:
-        """``port`` 0: any."""
+        """Start listening on ``port``, or on any free port if it is 0."""
         self._server = await asyncio.start_server(self._accepted, "127.0.0.1", port)
         self.port = self._server.sockets[0].getsockname()[1]
 
@@ -59,7 +59,7 @@ class Recorder:
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, kept: bytearray) -> None:
-    """Until either side is closed, which closes the other."""
+    """Copy ``reader`` to ``writer`` and to ``kept`` until either connection closes, then close ``writer``."""
     with contextlib.suppress(ConnectionError):
         while piece := await reader.read(_READ_BYTES):
             kept += piece

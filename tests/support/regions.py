@@ -43,7 +43,7 @@ class ImportingReplica(Replica):
             assert isinstance(self.propose(PutImport(region, settings)), Imported)
 
     def batch_for(self, region: str, changes=(), **fields) -> ImportBatch:
-        """The next batch of a region. Unless ``fields`` say otherwise, it confirms the link now."""
+        """Build the next import batch of a region. By default it marks the import as up to date now."""
         link = self.registry.imports.by_name[region]
         confirmed = Confirmation(self.clock_ms, self.epoch_ms + self.clock_ms)
         defaults = {"step": link.step, "member": "n1", "cursor": "c", "revision": 1, "confirmed": confirmed}
@@ -56,7 +56,7 @@ class ImportingReplica(Replica):
         assert isinstance(self.propose(SetFailover(service_id, regions, min_up, Author("ann"))), Configured)
 
     def wait(self, duration_ms: int, *confirming: str) -> None:
-        """Move the clock in steps of a second, while the links to these regions stay current."""
+        """Advance the clock in 1 s steps, with empty batches that keep the imports of ``confirming`` current."""
         end_ms = self.clock_ms + duration_ms
         while self.clock_ms < end_ms:
             self.clock_ms = min(end_ms, self.clock_ms + 1_000)

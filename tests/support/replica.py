@@ -1,4 +1,4 @@
-"""A registry behind its log: every entry travels as bytes, as it does between nodes."""
+"""Drives a registry state machine directly. Every entry is encoded and decoded, as it would be between nodes."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def frozen_bytes(registry: Registry) -> bytes:
 
 
 class Replica:
-    """Numbers proposals and entries, keeps the clock where the test left it, and hands outcomes back."""
+    """Applies commands to a ``Registry`` as numbered log entries. The lease clock moves only when the test sets it."""
 
     def __init__(self, limits: StateLimits | None = None, log_format: int = LOG_FORMAT) -> None:
         self.registry = Registry(limits)
@@ -81,10 +81,10 @@ class Replica:
         self.clock_ms = 0
         self.grace_ms = 0
         self.epoch_ms = 0
-        """Wall clock at the beginning of the lease clock. 0: entries are not dated."""
+        """The wall-clock time that corresponds to lease clock 0. If 0, entries have no wall-clock timestamp."""
         self.actor = None
         self.address: str | None = None
-        """The client address of what ``propose`` proposes."""
+        """The client address that ``propose`` attaches to proposals."""
         self._seq = 0
 
     def propose(
@@ -125,7 +125,7 @@ class Replica:
         self.entry()
 
     def register(self, *instances: Instance, ttl_ms: int = TTL_MS) -> tuple[int, ...]:
-        """Their lease ids."""
+        """Register the instances, and return their lease ids."""
         outcome = self.propose(register(*instances, ttl_ms=ttl_ms))
         assert isinstance(outcome, Registered)
         return outcome.lease_ids

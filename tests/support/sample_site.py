@@ -22,7 +22,7 @@ HEADERS = {**ADMIN, "x-artemis-replication": "true"}
 
 
 class Links:
-    """An exporter that accepts every invitation."""
+    """A stub for the links to other regions, whose verification of a remote endpoint always succeeds."""
 
     async def verify(self, endpoint, timeout_ms):
         pass
@@ -34,7 +34,7 @@ class Links:
 class Run(NamedTuple):
     response: httpx.Response
     outcomes: list
-    """Of the proposals of the request that reached the log."""
+    """Outcomes of the request's proposals that reached the log."""
     state: dict
 
     @property
@@ -62,7 +62,7 @@ class Site:
             assert run.reported == "applied", f"{write}: {run.response.text}"
             if write.path == "/api/regions/export":
                 self.export_token = run.response.json()["token"]
-        self.cluster.advance(1_200)  # so that a renewal shows, and billing-job is lost
+        self.cluster.advance(1_200)  # so that renewals change deadlines, and the service billing-job expires
         self._prepared, self._log = self._snapshot(), list(self.cluster.log)
         self.before = self.state()
 
@@ -83,17 +83,17 @@ class Site:
         return self
 
     def plan_fault(self, fault, at=0):
-        """Let proposal number ``at``, counted from now, meet ``fault``."""
+        """Inject ``fault`` into an upcoming proposal. ``at`` is its index, where 0 is the next proposal."""
         self._faults = [None] * at + [fault]
         self._outcomes = []
 
     def send(self, write, fault=None, at=0, request_id=None):
-        """Send a request whose proposal number ``at`` meets ``fault``."""
+        """Send a request, and inject ``fault`` into its proposal with index ``at``."""
         self.plan_fault(fault, at)
         headers = HEADERS | ({"x-artemis-request-id": request_id} if request_id else {})
-        # Two runs of a request must leave the same state.
+        # Make secrets and session ids deterministic, so that two runs of a request leave the same state.
         with (
-            patch.object(coordination, "RETRY_S", 3_600),  # or Consul's locks would get over a single refusal
+            patch.object(coordination, "RETRY_S", 3_600),  # otherwise Consul lock writes would retry past the fault
             patch("secrets.token_bytes", lambda size: b"s" * size),
             patch.object(sessions, "uuid4", lambda: UUID(int=next(self._session_numbers))),
         ):

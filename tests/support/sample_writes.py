@@ -20,9 +20,9 @@ class Write(NamedTuple):
     path: str
     body: object = None
     since_format: int = 6
-    """The oldest log format in which the tests send it."""
+    """The oldest log format with which the tests send this request."""
     note: str = ""
-    """Tells it from other requests to the same path."""
+    """A label that distinguishes this request from others to the same path."""
 
     def __str__(self):
         return " ".join(filter(None, (self.method, self.path, self.note)))
@@ -98,7 +98,7 @@ def in_catalog(node, name, **fields):
 
 TTL_CHECK = [{"type": "ttl", "ttl_ms": 60_000}]
 HOLDER, WAITER = (str(UUID(int=number)) for number in (1, 2))
-"""The sessions of ``SETUP``, if the server is made to number them."""
+"""Ids of the sessions that ``SETUP`` creates, provided that the test patches ``uuid4`` to count from 1."""
 LINK = {"routeRuleId": 1, "groupId": 1}
 
 SETUP = [

@@ -1,5 +1,7 @@
-"""``artemis-node`` with a planted fault: every lease ends ``LEASES_SHIFTED_MS`` (environment) after its TTL, early if
-negative, instead of after the bound of a stamp's error."""
+"""``artemis-node`` with a planted bug: leases expire ``LEASES_SHIFTED_MS`` after their TTL, or early if negative.
+
+That environment variable replaces ``LEASE_STAMP_ERROR_MS``, the safety margin normally added to each deadline.
+"""
 
 from __future__ import annotations
 

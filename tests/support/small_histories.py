@@ -1,7 +1,7 @@
-"""Random histories of a few operations, for comparing checkers.
+"""Random histories of a few operations, for comparing linearizability checkers.
 
-Each is what a linearizable object answered, seen through closed intervals on a coarse clock (so that operations touch);
-then, in most of them, one or two things are changed: an answer, a time, or an outcome.
+Each starts as a linearizable history, timed with closed intervals on a coarse clock so that operations share endpoints.
+Most then get one or two mutations of a result, a time or an outcome.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from jepsen_lite.linearizability.register import Register
 
 @dataclass(frozen=True)
 class Kind:
-    """An object: its model, its definition, and how to make an operation on it."""
+    """A data type under test: its checker model, its brute-force specification, and generators of its operations."""
 
     name: str
     model: Model[Any]
@@ -28,7 +28,7 @@ class Kind:
     definition: brute.Definition
     draw: Callable[[random.Random], tuple[str, Hashable]]
     answer: Callable[[random.Random, Hashable, Op], Hashable]
-    """(chance, state before, operation) -> the true answer, sometimes not told."""
+    """(rng, state before, operation) -> the correct result, or at random None for an unreported result."""
 
 
 def _draw_register(rng: random.Random) -> tuple[str, Hashable]:
@@ -83,9 +83,9 @@ KINDS = (
 
 
 def draw(rng: random.Random, kind: Kind, size: int, *, unique: bool = False) -> list[Op]:
-    """A history of ``size`` operations in no particular order.
+    """Return a history of ``size`` operations in random order.
 
-    ``unique``: each writes or adds something of its own, as the workloads do.
+    With ``unique``, every write or add uses a distinct value, as in the real workloads.
     """
     spread = rng.choice((0, 1, 2, 4, 8))
     ops: list[Op] = []
@@ -129,7 +129,7 @@ def _disturb(rng: random.Random, ops: list[Op]) -> None:
 
 
 def _changed(rng: random.Random, op: Op, other: Hashable) -> Hashable:
-    """Another answer of the same form: that of another operation, or this one altered."""
+    """Return a mutated result for ``op``: either its own result altered, or ``other``, another operation's result."""
     match op.out:
         case bool():
             return not op.out

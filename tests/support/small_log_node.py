@@ -1,5 +1,8 @@
-"""``artemis-node`` that takes a snapshot every 100 entries and keeps 20 behind it, so that a short run meets what
-otherwise takes 50,000 entries: snapshots under load, restarts from one, and nodes that are sent one in chunks."""
+"""``artemis-node`` that takes a snapshot every 100 entries and retains 20 trailing entries.
+
+A short run then covers snapshots under load, restarts from a snapshot and chunked snapshot transfers, which would
+otherwise need 50,000 entries.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``artemis-node`` with room for 100 unfinished writes, so that a short test meets what otherwise takes 20,000."""
+"""``artemis-node`` limited to 100 pending proposals instead of 20,000, so that a short test can fill the queue."""
 
 from __future__ import annotations
 

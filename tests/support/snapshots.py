@@ -31,5 +31,5 @@ def busy(limits: StateLimits | None = None, log_format: int = LOG_FORMAT) -> Rep
 
 
 def resealed(data: bytes) -> bytes:
-    """The bytes with a checksum that is right again: what a faulty writer would leave."""
+    """Recompute the checksum of an edited snapshot, as if a buggy writer had produced it."""
     return data[:-16] + blake2b(data[:-16], digest_size=16).digest()

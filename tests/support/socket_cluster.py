@@ -18,14 +18,14 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = 1024
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Clients that go away are what the tests are about."""
+        """Ignore errors, because the tests disconnect clients on purpose."""
 
 
 @contextmanager
 def serving(
     cluster: FakeCluster, before: Callable[[], object] = lambda: None, tls: ssl.SSLContext | None = None
 ) -> Iterator[str]:
-    """The address of a node. ``before`` runs before each answer, in the thread of the connection."""
+    """Serve ``cluster`` and yield its URL. ``before`` runs before each response, in the connection's thread."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -44,7 +44,7 @@ def serving(
         do_GET = do_POST
 
         def log_message(self, format: str, *arguments: object) -> None:
-            """Nothing: the output of tests is for failures."""
+            """Suppress the access log, to keep the test output clean."""
 
     with _Server(("127.0.0.1", 0), Handler) as server:
         if tls is not None:

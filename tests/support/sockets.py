@@ -1,4 +1,4 @@
-"""A node's application on a real server with real WebSockets, for clients that behave or do not."""
+"""Serves a node's application with real WebSockets, for tests with well-behaved and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ HEARTBEAT = "/artemis/websocket/registry/heartbeat"
 CHANGES = "/artemis/websocket/discovery/instance-change"
 ALL_CHANGES = "/artemis/websocket/discovery/all-instance-change"
 JAVA_BUFFER_BYTES = 8 * 1024
-"""What a Java client takes in one message; a longer one costs it the connection, and so it does here."""
+"""The largest message that a Java client accepts. Like that client, the test clients disconnect on a longer one."""
 
 
 class _Server(uvicorn.Server):
@@ -61,7 +61,7 @@ class Site:
 
 
 class Talk:
-    """One WebSocket as its client has it: JSON out and in."""
+    """The client's end of a WebSocket, which sends and receives JSON."""
 
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
@@ -79,7 +79,7 @@ class Talk:
         return await self.hear()
 
     async def subscribe(self, service_id: str) -> dict[str, Any]:
-        """To one service, as Java clients do; the push that answers."""
+        """Subscribe to one service as Java clients do, and return the first pushed message."""
         config = {"serviceId": service_id, "regionId": None, "zoneId": None, "discoveryData": None}
         return await self.ask(config)
 
@@ -110,7 +110,7 @@ async def serving(
 
 
 def play(story: Callable[[], Awaitable[None]]) -> None:
-    """Run a story to its end, or fail it."""
+    """Run an async function, with a timeout of ``DEADLINE_S``."""
 
     async def within() -> None:
         async with asyncio.timeout(DEADLINE_S):
@@ -120,7 +120,7 @@ def play(story: Callable[[], Awaitable[None]]) -> None:
 
 
 def played(story: Callable[P, Awaitable[None]]) -> Callable[P, None]:
-    """A test that is one story."""
+    """Decorate an async test so that it runs through ``play``."""
     return wraps(story)(lambda *args, **kwargs: play(lambda: story(*args, **kwargs)))
 
 

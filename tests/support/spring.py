@@ -27,7 +27,7 @@ MAIN_CLASSES = {
     "consul-client": "Application",
     "consul-config": "Configured",
 }
-"""By Maven profile."""
+"""The main class of each Maven profile."""
 HOST = "127.0.0.1"
 QUICK = (
     "-XX:TieredStopAtLevel=1",

@@ -96,7 +96,7 @@ class World:
         return self.kubernetes.replace(NAMESPACE, "services", service)
 
     def put_slice(self, name, pods, port=8080, namespace=NAMESPACE):
-        """Write a slice of the Service that ``name`` has before its last hyphen. ``pods``: readiness by address."""
+        """Write the EndpointSlice ``name``, of the form ``<service>-<suffix>``. ``pods`` maps IPs to readiness."""
         endpoints = [
             {"addresses": [ip], "conditions": {"ready": ready}, "targetRef": {"name": f"pod-{ip}"}}
             for ip, ready in pods.items()

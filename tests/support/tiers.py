@@ -14,7 +14,7 @@ TIERS = {
 }
 """The marker expression of each tier."""
 SLOW_TIMEOUT_S = 900
-"""The timeout outside the quick tier, whose own is in ``pyproject.toml``."""
+"""Timeout of tests outside the quick tier. The quick tier's timeout is set in ``pyproject.toml``."""
 NO_QUICK_TESTS = re.compile(
     rb"\npytestmark = \[?\s*(pytest\.mark\.\w+,\s+)*pytest\.mark\.(slow|tools|repetition)[,\]\n]"
 )
@@ -32,7 +32,7 @@ def pytest_cmdline_main(config):
     if options.tier is not None:
         tier = TIERS[options.tier]
         options.markexpr = f"({tier}) and ({options.markexpr})" if options.markexpr else tier
-        # Workers parse the same arguments, and cannot show the output that -s asks for.
+        # Run in parallel, unless this is already an xdist worker or -s is given: workers cannot show live output.
         if options.numprocesses is None and options.capture != "no" and not hasattr(config, "workerinput"):
             options.numprocesses = "auto"
     if options.tier == "quick":
@@ -82,9 +82,10 @@ def mark_unsampled_cases(cases):
 
 
 def mark_repetitions(cases):
-    """Of a test with ``@pytest.mark.ci_sample(n)``, mark all but ``n`` evenly spaced cases as repetitions.
+    """For a test with ``@pytest.mark.ci_sample(n)``, mark all but ``n`` evenly spaced cases as repetitions.
 
-    The last case stays, and from two on also the first: of releases, the newest and the oldest.
+    The sample always includes the last case, and for ``n >= 2`` the first. For a test parametrized by release, these
+    are the newest and the oldest release.
     """
     if mark := cases[0].get_closest_marker("ci_sample"):
         (size,) = mark.args

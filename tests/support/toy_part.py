@@ -1,9 +1,8 @@
-"""A complete part of the state, as an example: it hides the instances of a service while a lease lasts.
+"""An example of a complete ``Part`` of the state machine: it hides a service's instances while a lease lasts.
 
-Its leases belong to no service, and its events, which have their own ring, are no changes of a service.
-
-Run as a program, it adds itself to ``PARTS`` and checks that the log, lookups, snapshots, digests and backups all
-include it. It needs a process of its own, because the decoder of the log is built from ``PARTS`` on import.
+Its leases belong to no service, and its events go to a separate ring buffer instead of the services' change feed. Run
+as a program, this module adds the part to ``PARTS`` and checks that the log, lookups, snapshots, digests and backups
+all include it. That needs a separate process, because the log decoder is built from ``PARTS`` on import.
 """
 
 from __future__ import annotations

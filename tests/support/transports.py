@@ -1,4 +1,4 @@
-"""A transport that does as told, for protocols without a network."""
+"""A fake transport and a fake clock, for testing asyncio protocols without a network."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PEER = ("127.0.0.1", 40_000)
 
 
 class ToldTransport(asyncio.Transport):
-    """Takes everything, and is never lost by itself: a client that neither reads nor goes away."""
+    """Records all writes and never reports a lost connection, like a client that neither reads nor disconnects."""
 
     def __init__(self) -> None:
         super().__init__({"sockname": ("127.0.0.1", 80), "peername": PEER})
@@ -50,7 +50,7 @@ class ToldTransport(asyncio.Transport):
 
 
 class WorkClock:
-    """Moves with the work that is said to be done."""
+    """A fake clock that advances only through ``work``."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -62,6 +62,6 @@ class WorkClock:
         self.now += seconds
 
     def exhaust(self, queue: WorkQueue) -> None:
-        """Let ``PEER`` take a second of the event loop, while another client wants it too."""
+        """Charge ``PEER`` a second of event-loop time, and create contention from a second client."""
         queue.accounts(bytes((127, 0, 0, 1)))["request"].run(self.work, 1.0)
         queue.accounts(b"other")["request"].run(self.work, 0.0)

@@ -1,5 +1,7 @@
-"""``artemis-node`` that skips every sync of file content: each of its acknowledgements is a promise it cannot keep.
-What looks for such promises must find them on it."""
+"""``artemis-node`` with a planted bug: it never syncs file contents, so acknowledged writes are not durable.
+
+The durability checkers must detect this bug.
+"""
 
 from __future__ import annotations
 

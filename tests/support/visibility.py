@@ -1,4 +1,4 @@
-"""What operators take out of traffic, said again and as plainly as possible, and a reader that lives on changes."""
+"""A simple reference model of which instances operators have drained, and a mirror built from the change feed."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def looked_up(registry: Registry, service_id: str) -> dict[InstanceKey, Instance
 
 
 class Mirror:
-    """The instances of one service, as a client has them that reads them once and then hears of changes only."""
+    """A client's copy of one service, loaded once and then updated only from the change feed."""
 
     def __init__(self, service_id: str) -> None:
         self.service_id = service_id
@@ -40,7 +40,7 @@ class Mirror:
         self.instances: dict[InstanceKey, Instance] = {}
 
     def follow(self, registry: Registry) -> str | None:
-        """Hear of all new changes. Returns what is wrong with them, or with the result."""
+        """Apply all new changes. Describe any invalid change or mismatch with a lookup, or return None."""
         changes = registry.changes_since(self.revision)
         if isinstance(changes, Compacted) or registry.revision < self.revision:
             self.instances = looked_up(registry, self.service_id)

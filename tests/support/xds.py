@@ -42,9 +42,9 @@ def resources_of(response):
 
 
 def weights_of(assignment, *, as_envoy=False):
-    """For each priority, the weight with which a client chooses each address. It asserts what gRPC insists on.
+    """Return the effective weight of each address, per priority. Asserts the validity rules that gRPC enforces.
 
-    Both choose a locality by its weight. Within it, Envoy follows the weights of the endpoints, and gRPC rotates.
+    Envoy and gRPC both pick a locality by weight. Within it, Envoy uses the endpoint weights, and gRPC round-robin.
     """
     tiers, addresses, localities = defaultdict(dict), [], []
     for group in assignment.endpoints:
@@ -120,7 +120,10 @@ def first_weights(address, name):
 
 @contextlib.asynccontextmanager
 async def xds_server(app, host="127.0.0.1"):
-    """Both sides in this process. Yields the ``XdsProcess`` and its port at once, while the port may be closed."""
+    """Run the xDS server and the node's end of its IPC socket in this process.
+
+    Yields the ``XdsProcess`` and its port immediately, possibly before the server is listening.
+    """
     (port,) = free_ports(1)
     process = XdsProcess(app.state.deps, app.state.views, [Port("xds_listen", f"{host}:{port}")], None)
     near, far = socket.socketpair()

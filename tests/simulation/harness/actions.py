@@ -105,7 +105,7 @@ class Actions:
             self._cluster.network.reset(source, target)
 
     def _new_address(self, args: _Arguments) -> None:
-        """The member is killed, and gets an address that its name does not resolve to until ``refresh-name``."""
+        """Kill a member and give it a new address. Its DNS name resolves to the old one until ``refresh-name``."""
         name = args.node()
         self._cluster.kill(name)
         self._world.note(f"{name} gets a new address")
@@ -183,9 +183,9 @@ class Actions:
             cluster.start(name)
 
     def _foreign_node(self, args: _Arguments) -> None:
-        """The member is killed, and a node of another cluster takes its address until it starts again."""
+        """Kill a member, and run a node of another cluster at its address until the member restarts."""
         cluster, name = self._cluster, args.node()
-        # An empty node could not tell which of the two clusters is its own.
+        # Every member must have bootstrapped: a node without data could not tell which cluster is its own.
         if all(_admitted(cluster.machines[each]) for each in cluster.members):
             cluster.kill(name)
             self._foreign.start(name)
@@ -203,7 +203,7 @@ class Actions:
             self._world.note(f"{name}: disk jobs take {seconds:.3f} s longer")
 
     def _clock_rate(self, args: _Arguments) -> None:
-        """``rate``: seconds of the node's clock per second; null: its usual one."""
+        """Make a node's clock advance ``rate`` seconds per virtual second. A null ``rate`` restores the baseline."""
         machine, rate = self._cluster.machines[args.node()], args.number("rate")
         machine.clock.set_rate(machine.usual_rate if rate is None else rate)
         if rate is not None:

@@ -145,7 +145,7 @@ class Client:
         self._services = services
         self._budgets_ms = budgets_ms
         self._mine: list[tuple[str, str]] = []
-        """(service, element) acknowledged and not removed."""
+        """(service, element) of this client's acknowledged adds that it has not yet tried to remove."""
         self._added = 0
         self.operations_left: int | None = None
         """Number of random operations that the client may still start. None means unlimited."""

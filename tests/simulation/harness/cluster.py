@@ -44,7 +44,7 @@ class Machine:
         self.usual_rate = 1 + self.rng.uniform(-settings.clock_drift, settings.clock_drift)
         self.clock = NodeClock(world, offset, self.usual_rate)
         self.throttle: object | None = None
-        """Identifies the CPU limit that is in force."""
+        """Sentinel of the current CPU limit. Replacing it ends the pause/resume cycle of the previous limit."""
         self.lives = 0
         self.process: Process | None = None
         self.engine: ObservedEngine | None = None

@@ -67,5 +67,5 @@ def _some(rng: Random, items):
 
 
 def _draw_seconds(rng: Random) -> float:
-    # Squaring puts half of the values below 0.5 s, where the thresholds of timeouts and findings are.
+    # Squaring puts half of the values below 0.5 s, where the thresholds of timeouts and health warnings are.
     return round(SECONDS_MAX * rng.random() ** 2, 3)

@@ -1,7 +1,7 @@
-"""Past disturbances leave no trace: after any faults and a quiet period, failover is that of a fresh cluster.
+"""Checks that after any faults and a quiet period, failover works as quickly as in a fresh cluster.
 
-Safety checks cannot see such a trace, because a request that times out breaks no invariant. Neither can the final
-checks of a run, which keep the leader that the faults have left.
+Faults can leave state behind, such as an inflated timeout. The safety checks miss this, because a request that times
+out breaks no invariant. The final checks of a run miss it too, because they never replace the leader.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from tests.simulation.harness.settings import FAULT_KINDS, Settings, log_uniform
 FAILOVERS = ("kill", "stop", "transfer")
 
 QUIET_SECONDS = RECENT_SYNCS_SECONDS
-"""The longest time for which a node is meant to remember a measurement."""
+"""Length of the quiet period: the longest time for which a node should remember a latency measurement."""
 
 TIMEOUT_MS = 8_000
 
 SERVE_SECONDS = 0.4
-"""Time for an election and the waiting requests. It is below the election timeout, which a transfer must not need."""
+"""Time allowed to elect a leader and serve the waiting requests. It is shorter than the election timeout, so a
+leadership transfer that waits for that timeout fails the check.
+"""
 
 ELECTIONS_MAX = 3
-"""Votes can split in a fresh cluster too."""
+"""Number of election rounds that the time limit allows for, because votes can split even in a fresh cluster."""
 
 
 def check_failover(cluster: Cluster, kind: str) -> None:
@@ -74,7 +76,7 @@ def check_failover(cluster: Cluster, kind: str) -> None:
 
 
 class StallingNemesis(Nemesis):
-    """Also injects the long stalls that a node tolerates: series of pauses, and slow entries."""
+    """A nemesis that also injects long stalls: repeated process pauses, and log entries that are slow to apply."""
 
     def __init__(self, actions: Actions, cluster: Cluster) -> None:
         settings = cluster.settings
@@ -113,14 +115,14 @@ class StallingNemesis(Nemesis):
     def _delay_entries(self, machine: Machine) -> None:
         def delay(_index: int, payload: bytes | None) -> None:
             if payload is not None and machine.name in self._next_entry_seconds:
-                machine.engine.applier.before_fan_out()  # as for any entry that may take long
+                machine.engine.applier.before_fan_out()  # as the applier does before an entry with many changes
                 self._world.now += self._next_entry_seconds.pop(machine.name)
 
         machine.engine.applier.copies.append(delay)
 
 
 def _draw_settings(rng: Random, members: int) -> Settings:
-    """Draw only a few kinds of faults: with many, a restart would erase what the others have left in memory."""
+    """Draw settings with few fault kinds. With many, restarts would erase the in-memory effects of other faults."""
     kinds = rng.sample(FAULT_KINDS, rng.randint(1, 4))
     if "members" in kinds:
         # Together with membership changes, the loss of synced data exceeds what Raft tolerates.
@@ -143,7 +145,7 @@ class FailoverRun(Run):
     """A run under generated faults, followed by a quiet period and one failover of each kind."""
 
     def __init__(self, seed: int, members: int | None = None) -> None:
-        """Unless ``members`` is given, every third seed has five, and the others three."""
+        """Unless ``members`` is given, the cluster has five members for every third seed, and three otherwise."""
         self._rng = Random(f"failover {seed}")
         if members is None:
             members = 5 if seed % 3 == 0 else 3
@@ -155,7 +157,7 @@ class FailoverRun(Run):
         super().run(seconds)
         cluster = self.cluster
         cluster.restart_after = None
-        while len(cluster.members) < 3:  # fewer could not lose their leader
+        while len(cluster.members) < 3:  # a smaller cluster has no quorum without its leader
             self.actions.do("add-member", node=f"n{len(cluster.machines) + 1}")
             self._require(self._caught_up, "a new member does not catch up")
         self.world.run_for(QUIET_SECONDS)

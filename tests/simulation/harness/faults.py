@@ -174,7 +174,7 @@ class Nemesis:
         self._actions.later(self._duration(), "latency", most=None)
 
     def _slow_links(self) -> None:
-        """Give about half of the links a round trip of their own, for long enough that the members measure it."""
+        """Add a random delay to about half of the links, for long enough that the members measure it."""
         duration = 5.0 + self._duration()
         for one, other in combinations(self._cluster.members, 2):
             if self._rng.random() < 0.6:

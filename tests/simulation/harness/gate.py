@@ -1,4 +1,7 @@
-"""If ``artemis status`` passes with three or more voters, stopping any one member keeps the cluster writable."""
+"""Checks ``artemis status`` as a gate for maintenance.
+
+If the command succeeds with three or more voters, the cluster must stay writable after any one member stops.
+"""
 
 import errno
 from collections import Counter
@@ -40,10 +43,13 @@ def report_of(engine, legacy):
 
 
 def verdicts(cluster, frozen=()):
-    """Whether the gate passes: with all reports, with those of 0.4.0, and with that of each member alone."""
+    """Yield whether ``artemis status`` succeeds for each set of status reports that it might receive.
+
+    The sets are: all reports, each member's report alone, and all reports in the format of version 0.4.0.
+    """
     responding = [name for name in cluster.running if name not in frozen]
     views = [(responding, False), *(([name], False) for name in responding)]
-    # Reports without findings cannot show a slow link.
+    # The 0.4.0 format has no ``findings`` field, so it cannot report a slow link.
     if not any(engine_of(cluster, name).readiness.status().slow_links for name in responding):
         views.append((responding, True))
     for names, legacy in views if responding else ():
@@ -100,10 +106,10 @@ def inject(cluster, rng, frozen):
 
 
 class GateRun:
-    """A generated run: faults of any strength, and then the death of a member if the gate passes."""
+    """A random run that injects faults of varying severity, then kills a member if ``artemis status`` succeeds."""
 
     def __init__(self, seed: int, victim: int | None = None) -> None:
-        """``victim`` is the position of that member. It is drawn unless it is given."""
+        """``victim`` is the index of the member to kill. By default it is chosen at random."""
         self._rng = Random(seed)
         self.voters = self._rng.choice((3, 3, 5))
         self._victim = Random(f"victim {seed}").randrange(self.voters) if victim is None else victim
@@ -113,7 +119,7 @@ class GateRun:
         self.faults: Counter[str] = Counter()
 
     def run(self, seconds: float) -> SlowReport:
-        """Require a write to succeed within about ``seconds`` of the death. Raises ``Violation``."""
+        """If a member is killed, require a write to succeed within about ``seconds``. Raises ``Violation``."""
         cluster, frozen = self.cluster, set()
         for _ in range(self._rng.randint(1, self.voters - 1)):
             inject(cluster, self._rng, frozen)

@@ -66,7 +66,7 @@ class HttpRun(Run):
             for name, services in (("watcher of all", SERVICES), ("watcher of one", SERVICES[:1]))
         ]
         self.revisions: dict[tuple[str, str], int] = {}
-        """(kind, element) -> revision at which that first happened."""
+        """("add" or "remove", element) -> revision at which the element was first added or removed."""
         self.cluster.watch.on_changed.append(self._changed)
         self.lease_reader = LeaseReader(self.door, self.owners, max(0.5, settings.think))
 

@@ -269,10 +269,10 @@ class Invariants:
             # The node recorded as first may have run ahead in virtual time during a long callback.
             self._lease_step = (min(before, now), clock_ms)
             return
-        # A slow entry was committed before it began to be applied, not when that ended.
+        # Use the time at which applying began: the entry was committed by then, however long it took to apply.
         self._lease_step = (self._first_applied_at.get(index, now), engine.state.registry.clock_ms)
         most_ms = min(LEASE_STEP_MS_MAX, (now - before) * 1000 * (1 + drift) + LEASE_STAMP_ERROR_MS + 2)
-        # On a slow quorum the wait for a commit counts too, up to the grace.
+        # A slow quorum has an expiry grace period. A step may then also cover commit latency, up to that period.
         grace_ms = engine.state.registry.grace_ms
         if grace_ms or self._had_grace:
             most_ms = LEASE_STEP_MS_MAX + grace_ms

@@ -111,7 +111,7 @@ class Contender(Actor):
     def _compete(self, attempt):
         instance = key(SERVICE, self.name) if self.lock == PRIMARY else None
         acquire = Acquire(self.lock, self.session_id, attempt, LIMITS[self.lock], instance=instance)
-        # A copy that a proxy has delayed. It may arrive after the release.
+        # Send a delayed duplicate of the request, as a proxy might. It may arrive after the release.
         self.world.after(self.rng.random() * 2, partial(self.send, acquire))
         deadline, token, has_claim = self._deadline(), 0, False
         ignores_revocation, rounds_left = self.rng.random() < 0.5, self.rng.choice((0, 4, 12, 40))

@@ -134,7 +134,7 @@ class LocksRun(Run):
         self.nemesis.start()
 
     def finish(self):
-        """All clients die. Once the cluster is healthy, their sessions must end within the upper bound of a lease."""
+        """Stop all clients and heal the cluster. Their sessions must then expire within the TTL plus slack."""
         self.nemesis.stop()
         for actor in self._actors:
             actor.stopped = True

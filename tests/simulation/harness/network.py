@@ -28,7 +28,9 @@ from tests.simulation.harness.process import Process
 from tests.simulation.harness.world import Event, World
 
 MESSAGES_PER_SECOND_MAX = 5_000
-"""Limit per connection. The engine sends a few messages per entry and heartbeat; more is a storm (hazard N3)."""
+"""Limit per connection. The engine sends a few messages per entry and heartbeat, so exceeding the limit indicates a
+message storm (hazard N3 in ``consensus/DESIGN.md``).
+"""
 
 
 @dataclass(slots=True, kw_only=True)

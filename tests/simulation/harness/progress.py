@@ -17,7 +17,7 @@ from tests.simulation.harness.cluster import Cluster
 REQUEST_INTERVAL_SECONDS = 0.17
 
 ADAPT_SECONDS = 6.0
-"""After a change, requests may fail and the leader may change for this long, and until an election has ended."""
+"""Time to adapt to new conditions. Until it and any election are over, requests may fail and the leader may change."""
 
 DEFAULT_TIMEOUT_MS = HttpSettings().request_timeout_ms
 EXTENSION_MS_MAX = HttpSettings().request_timeout_ms_max - DEFAULT_TIMEOUT_MS
@@ -39,7 +39,7 @@ def timed_write(cluster: Cluster, node: str, command: Command) -> float:
 
 
 class RenewingClient:
-    """Registers ``name`` in the service ``renewed``. It waits for each response, and then for a third of its TTL."""
+    """Registers ``name`` in the service ``renewed``, and renews it a third of its TTL after each response."""
 
     TTL_SECONDS = 2
 

@@ -1,4 +1,8 @@
-"""Checks an importer's copy against the history of its exporter, after every entry that the importer applies."""
+"""Checks an importer's copy against the history of its exporter, after every entry that the importer applies.
+
+The importer is a region that replicates the instances of another region, the exporter, over a *link*. It follows the
+exporter's changes in pages from a cursor. Without a valid cursor it *resyncs* from a full export.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +132,7 @@ class CopyChecker:
         self._copy: Listing = {}
         self._revision = 0
         self._complete: Import | None = None
-        """The link when it last had a cursor."""
+        """State of the link when it last had a cursor, which means that the copy was complete."""
 
     def observe(self, registry: Registry) -> None:
         link, before = registry.imports.by_name.get(self._region), self._revision
@@ -179,7 +183,7 @@ class CopyChecker:
             if steps in exported:
                 self.met["changes checked against the exporter's order"] += len(steps)
                 return
-        # It may be a resync of one batch, which changes each instance at most once.
+        # The only other valid case is a resync that fit into one batch, which changes each instance at most once.
         if link.revision not in self._wan.whole_revisions or len(dict(steps)) < len(steps):
             self._violate(f"does not apply the changes from revision {former.revision} to {link.revision} in order")
 

@@ -99,7 +99,8 @@ class Run:
 
     def run(self, seconds: float) -> Report:
         """Run under faults for ``seconds``, then heal the cluster and run the final checks. Raises ``Violation``."""
-        with patch.object(sweep, "SEARCHED_MAX", 4):  # low enough that the operators' few instances trigger sweeps
+        # So low that even a few instances are processed over several log entries.
+        with patch.object(sweep, "SEARCHED_MAX", 4):
             self.start()
             self.world.run_for(seconds)
             self.finish()

@@ -8,6 +8,8 @@ The properties compare what clients and operators see with the true ``Conditions
 - *expiry*: an abandoned lease expires a bounded number of commits late, and a renewed one does not expire.
 - *cause*: the findings of every member name the slow resources, and no others.
 - *recovery*: soon after the last slow period, the cluster behaves as if there had been none.
+
+A *finding* is a health warning of a node, as shown by ``artemis status``.
 """
 
 from __future__ import annotations
@@ -32,10 +34,10 @@ from tests.simulation.harness.progress import (
 
 PHASES = 2
 ADAPT_SECONDS = 20.0
-"""Measurements count for up to 15 s, so the leadership may move for this long after a change."""
+"""Time allowed for leadership to settle after conditions change. Nodes use latency measurements for up to 15 s."""
 REQUEST_INTERVAL_SECONDS = 0.61
 SLOW_SECONDS = 0.25
-"""From this duration, the manual calls a disk or a link slow."""
+"""The latency at which a disk or link counts as slow, according to the manual."""
 ABANDONED_TTL_SECONDS = 15
 
 
@@ -77,7 +79,7 @@ class SlowRun:
 
     @property
     def _pace(self) -> float:
-        """The seconds that the best quorum needs for a commit. Stalls count wherever they are."""
+        """Commit latency of the best quorum in seconds, plus an allowance for the longest stall of any member."""
         stall = max(self._conditions.stalls.values(), default=0.0)
         return self._conditions.commit_seconds(self.cluster) + 4 * stall
 
@@ -105,7 +107,7 @@ class SlowRun:
         self._require_leader()
 
     def _change_members(self) -> None:
-        """Kill or stop the leader, or start all members again if the quorum has none to spare."""
+        """Kill or stop the leader. If that would lose the quorum, restart all stopped members instead."""
         cluster = self.cluster
         if len(cluster.running) <= len(cluster.members) // 2 + 1:
             cluster.start_all()
@@ -140,8 +142,8 @@ class SlowRun:
     def _check_steady_state(self, name: str, seconds: float) -> None:
         cluster, world = self.cluster, self.world
         if self._conditions.stalls:
-            # A leader that stalls is replaced whenever a stall exceeds the timeout of a faster quorum. The time of a
-            # stall does not count towards expiry.
+            # Skip the checks of leader stability and expiry: a leader is replaced whenever its stall exceeds the
+            # election timeout of a faster quorum, and leases do not age during a stall.
             problems = send_requests(cluster, seconds, interval=REQUEST_INTERVAL_SECONDS)
             failures = [problem for problem in problems if "not ready" not in problem]
             self._require(not failures, f"pace: {failures[:3]}")
@@ -160,7 +162,7 @@ class SlowRun:
         client = RenewingClient(cluster, cluster.leader(), name)
         problems = lack_of_progress(cluster, max(bound, seconds), interval=REQUEST_INTERVAL_SECONDS)
         client.stop()
-        # With jitter, a leader that is nearly slow enough to give way may do so at any time, but only once.
+        # With jitter, a borderline slow leader may transfer leadership at any time. Allow one such transfer.
         if self._conditions.jitter and len(cluster.watch.leaders) == leaderships + 1:
             self._require_leader()
             faster = self._conditions.commit_seconds(cluster, [cluster.leader()])

@@ -116,7 +116,7 @@ def is_slow(seed: int) -> bool:
 
 
 def checks_gate(seed: int) -> bool:
-    """One run in sixteen checks the gate of ``artemis status``."""
+    """One run in sixteen checks that the cluster survives losing a member whenever ``artemis status`` succeeds."""
     return seed % 16 == 14
 
 

@@ -93,7 +93,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(self.time() + delay, callback, args, self, context)
         if not self._closed:
-            # A timer that is set again for the rounding error of its deadline must still advance the clock.
+            # Float rounding can make a timer fire just early and be rescheduled. The tiny delay must advance the clock.
             if delay > 0:
                 delay = max(delay, 1e-9)
             self._process.call_later(delay, partial(self._run, handle))

@@ -33,7 +33,7 @@ class Seeds:
     """A checker that simulates one seed after another until it finds the expected violation."""
 
     settings: Settings | RegionSettings | int
-    """For a ``SlowRun`` or a ``FailoverRun``, the number of members."""
+    """Settings passed to ``run``. For a ``SlowRun`` or a ``FailoverRun``, this is just the number of members."""
     sees: str
     """Regex that the violation must match. An unrelated violation does not count as a detection."""
     known: int = 1
@@ -188,7 +188,7 @@ def judge(planted: Mutant, *, known_first: bool = False) -> Verdict:
 
 
 def rewrite(patch, function, old, new):
-    """Replace text in the source of a method, for a rule that is only a part of it."""
+    """Patch a method by replacing ``old`` with ``new`` in its source, to break only a part of its logic."""
     source = textwrap.dedent(inspect.getsource(function))
     if old not in source:
         raise RuntimeError(f"{function.__qualname__} no longer contains {old!r}")

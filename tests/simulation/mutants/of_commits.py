@@ -1,4 +1,4 @@
-"""Planted bugs in the rules that keep a commit short, and in the limits of what they postpone."""
+"""Planted bugs in the optimizations of commit latency, and in the bounds on the work that they defer."""
 
 from __future__ import annotations
 

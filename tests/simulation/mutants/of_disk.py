@@ -1,4 +1,4 @@
-"""Planted bugs in the journal, snapshots, admission, and what a node does about a bad disk."""
+"""Planted bugs in the journal, snapshots, bootstrap, and the handling of disk failures."""
 
 from __future__ import annotations
 
@@ -265,7 +265,7 @@ def leave_the_sessions_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(snapshot, "encode", partial_state)
 
 
-# who takes part
+# bootstrap and rejoining
 
 
 @mutant(

@@ -1,4 +1,4 @@
-"""Planted bugs in what an overloaded member reports, and in what the cluster then holds."""
+"""Planted bugs in overload holds: a member reports the heartbeats it missed, and the cluster postpones expiry."""
 
 from artemis.api.load import verdict
 from artemis.api.service.registration import missed

@@ -1,4 +1,7 @@
-"""Planted bugs in what a link proves. Simulated links have neither handshake nor tags, so tests find them."""
+"""Planted bugs in the authentication of peer connections.
+
+Simulated connections have no handshake and no frame MACs, so unit tests must detect these bugs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in the order of work: one for each rule, and some that only the simulated fleet shows."""
+"""Planted bugs in scheduling and load shedding: one per rule, plus some that only the overload simulation detects."""
 
 from artemis.api.http.repeats import Repeater
 from artemis.api.load.lane import Lane

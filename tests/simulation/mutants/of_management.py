@@ -1,4 +1,4 @@
-"""Planted bugs in the management plane: who is in traffic, and what readers are told of it."""
+"""Planted bugs in the management plane: which instances are drained, and how lookups and change feeds show that."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in changes of the members."""
+"""Planted bugs in membership changes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MEMBERS = "simulation/test_members.py::test_"
     Named(MEMBERS + "a_leader_commits_an_entry_of_its_own_term_before_a_change"),
 )
 def change_members_before_the_terms_first_commit(patch: pytest.MonkeyPatch) -> None:
-    """The published bug of single-server changes."""
+    """Reintroduce Raft's known single-server change bug: a leader reconfigures before committing in its own term."""
     guarded = Membership.change_blocker
 
     def unguarded(self: Membership) -> str | None:
@@ -67,7 +67,7 @@ def keep_a_truncated_configuration(patch: pytest.MonkeyPatch) -> None:
     Named(MEMBERS + "a_configuration_counts_from_the_log_and_not_from_its_commit"),
 )
 def forget_an_uncommitted_configuration_at_a_restart(patch: pytest.MonkeyPatch) -> None:
-    """What PySyncObj does."""
+    """Ignore the configurations in the log at startup, as unmodified PySyncObj does for uncommitted ones."""
     opened = Journal.__init__
 
     def forgetful(self: Journal, *args: object) -> None:

@@ -35,7 +35,7 @@ def drop_conditions(patch: pytest.MonkeyPatch, *kinds: type) -> None:
     patch.setattr(Draft, "transaction", careless)
 
 
-# The state decides a write
+# Writes that depend on the current state
 
 
 @mutant(
@@ -118,7 +118,7 @@ def let_any_token_report_to_a_node_check(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(NodeCheck, "is_writable", lambda self, scope: True)
 
 
-# The sweep
+# Propagating a node's changes to its instances (the sweep)
 
 
 @mutant("P9", "nodes.part.Nodes._take_verdicts", MODEL)

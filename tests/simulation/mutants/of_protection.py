@@ -77,7 +77,7 @@ def ignore_renewals_of_held_leases(patch: pytest.MonkeyPatch) -> None:
     Named(TESTS + "test_who_is_still_silent_a_window_after_the_others_came_back_goes"),
 )
 def let_go_at_the_first_calm_look(patch: pytest.MonkeyPatch) -> None:
-    """Who beats every five seconds is back within a window, but not within a second of the others."""
+    """End protection as soon as most leases are renewed, without waiting a window for slower heartbeat intervals."""
     guarded = Protection._reviewed
 
     def hasty(

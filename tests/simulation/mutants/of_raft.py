@@ -45,7 +45,7 @@ def _without_gate(patch: pytest.MonkeyPatch, *kinds: type) -> None:
     patch.setattr(Outbox, "send_when_durable", ungated)
 
 
-# what a follower takes and answers
+# how a follower handles AppendEntries
 
 
 @mutant("C", "append_check.check", Seeds(faults("reset", "kill", latency_max=0.05), "lacks it|deletes the committed"))
@@ -100,7 +100,7 @@ def commit_on_a_message_that_does_not_fit(patch: pytest.MonkeyPatch) -> None:
     ),
 )
 def commit_what_was_not_verified(patch: pytest.MonkeyPatch) -> None:
-    """Both of the above: what the library does."""
+    """Always adopt the leader's commit index, as unmodified PySyncObj does, even for unverified entries."""
     guarded = append_check.check
 
     def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> AppendDecision:
@@ -143,7 +143,7 @@ def step_back_one_entry_at_a_time(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(append_check, "_first_index_of_conflict", lambda log, index, commit_index: index)
 
 
-# what waits for the disk
+# actions that must wait for fsync
 
 
 @mutant(
@@ -323,7 +323,7 @@ def ignore_a_hint_of_a_later_term(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("J", "pysyncobj, request_vote", Seeds(faults("kill", "isolate"), "without the committed"))
 def vote_for_whoever_lacks_entries(patch: pytest.MonkeyPatch) -> None:
-    """The library's own rule; it shows that leader completeness is really looked at."""
+    """Bypass PySyncObj's own up-to-date check for votes, to show that the simulator checks leader completeness."""
     guarded = Elections.on_vote_request
     pre_vote = Elections.on_prevote_request
 

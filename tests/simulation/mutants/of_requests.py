@@ -1,4 +1,4 @@
-"""Planted bugs on the way of a request: read barriers, ages, proposals."""
+"""Planted bugs on the request path: read barriers, staleness bounds and proposals."""
 
 from __future__ import annotations
 
@@ -63,8 +63,11 @@ def count_answers_to_an_earlier_leadership(patch: pytest.MonkeyPatch) -> None:
     Named("unit/consensus/test_reads.py::test_a_restart_needs_a_fresh_round_and_ignores_the_old_answer"),
 )
 def keep_a_read_round_across_leaders(patch: pytest.MonkeyPatch) -> None:
-    """Only a unit test minds: a round takes in nobody after it was asked, so an index that the earlier leader had
-    confirmed for it is still one to read at. What it buys is a question at once instead of at the next repetition."""
+    """Keep pending ReadIndex rounds after a leader change. This is safe, so only a unit test detects it.
+
+    No read joins a round after its request is sent, so an index that the previous leader confirmed is still valid.
+    Restarting only saves time: the new leader is asked immediately instead of at the next retry.
+    """
     patch.setattr(ReadBarriers, "restart", lambda self: None)
 
 

@@ -128,7 +128,7 @@ def yield_to_every_request(patch: pytest.MonkeyPatch) -> None:
 
 
 def _slack_from(patch: pytest.MonkeyPatch, edit) -> None:
-    """Compute the slack from measurements that ``edit(is_own, measurements)`` has changed."""
+    """Make ``Pace`` compute its timeout extension from measurements altered by ``edit(is_own, measurements)``."""
     guarded = Pace._slack
 
     def slack(self: Pace, estimate: Estimate) -> float:

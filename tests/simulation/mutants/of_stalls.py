@@ -1,4 +1,4 @@
-"""Planted bugs in the guards that keep slow entries and short stalls from causing an election, or leaving a trace."""
+"""Planted bugs in the guards that keep slow entries and short stalls from causing elections or lasting effects."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def forget_waiting_writes_at_a_stop(patch: pytest.MonkeyPatch) -> None:
 @mutant("G5", "leadership.Leadership.was_busy", Seeds(3, "failover .* the write at .* failed", run=FailoverRun))
 def drop_forwards_for_a_stall_of_an_earlier_term(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leadership, "was_busy", True)
-    forward_without_an_echo(patch)  # as followers up to version 0.6.0 do; the echo would hide the bug
+    forward_without_an_echo(patch)  # like followers up to 0.6.0; ``echo_before_forward`` would mask this bug
 
 
 @mutant(

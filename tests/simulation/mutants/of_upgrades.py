@@ -1,4 +1,4 @@
-"""Planted bugs in the upgrade hold, and in the comparison of the members' clocks."""
+"""Planted bugs in the upgrade hold, which pins the log format to allow a rollback, and in clock skew detection."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""A client that behaves as the Java SDK does, on asyncio, so that a thousand of them fit into one process.
+"""An asyncio model of the Java SDK, light enough to run a thousand clients in one process.
 
-What it does, when and how often follows ``java-client-and-push.md``: the address list (7.1), the registration through a
-failed heartbeat (7.2), subscriptions and pushes (7.3), the reactions to errors (4), the keys and times (6). It is a
-model of existing programs for tests, with their weaknesses: it forgets no dead node, sees no pong while it
-registers in its receiving thread, and never hears of a push it missed.
+Behavior and timing follow these sections of ``java-client-and-push.md``: the address list (7.1), registration through a
+failed heartbeat (7.2), subscriptions and pushes (7.3), error handling (4), and settings (6). The model keeps the SDK's
+weaknesses: it may pick a dead node again, sees no pong while its receiving thread registers instances, and does not
+detect a missed push.
 """
 
 from tests.support.java_client.discovery import DiscoveryClient

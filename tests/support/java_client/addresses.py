@@ -1,4 +1,7 @@
-"""Which node a client uses (7.1). HTTP and WebSocket of one client share the address, and its mark."""
+"""Node selection of the Java SDK (``java-client-and-push.md``, section 7.1).
+
+A client's HTTP calls and WebSocket share the selected node and its ``available`` flag.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ class AddressContext:
 
 
 class AddressManager:
-    """The list of nodes as last heard, and the one in use. A dead node is not remembered: it may be picked again."""
+    """The latest node list, and the node in use. Failures are not remembered, so a dead node may be picked again."""
 
     def __init__(self, domain_url: str, ttl_s: float, clock: Callable[[], float], choose: random.Random) -> None:
         self._domain_url = domain_url.rstrip("/")
@@ -39,7 +42,7 @@ class AddressManager:
         return list(self._urls)
 
     def heard(self, answer: dict[str, object]) -> None:
-        """An answer of up-nodes. Only the urls are read; a list without any keeps the previous one."""
+        """Update the node list from an ``up-*-nodes.json`` response. A response without URLs is ignored."""
         nodes = answer.get("nodes")
         listed = [node.get("url") for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
         urls = list(dict.fromkeys(url.rstrip("/") for url in listed if isinstance(url, str) and url.strip()))

@@ -1,4 +1,4 @@
-"""What both clients of one process have: an address list, HTTP, a WebSocket, and the threads that drive them."""
+"""Shared parts of the modelled Java registry and discovery clients: node list, HTTP, WebSocket and background tasks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FIRST_POLL_S = 0.02
 
 
 class Client(ABC):
-    """``start`` returns when the address list was asked for, as the Java constructor does."""
+    """Base class of the clients. Like the Java constructor, ``start`` waits for the first node list request."""
 
     nodes_path: str
     session_path: str
@@ -48,7 +48,7 @@ class Client(ABC):
 
     @abstractmethod
     async def _received(self, text: str) -> None:
-        """In the receiving thread: no pong is seen until this returns."""
+        """Handle a WebSocket message. As in the SDK's receiving thread, no pong is seen until this returns."""
 
     async def start(self) -> None:
         await self._ask_for_nodes()
@@ -59,7 +59,7 @@ class Client(ABC):
         self._tasks.append(asyncio.create_task(work))
 
     async def stop(self) -> None:
-        """Leave without a word, as a process that ends. Raises what ended one of the client's threads."""
+        """Stop without unregistering, as if the process exited. Re-raises the error of a failed background task."""
         self.session.stop()
         ended = [task for task in self._tasks if task.done()]
         for task in self._tasks:

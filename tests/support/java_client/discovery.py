@@ -1,4 +1,4 @@
-"""The discovery client: a look-up, a subscription, and then what is pushed (7.3)."""
+"""The Java discovery client: looks up a service, subscribes, and applies pushes (``java-client-and-push.md``, 7.3)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class DiscoveryClient(Client):
         super().__init__(domain_url, settings, observed, choose)
         self._configs: dict[str, Json] = {}
         self._services: dict[str, list[Json]] = {}
-        """By service id in lower case; pushes are matched with the id as it was pushed."""
+        """Cached instances by lowercase service id. Pushed instance changes are matched without lowercasing."""
         self._to_reload: set[str] = set()
         self._reloaded_at = time.monotonic()
         self.events: list[Event] = []
@@ -52,7 +52,7 @@ class DiscoveryClient(Client):
         return {str(one["instanceId"]) for one in self._services.get(service_id.lower(), ())}
 
     async def get_service(self, service_id: str) -> list[Json]:
-        """From the cache; the first call for a service looks it up and subscribes to it. Never fails."""
+        """Return a service's cached instances. The first call looks it up and subscribes to it. Never fails."""
         key = service_id.lower()
         if key not in self._services:
             config: Json = {"serviceId": service_id, "regionId": None, "zoneId": None, "discoveryData": None}
@@ -115,7 +115,7 @@ class DiscoveryClient(Client):
         self.events.append(Event(change_type, key, ids, time.monotonic()))
 
     async def _reloads(self) -> None:
-        """What failed or is empty each minute; everything a quarter of an hour after the last reload of anything."""
+        """Reload failed or empty services each minute, and all services after 15 minutes without any reload."""
         while True:
             await asyncio.sleep(self.settings.reload_poll_s)
             if time.monotonic() - self._reloaded_at > self.settings.service_ttl_s:

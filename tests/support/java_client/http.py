@@ -1,4 +1,4 @@
-"""The HTTP side: pooled connections, gzip bodies in chunks, and what is retried where (2 and 4)."""
+"""The Java SDK's HTTP client: pooling, chunked gzip bodies and retries (``java-client-and-push.md``, 2 and 4)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Json = dict[str, Any]
 IDLE_S = 10.0
 _CHUNK = 2_048
 _GZIP_HEAD = b"\x1f\x8b\x08\0\0\0\0\0\0\xff"
-"""A chunk of its own: Java writes it before there is anything to compress."""
+"""The gzip header. It is sent as a separate chunk, because Java writes it before any compressed data."""
 SERVICE_DOWN = frozenset(("internal-service-error", "service-unavailable"))
 RERUNNABLE = frozenset(("rate-limited", "unknown"))
 
@@ -31,7 +31,7 @@ class NodeFailed(Exception):
 
 
 class Rejected(Exception):
-    """The last try was answered, with a status that asks for another."""
+    """The last attempt got a response, but with a retryable error code."""
 
 
 @dataclass(slots=True)
@@ -150,7 +150,7 @@ def _decoded(status: int, body: bytes, failing_status: int) -> Json:
 
 
 class ArtemisHttpClient:
-    """Calls that go on to another node, up to five times, a tenth of a second apart."""
+    """Sends requests with retries and failover: by default up to five attempts, 100 ms apart."""
 
     def __init__(self, settings: JavaSettings, addresses: AddressManager, observed: Observed) -> None:
         self._settings = settings
@@ -159,7 +159,7 @@ class ArtemisHttpClient:
         self.pool = Pool()
 
     async def post(self, path: str, body: Json) -> Json:
-        """An answer that is final for the Java client. Raises ``NodeFailed`` or ``Rejected`` of the last try."""
+        """Return the first non-retryable response. Raises ``NodeFailed`` or ``Rejected`` if all attempts fail."""
         settings = self._settings
         for attempt in range(1, settings.retry_times + 1):
             last = attempt == settings.retry_times

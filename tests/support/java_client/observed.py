@@ -14,9 +14,9 @@ class Observed:
     heartbeats_s: list[float] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     codes: Counter[str] = field(default_factory=Counter)
-    """Error codes in answers other than success, per instance or for the whole."""
+    """Counts of the error codes in responses, both for single instances and for whole requests."""
     notes: list[str] = field(default_factory=list)
-    """The first failures, in words."""
+    """Descriptions of the first 50 failures."""
 
     def count(self, event: str, note: object = None) -> None:
         self.counts[event] += 1

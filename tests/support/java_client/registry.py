@@ -1,4 +1,7 @@
-"""The registry client: it registers by heartbeats that fail (7.2)."""
+"""The Java registry client (``java-client-and-push.md``, section 7.2).
+
+It registers an instance only after a heartbeat response reports the instance as unknown.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,9 @@ class RegistryClient(Client):
         self._last_sent = -math.inf if settings.beats_at_start else time.monotonic()
         self._waiting: deque[float] = deque()
         self.last_renewed: float | None = None
-        """When an answer last came in which all instances were renewed."""
+        """Arrival time of the last response that renewed all instances."""
         self.last_renewal_sent: float | None = None
-        """When the heartbeat was sent that this answer belongs to."""
+        """Send time of the heartbeat whose response set ``last_renewed``."""
 
     @property
     def instances(self) -> list[Json]:
@@ -47,7 +50,7 @@ class RegistryClient(Client):
         self.run(self._heartbeats())
 
     async def register(self, *instances: Json) -> None:
-        """Ends what may be left of the instances on the servers, and beats for them from now on. Never fails."""
+        """Unregister any leftovers of the instances, then add them to the heartbeats. Server errors are ignored."""
         for one in instances:
             if any(one.get(name) in _BLANK for name in ("serviceId", "instanceId", "url")):
                 raise ValueError(f"instanceId, serviceId and url are required: {one}")
@@ -56,7 +59,10 @@ class RegistryClient(Client):
         self._changed()
 
     async def unregister(self, *instances: Json) -> None:
-        """A heartbeat between the two is answered ``data-not-found``, and registers again."""
+        """Unregister the instances, then remove them from the heartbeats.
+
+        A heartbeat between these two steps gets ``data-not-found``, which registers the instances again.
+        """
         await self._call("/registry/unregister.json", list(instances))
         for one in instances:
             self._instances.pop(identity(one), None)
@@ -76,7 +82,7 @@ class RegistryClient(Client):
             self.observed.count("not a success", f"{path}: {answer['responseStatus']}")
 
     async def _heartbeats(self) -> None:
-        """The check of each second; a heartbeat when the last is five seconds old."""
+        """Check every ``check_s``, and send a heartbeat if the previous one is at least ``heartbeat_s`` old."""
         clock = time.monotonic
         if not self.settings.beats_at_start:
             await asyncio.sleep(self.settings.heartbeat_s)
@@ -94,14 +100,14 @@ class RegistryClient(Client):
             await asyncio.sleep(self.settings.check_s)
 
     def _opened(self) -> None:
-        """The next heartbeat comes when it is due."""
+        """Do nothing: a new connection does not trigger an early heartbeat."""
 
     async def _received(self, text: str) -> None:
-        """The answer to a heartbeat. It returns when what was lost has been registered again."""
+        """Handle a heartbeat response, and re-register the instances that it reports as unknown."""
         now = time.monotonic()
         sent_at = now
         if self._waiting:
-            # Answers carry no id; after a reconnect the older questions are never answered.
+            # Responses carry no id. Assume the newest heartbeat, since those sent before a reconnect get no response.
             sent_at = self._waiting[-1]
             self.observed.heartbeats_s.append(now - sent_at)
             self._waiting.clear()

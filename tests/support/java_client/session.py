@@ -1,4 +1,7 @@
-"""The one WebSocket of a client: pings, renewals, and reconnects within their limit (6, 7, 8.3)."""
+"""The Java client's WebSocket: pings, periodic replacement, and rate-limited reconnects.
+
+See ``java-client-and-push.md``, sections 6, 7 and 8.3.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ class Session:
         self._closed_now = asyncio.Event()
         self.connected_to: str | None = None
         self.held_back_at = 0.0
-        """When it last did not connect because it had done so too often."""
+        """When the rate limit last suppressed a reconnect."""
         self._stopped = False
 
     @property
@@ -68,7 +71,7 @@ class Session:
             self._socket.close()
 
     async def run(self) -> None:
-        """The health check: each second, and at once after the server closed."""
+        """Check the connection every ``check_s``, and immediately after the server closes it."""
         while not self._stopped:
             await self.check_health()
             try:
@@ -84,8 +87,11 @@ class Session:
             await self.reconnect()
 
     async def _is_alive(self) -> bool:
-        """Ping and wait for the pong. When none came the SDK asks a clock of whole milliseconds whether the time is
-        over, and mostly reads that it is just not."""
+        """Send a ping, and return whether the SDK would consider the connection alive.
+
+        The SDK usually overlooks a missing pong: it measures the wait in whole milliseconds, and the result tends to
+        fall just short of a timeout.
+        """
         if self._socket is None or not self._socket.open:
             return False
         self._ponged.clear()
@@ -106,7 +112,7 @@ class Session:
         return self._context is not None and self._context.available
 
     async def reconnect(self) -> None:
-        """A new connection, then the end of the old one; nothing when one is being made, or there were too many."""
+        """Open a new connection, then close the old one. Does nothing if already connecting or rate-limited."""
         if self._connecting.locked():
             return
         async with self._connecting:

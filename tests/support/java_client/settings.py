@@ -1,4 +1,4 @@
-"""Paths and times of the two generations (``java-client-and-push.md`` 1 and 6). Seconds."""
+"""Paths and timings, in seconds, of the Java SDK 1.x and 2.x (``java-client-and-push.md``, sections 1 and 6)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class JavaSettings:
     api_path: str = "/artemis/api"
     websocket_path: str = "/artemis/websocket"
     failing_status: int = 300
-    """HTTP statuses from here on are failures of the node."""
+    """The lowest HTTP status that counts as a failure of the node."""
     connect_timeout_s: float = 1.0
     read_timeout_s: float = 10.0
     address_connect_timeout_s: float = 1.0
@@ -30,10 +30,13 @@ class JavaSettings:
     session_connect_timeout_s: float = 5.0
     ping_timeout_s: float = 1.0
     pong_noticed: float = 0.25
-    """How often it notices that a pong did not come: it compares times in whole milliseconds, and 22 of 100 waits were
-    long enough. So a node that hangs is left after some ten seconds, not after one."""
+    """Probability that the SDK notices a missing pong. It compares times in whole milliseconds, and only 22 of 100
+    waits counted as timeouts. It therefore leaves a hung node after about ten seconds instead of one.
+    """
     beats_at_start: bool = True
-    """Its watchdog and its timer begin as if it had never beaten."""
+    """Whether a heartbeat counts as overdue at startup, which triggers both the timer and the ``instance_ttl_s``
+    check.
+    """
     message_chars_max: int = 8_192
     """A longer text message makes the client's container close the session with 1009."""
     reconnects_max: int = 5
@@ -42,7 +45,7 @@ class JavaSettings:
     service_ttl_s: float = 900.0
 
     def hurried(self, factor: float) -> JavaSettings:
-        """The polls and renewals that take minutes, ``factor`` times as often; what takes seconds stays."""
+        """Return a copy in which the intervals of a minute or more are divided by ``factor``."""
         return replace(
             self,
             address_poll_s=self.address_poll_s / factor,
@@ -54,12 +57,12 @@ class JavaSettings:
 
 
 def java2(region_id: str | None = "lab", zone_id: str | None = "zone1") -> JavaSettings:
-    """2.0.1."""
+    """Return the settings of SDK 2.0.1."""
     return JavaSettings(region_id=region_id, zone_id=zone_id)
 
 
 def java1(region_id: str | None = "lab", zone_id: str | None = "zone1") -> JavaSettings:
-    """1.5.16: another prefix, and 100 ms for a connection and for an answer."""
+    """Return the settings of SDK 1.5.16, which has other path prefixes and 100 ms connect and read timeouts."""
     return JavaSettings(
         region_id=region_id,
         zone_id=zone_id,

@@ -1,4 +1,4 @@
-"""The least of RFC 6455 that a client needs, thin enough for a thousand of them in one process."""
+"""A minimal WebSocket client (RFC 6455), light enough to model a thousand Java clients in one process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG = 0x0, 0x1, 0x2, 0x8, 0x9, 0xA
 _FINAL = 0x80
 _FRAME_BYTES_MAX = 8_192
-"""The container sends a longer text in several frames."""
+"""Java's WebSocket implementation fragments messages that are longer than this."""
 _HEAD_BYTES_MAX = 16 * 1024
 
 
@@ -45,7 +45,7 @@ class WebSocket(asyncio.Protocol):
         self.open = False
         self.close_code: int | None = None
         self.too_long = 0
-        """Messages beyond what the client's container takes."""
+        """Number of received messages that exceeded ``message_chars_max``."""
 
     @classmethod
     async def connect(
@@ -97,7 +97,7 @@ class WebSocket(asyncio.Protocol):
             self._transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by inheritance
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not subclass it
 
     def connection_lost(self, exc: Exception | None) -> None:
         was_open, self.open = self.open, False
@@ -156,7 +156,7 @@ class WebSocket(asyncio.Protocol):
         return frame
 
     def _receive(self) -> None:
-        """Handle frames until one needs to wait."""
+        """Handle queued frames in order, pausing while ``on_text`` is running."""
         while self._frames and (self._receiving is None or self._receiving.done()):
             first, payload = self._frames.popleft()
             opcode, final = first & 0x0F, bool(first & 0x80)

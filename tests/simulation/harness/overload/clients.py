@@ -105,12 +105,12 @@ class LeaseOwner:
         raise NotImplementedError
 
     async def _fail_over(self, failures: int, renewing_s: float) -> None:
-        """Prepare the next attempt. ``renewing_s``: the time of all attempts so far, if they are renewals."""
+        """Back off before a retry. ``renewing_s`` is the time spent on this renewal, or 0 for other requests."""
         raise NotImplementedError
 
 
 class PatientClient(LeaseOwner):
-    """Names no timeout, waits long, and keeps its connection after an error response."""
+    """A client that sends no timeout header, has a long timeout, and reuses its connection after an error response."""
 
     async def _call(self, method: str, path: str, body: object = None) -> bool:
         request = encode_request(method, path, body)
@@ -189,7 +189,7 @@ class NodeSelector:
         return member
 
     def on_response(self, member: str, path: str, response: Response) -> None:
-        """Raises ``Refused``."""
+        """Record a response, and obey its retry and redirect headers. Raises ``Refused`` for an error response."""
         if seconds := response.headers.get("retry-after"):
             self._retry_at[member, path] = self._world.now + int(seconds) * self._rng.uniform(1, 1.5)
         response.raise_if_refused()
@@ -210,12 +210,12 @@ class NodeSelector:
 
 
 def _timeout_header(timeout_s: float) -> dict[str, object]:
-    """The member gets a little less time than the client waits."""
+    """Return a header that gives the server a slightly shorter timeout than the client's own ``timeout_s``."""
     return {"x-artemis-timeout-ms": int(1000 * (timeout_s - max(0.25, timeout_s / 10)))}
 
 
 class PythonClient(LeaseOwner):
-    """Our own client, with one lease and optionally a streamed watch."""
+    """A model of ``artemis.client``, with one lease and optionally a streamed watch."""
 
     interval_range_s = (0.8 * TTL_S / 3, TTL_S / 3)
 
@@ -233,7 +233,7 @@ class PythonClient(LeaseOwner):
     async def _post(
         self, path: str, body: object, headers: dict[str, object] | None = None, *, is_heartbeat: bool = False
     ) -> Response:
-        # A renewal has a sixth of the TTL, which its connect and read timeouts share.
+        # A renewal attempt may take a sixth of the TTL, split between its connect and read timeouts.
         base_s, limit_s = (TTL_S / 6 / 1.4, 0.9 * TTL_S / 6) if is_heartbeat else (READ_TIMEOUT_S, 4.0)
         member = await self._selector.pick(path)
         began = self._world.now
@@ -267,7 +267,8 @@ class PythonClient(LeaseOwner):
         if renewing_s <= TTL_S / 24:
             await asyncio.sleep(self._rng.random() * min(1, 0.1 * growth))
             return
-        # The call has no time for another attempt, so the lease backs off: less as its expiry comes closer.
+        # The heartbeat call has no time left to retry, so use the backoff between renewals, which shrinks as the lease
+        # nears expiry.
         left_s = TTL_S * 2 / 3 - renewing_s
         ceiling_s = min(TTL_S / 24 * growth, TTL_S / 6, max(TTL_S / 24, left_s / 4))
         await asyncio.sleep(ceiling_s * self._rng.uniform(0.5, 1))
@@ -292,7 +293,7 @@ class PythonClient(LeaseOwner):
             await asyncio.sleep(reopen_at - self._world.now)
 
     async def _read_stream(self, member: str) -> None:
-        """Return only if the member sends this client to another."""
+        """Read a watch stream until the member redirects this client to another member. Raises ``OSError``."""
         path = f"{API}watch?since={self._since}&wait=1000&services={','.join(self.watched)}"
         headers = _timeout_header(READ_TIMEOUT_S) | {"x-artemis-reloads": "true", "x-artemis-stream": BOOKMARK_S * 1000}
         with closing(self._take_connection(member)) as connection:
@@ -324,8 +325,10 @@ class ScriptClient(PythonClient):
 
 
 class SessionClient(PythonClient):
-    """Renews a session as often as a lease. One that is not going to die has a long TTL, so that the rate of its
-    renewals can be compared with that of leases, which are held.
+    """A client that renews a session at the same interval as an instance lease.
+
+    Overload postpones the expiry of leases, but not of sessions. To keep their renewal rates comparable, the session
+    gets a long TTL unless its client is scheduled to die.
     """
 
     counter = "session renewals"

@@ -44,7 +44,7 @@ class Response:
         return b"".join(self.chunks)
 
     def raise_if_refused(self) -> None:
-        """A 404 is no refusal: it says that the lease is gone."""
+        """Raise ``Refused`` for an error response. A 404 does not count, because it only reports an expired lease."""
         if self.status not in (200, 204, 404) or (self.status == 200 and b'"status":"fail"' in self.body):
             raise Refused(self.status, self.body)
 

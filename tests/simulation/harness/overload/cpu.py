@@ -1,4 +1,4 @@
-"""What a member's work costs, and the quota that stops its process."""
+"""Models the CPU cost of a member's work, and a CPU quota that throttles its process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from benchmarks.fleet.cpu_limit import PERIOD_S, POLL_S
 from tests.simulation.harness.world import World
 
 REAL_APPLICATIONS = 3_000
-"""The fleet that every run stands for. With fewer applications, the work for each costs that much more."""
+"""Size of the fleet being modelled. A run with fewer applications scales up the CPU cost of each to match."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,7 +18,7 @@ class Costs:
 
     # Work that does not depend on the size of the fleet.
     wake_up: float = 110
-    """Waking from sleep, with cold caches. A busy process saves this, so it gets by with less than its usual CPU."""
+    """Cost of waking from sleep with cold caches. A busy process never sleeps, so it needs less CPU per request."""
     iteration: float = 6
     callback: float = 4
     raft_event: float = 40
@@ -27,7 +27,7 @@ class Costs:
     """Charged to both the sender and the receiver."""
     entry: float = 80
 
-    # Work for clients, which is scaled.
+    # Work for clients, which is scaled up to a fleet of ``REAL_APPLICATIONS``.
     entry_byte: float = 0.5
     read: float = 25
     write: float = 55
@@ -41,7 +41,7 @@ class Costs:
     first_request: float = 150
     """Parsing the first request of a connection."""
     request: float = 250
-    """A run of the application, unless ``routes`` has the end of its path."""
+    """Cost of one request in the ASGI application, unless its path ends with a suffix in ``routes``."""
     routes: tuple[tuple[str, float], ...] = (
         ("/watch", 500),
         ("/register.json", 450),
@@ -67,7 +67,7 @@ class Cpu:
         self._polled_at = 0.0
 
     def limit(self, cores: float, seconds: float) -> None:
-        """Set a quota. Its end is given in advance, because a single callback may run past it."""
+        """Limit the CPU to ``cores`` for ``seconds``. The duration is set now, since one callback may outlast it."""
         self._limited_until = self._world.now + seconds
         self._cores = cores
         self._credit_s = 0.0
@@ -85,7 +85,7 @@ class Cpu:
         self.spend(microseconds * self._scale)
 
     def _enforce(self) -> None:
-        """Do what ``cpu_limit.py`` does at each poll: add credit, and stop the process for as long as it has none."""
+        """Enforce the quota like ``benchmarks/fleet/cpu_limit.py``: add credit per poll, and pause while in debt."""
         if self._world.now >= self._limited_until:
             return
         cores = self._cores

@@ -22,7 +22,7 @@ from tests.simulation.harness.world import Callback, Event
 
 TIMER_RESOLUTION_S = 0.001
 AHEAD_S_MAX = 0.002
-"""Once a process is this far ahead of the simulation, its next callback waits for the others to catch up."""
+"""A process that is this far ahead in virtual time yields, so that the other processes can catch up."""
 
 
 class MeteredProcess(Process):

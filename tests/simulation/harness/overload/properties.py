@@ -7,6 +7,8 @@
 - *goodput*, *session-goodput*, *probes*: the fraction that the scenario requires succeeds.
 - *recovery*: afterwards no request fails, the dead are gone, the living are listed, and no hold or finding remains.
 - *watch*: in the end, every watcher has received each change of its services, once and in order.
+
+*Held* means kept past its TTL because expiry is suspended. A *finding* is a problem shown by ``artemis status``.
 """
 
 from __future__ import annotations
@@ -32,11 +34,11 @@ OWN_HOLD_S = 6.0
 IN_FLIGHT_S = 5.0
 """A request of a client that has died may still take effect for this long."""
 UNEXPLAINED_SAMPLES_MAX = 3
-"""Findings are refreshed once per second, and later on a slow member."""
+"""Consecutive samples that may show held instances without a finding. Findings refresh once per second at best."""
 SESSION_TOLERANCE = 0.8
-"""There are few sessions, so their goodput varies more."""
+"""Factor applied to the required goodput of sessions. There are few of them, so their goodput varies more."""
 QUIET_S = 10
-"""No request may fail in this last part of a run."""
+"""Length of the final period of a run, in which no request may fail."""
 
 _CAUSE = re.compile(r"CPU|disk|link|client|address")
 _LOAD_FINDINGS = ("overloaded", "cpu-short", "cpu-headroom", "disk-slow", "link-slow")
@@ -124,7 +126,7 @@ class Properties:
             if self._world.now < owner.dies_at + IN_FLIGHT_S:
                 continue
             if isinstance(owner, SessionClient):
-                # In lease time, which stands still while the cluster cannot commit.
+                # Measure the deadline on the replicated lease clock, which pauses while the cluster cannot commit.
                 deadline_ms = self._session_deadlines_ms.setdefault(owner.name, registry.clock_ms + TTL_S * 1000)
                 if registry.clock_ms > deadline_ms + registry.grace_ms + EXPIRY_SLACK_S * 1000:
                     self._require(not registry.sessions.find(owner.session_id), "session", f"{owner.name} is held")

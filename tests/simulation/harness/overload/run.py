@@ -29,7 +29,7 @@ from tests.simulation.harness.world import World
 
 RAMP_S = 6
 SETTLE_S = 14
-"""By then every client has sent its first heartbeat, which costs more than the later ones."""
+"""Warm-up time in which every client sends its first heartbeat, which costs more CPU than later ones."""
 MEASURE_S = 6
 RECOVERY_S_MAX = clients.TTL_S + 25
 DEATH_INTERVAL_S = 7
@@ -41,7 +41,7 @@ KINDS = {"python": clients.PythonClient, "eureka": clients.EurekaClient, "consul
 
 
 def simulate(scenario: Scenario, seed: int = 1) -> Report:
-    """Return the figures and the violated properties. Raises ``Violation`` for exceptions and Raft's invariants."""
+    """Run a scenario and return its report. Raises ``Violation`` on an unhandled exception or a broken invariant."""
     with warnings.catch_warnings():
         # A member that is killed leaves requests behind that never began.
         warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
@@ -103,7 +103,8 @@ class OverloadRun:
     def _start_fleet(self) -> None:
         scenario = self._scenario
         services = scenario.applications // 10
-        # Changes are evenly spaced. Each stands for several, so random times would make the load far too uneven.
+        # Space re-registrations evenly. Each is charged the CPU time of several real ones, so random times would make
+        # the load far too uneven.
         change_turns = self._rng.sample(range(scenario.applications), scenario.applications)
         for number, turn in enumerate(change_turns):
             kind = KINDS[scenario.clients[number % len(scenario.clients)]]
@@ -117,7 +118,7 @@ class OverloadRun:
         for number in range(scenario.sessions):
             self._add_owner(clients.SessionClient, f"session-{number}")
 
-        # Deaths are timed so that leases and sessions are due throughout the phases.
+        # Stagger client deaths, so that leases and sessions come up for expiry throughout the phases.
         for second in range(SETTLE_S, SETTLE_S + self._phases_s, DEATH_INTERVAL_S):
             kind = KINDS[self._rng.choice(scenario.clients)]
             self._add_owner(kind, f"dead-{second}").dies_at = self.world.now + second
@@ -156,7 +157,7 @@ class OverloadRun:
     def _recover(self) -> None:
         seconds = RECOVERY_S_MAX
         if any(engine.state.registry.health.protection.active for engine in self.cluster.engines()):
-            seconds = WINDOW_MS_MIN // 1000 + 15  # protection against mass failure ends after a calm window
+            seconds = WINDOW_MS_MIN // 1000 + 15  # self-preservation ends only after a window without mass failure
         self._begin(Phase(seconds))
         for _ in range(seconds // TRACE_S):
             self._observe(TRACE_S)
@@ -168,7 +169,7 @@ class OverloadRun:
         cluster = self.cluster
         target = self._members[1]
         if phase.kills_leader:
-            # Scripts know only the target, and could never recover without it.
+            # Never kill ``target``: each ``ScriptClient`` knows only that member, and could not recover without it.
             leader = cluster.leader()
             cluster.kill(self._members[0] if leader in (None, target) else leader)
         for member, cap in zip(self._members, phase.caps, strict=True):

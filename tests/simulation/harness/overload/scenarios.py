@@ -26,9 +26,9 @@ class Phase:
     full_disk: bool = False
     """Member 1 cannot write, and gets a heartbeat of an unknown instance every 5 s."""
     flood_readers: int = 0
-    """Connections on which one address reads all services, beside two light clients."""
+    """Number of connections on which one flooding address keeps listing all services. Two light clients run too."""
     flood_connects_per_s: int = 0
-    """New connections from that address, in a fleet of the real size."""
+    """New connections per second from the flooding address, before scaling down to the simulated fleet size."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Scenario:
     phases: tuple[Phase, ...]
     applications: int = 500
     clients: tuple[str, ...] = ("python",)
-    """The kinds of the applications, in turn: python, eureka or consul."""
+    """Client types, assigned to the applications round-robin: python, eureka or consul."""
     sessions: int = 20
     scripts: int = 0
     """Instances that know only member 1, and renew on new connections from their own addresses."""
@@ -44,16 +44,16 @@ class Scenario:
     one_address: bool = False
     """All applications are behind one address."""
     is_exempt: bool = False
-    """That address is in ``client_percent_exempt``."""
+    """Whether the shared address of ``one_address`` is exempt from throttling (``client_percent_exempt``)."""
     connections_max: int = 50_000
     costs: Costs = field(default_factory=Costs)
 
     may_hold_all: bool = True
-    """Whether dead instances at other addresses may stay listed until the cluster has recovered."""
+    """Whether overload may suspend expiry for all instances, so that dead ones stay listed until recovery."""
     goodput_min: float = 0.0
     """The fraction of the usual renewals that must succeed in the last two thirds of the phases."""
     probes_min: float = 0.0
-    """The fraction of probes that must succeed in that time."""
+    """The fraction of liveness probes that must succeed in the last two thirds of the phases."""
 
 
 def capped(cap: float, seconds: int = 35, *, kills_leader: bool = False) -> tuple[Phase, ...]:
@@ -68,7 +68,7 @@ def _harmless(phase: Phase) -> Scenario:
 SCENARIOS = {
     "healthy": _harmless(Phase(15)),
     "cap-0.8": Scenario(capped(0.8), goodput_min=0.9, probes_min=1.0),
-    # Near the collapse, the sizes of batches matter, and a small fleet overstates their cost.
+    # Close to congestion collapse, batch sizes matter. A small fleet overstates their cost, so use a larger one.
     "cap-0.6": Scenario(capped(0.6), applications=1_000, goodput_min=0.5),
     "cap-0.4": Scenario(capped(0.4), applications=2_000, goodput_min=0.3),
     "cap-0.15": Scenario(capped(0.15)),
@@ -80,7 +80,8 @@ SCENARIOS = {
     "consul-0.4": Scenario(capped(0.4), clients=("consul",), goodput_min=0.3),
     "nat": Scenario(capped(0.4), one_address=True),
     "balancer": Scenario(capped(0.6), applications=1_000, one_address=True, is_exempt=True, goodput_min=0.5),
-    # The lease clock slows down when a quorum is overloaded. Here it does not, so only a hold prevents evictions.
+    # An overloaded quorum slows the lease clock, which delays expiry. One slow follower does not, so evictions are
+    # prevented only if the cluster explicitly suspends expiry.
     "slow-follower": Scenario((Phase(35, caps=(None, 0.25, None)),), scripts=10, goodput_min=0.85),
     "slow-follower-tls": Scenario((Phase(35, caps=(None, 0.25, None)),), scripts=1, tls=True, goodput_min=0.85),
     "bursts": Scenario((*capped(0.3, 5), Phase(15)) * 2),
@@ -95,7 +96,7 @@ def drawn(seed: int) -> Scenario:
     rng = Random(f"overload {seed}")
 
     def delays_s() -> tuple[float, ...]:
-        # The manual asks for TTLs of at least 20 commit times.
+        # Keep delays short, because the manual requires TTLs of at least 20 times the commit latency.
         return tuple(round(0.4 * rng.random() ** 4, 3) for _ in range(3))
 
     fatal_phase = rng.randrange(9)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tests.simulation.harness.overload.loop import MeteredLoop
 
 ROUND_TRIP_S = 0.0003
-"""Between a client and a member. Responses take all of it."""
+"""Round-trip time between a client and a member. The whole delay is applied to the response."""
 TLS_HELLO = b"\x16hello"
 
 
