@@ -15,6 +15,8 @@ A client is composed of these parts (``parts``), each of which uses only those a
 module does not import. Their internals are in ``adapters``.
 """
 
+from artemis.client import base, environment
+from artemis.client.adapters.memory_clients import new_memory_client as _new_memory_client
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.checks import Check
 from artemis.client.connection.policy import RetryPolicy
@@ -69,6 +71,8 @@ from artemis.client.traffic import (
 from artemis.client.transports import AsyncServiceTransport, ServiceTransport
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
 from artemis.model import Instance, Member
+
+base.client_factories[environment.MEMORY] = _new_memory_client
 
 __all__ = [
     "Actor",

@@ -7,7 +7,6 @@ import random
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from importlib import import_module
 from typing import Any, Generic, TypeVar
 
 import httpx
@@ -24,7 +23,7 @@ from artemis.client.coordination.keeper import DEFAULT_TTL_MS as SESSION_TTL_MS
 from artemis.client.coordination.key_view import reload_key_views
 from artemis.client.coordination.keys import KeysHandle, Value, to_bytes
 from artemis.client.coordination.locks import LockHandle, SessionHandle
-from artemis.client.environment import client_arguments, wants_memory, with_variable_name
+from artemis.client.environment import MEMORY, client_arguments, wants_memory, with_variable_name
 from artemis.client.local_instances import local_instance
 from artemis.client.parts import ClientParts
 from artemis.client.registration.calls import DEFAULT_TTL_MS
@@ -41,6 +40,12 @@ LockT = TypeVar("LockT", bound=LockHandle)
 CampaignT = TypeVar("CampaignT", bound=CampaignHandle[Any])
 KeysT = TypeVar("KeysT", bound=KeysHandle)
 SessionT = TypeVar("SessionT", bound=SessionHandle)
+
+client_factories: dict[str, Callable[..., Any]] = {}
+"""How ``from_env`` creates a client for a special value of ``ARTEMIS_SERVERS``, given its class and arguments.
+
+The package's ``__init__`` adds the factory of the in-memory registry, which is itself built on this module.
+"""
 
 
 class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT, SessionT]):
@@ -132,9 +137,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         Raises ``InvalidInput`` with the name of the variable or argument.
         """
         if wants_memory(arguments):
-            # Imported on demand, because it loads the whole server.
-            registry = import_module("artemis.client.adapters.process_registry").process_registry()
-            client: ClientT = registry.new_client(cls, **arguments)
+            client: ClientT = client_factories[MEMORY](cls, **arguments)
             return client
         try:
             return cls(**client_arguments(arguments))

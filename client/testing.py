@@ -19,9 +19,10 @@ import httpx
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.auth.actor import Actor
-from artemis.client import ArtemisClient, AsyncArtemisClient
+from artemis.client.aio import AsyncArtemisClient
 from artemis.client.base import AnyClient
 from artemis.client.checks import ReportedVerdict
+from artemis.client.sync import ArtemisClient
 from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, ServingStatus

@@ -5,5 +5,5 @@
   ``gunicorn_worker`` apply that to Gunicorn, and ``lifespans``, ``listings``, ``supervisor`` and ``uvicorn_server`` to
   ASGI applications. ``server_internals`` checks that the server has what they patch.
 - Both: ``targets`` keeps a call from reaching another service at a reused address.
-- Tests of applications: ``process_registry`` stands in for the cluster.
+- Tests of applications: ``process_registry`` stands in for the cluster, and ``memory_clients`` loads it on demand.
 """

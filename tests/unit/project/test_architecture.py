@@ -8,17 +8,26 @@ from __future__ import annotations
 
 import ast
 import re
-from collections import defaultdict
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.syntax_trees import (
+    API,
+    CLIENT,
+    CONSENSUS,
+    DOMAIN,
+    PRODUCT,
+    Function,
+    functions,
+    name_of,
+    nodes,
+    parsed,
+    sources,
+)
 
-DOMAIN, CONSENSUS, API, CLIENT = "artemis", "consensus", "api", "client"
-PRODUCT = (DOMAIN, CONSENSUS, API, CLIENT)
 SERVICE, PROTOCOLS = f"{API}/service", f"{API}/protocols"
 TOOLS = ("jepsen-lite", "benchmarks")
 
@@ -158,11 +167,12 @@ LAYERS = {
     ),
     CLIENT: (
         "pytest_plugin",
-        "adapters.process_registry",
-        "asgi gunicorn kubernetes testing",
+        "asgi gunicorn kubernetes",
         "balancer policy registrations views",
         "__init__",
-        "aiohttp exits requests transports",
+        "adapters.memory_clients",
+        "adapters.process_registry",
+        "aiohttp exits requests testing transports",
         "serving",
         "adapters",
         "aio sync",
@@ -233,40 +243,6 @@ CACHES = {
 """Functions that remember their results, as ``path:function``, and why requests cannot fill the memory with them."""
 
 
-@cache
-@cache
-def sources(*folders: str) -> list[Path]:
-    """Python files under their real paths; the links inside ``artemis/`` are left out."""
-    found: list[Path] = []
-    for folder in folders:
-        links = [link for link in (ROOT / folder).iterdir() if link.is_symlink()]
-        files = sorted((ROOT / folder).rglob("*.py"))
-        found += [path for path in files if not any(path.is_relative_to(link) for link in links)]
-    return found
-
-
-def name_of(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
-
-
-@cache
-def parsed(path: Path) -> ast.Module:
-    return ast.parse(path.read_text(encoding="utf-8"), str(path))
-
-
-@cache
-def nodes_by_type(tree: ast.AST) -> dict[type, list[ast.AST]]:
-    """Walk a tree once for all rules."""
-    found = defaultdict(list)
-    for node in ast.walk(tree):
-        found[type(node)].append(node)
-    return found
-
-
-def nodes(tree: ast.AST, *types: type) -> list[ast.AST]:
-    return [node for kind in types for node in nodes_by_type(tree)[kind]]
-
-
 def imports(tree: ast.AST) -> Iterator[str]:
     """Full names of imported modules. Of ``from a import b`` both ``a`` and ``a.b``, which may be a module."""
     for node in nodes(tree, ast.Import, ast.ImportFrom):
@@ -332,13 +308,6 @@ def wrong_layers(folder: str, entry: str, tree: ast.AST) -> list[str]:
 
 def foreign_to_domain(tree: ast.AST) -> list[str]:
     return [module for module in imports(tree) if module.split(".")[0] not in DOMAIN_LIBRARY | {"artemis"}]
-
-
-Function = ast.FunctionDef | ast.AsyncFunctionDef
-
-
-def functions(tree: ast.AST) -> Iterator[Function]:
-    yield from nodes(tree, ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 def is_broad(caught: ast.expr | None) -> bool:
