@@ -3,6 +3,5 @@
 import sys
 from pathlib import Path
 
-# The process control of jepsen-lite starts the nodes; its source root is on the path of pytest and mypy, not of a
-# plain interpreter.
+# Benchmarks start their nodes with jepsen-lite, which only pytest and mypy have on their import path by default.
 sys.path.append(str(Path(__file__).resolve().parent.parent / "jepsen-lite"))

@@ -40,7 +40,7 @@ EUREKA_DEFAULTS = {
     "eureka.server.retention-time-in-m-s-in-delta-queue": 180_000,
     "eureka.server.delta-retention-timer-interval-in-ms": 30_000,
 }
-"""What the differential test changes, back at Eureka's defaults."""
+"""Restores the Eureka defaults that the test server (``old_servers.eureka``) overrides."""
 METADATA = {"version": "1.42.0", "team": "checkout", "zone": "zone-1"}
 
 
@@ -57,7 +57,7 @@ class Figures(msgspec.Struct):
     peak_memory_mb: float
     idle_requests_per_s: float
     busy_requests_per_s: float
-    """While the lags are measured."""
+    """Request rate to Eureka or Consul while the lags are measured."""
     idle_cpu_percent: float
     changes_in_artemis_at_restart: int
 
@@ -122,7 +122,7 @@ KINDS: dict[str, type[Eureka] | type[Consul]] = {"eureka": Eureka, "consul": Con
 
 @dataclass
 class Run:
-    """Both sides, with ``size`` instances in each service. The services ``old-N`` begin at the old registry."""
+    """Artemis and the ``old`` registry, with ``size`` instances per service. ``old-N`` services start there."""
 
     old: Eureka | Consul
     client: ArtemisClient
@@ -183,7 +183,7 @@ class Run:
             raise click.ClickException(f"the bridge has copied {copied_in} instances in and {copied_out} out")
 
     def lag_ms(self, side: str, change: int) -> float:
-        """From sending a change until a lookup on the other side shows it. A new instance comes, then goes down."""
+        """Time a change until a lookup on the other side shows it. Changes alternately add and disable an instance."""
         service, status = change // 2 % self.services, "down" if change % 2 else "up"
         instance = self.instance(side, service, 0, status).replace(instance_id=f"extra-{change // 2}")
         count_up = self.count_up if side == "old" else self.old.count_up
@@ -214,7 +214,7 @@ class Run:
         return self.client.lookup("none").revision or 0
 
     def changes_since(self, revision: int) -> int:
-        """What a watcher of Artemis gets next. The revision itself also rises with the lock of the bridge."""
+        """Count the changes that a watcher sees. Revisions overcount: the bridge's lock raises them too."""
         event = next(iter(self.client.watch(since=revision, wait_s=1)))
         if isinstance(event, WatchBookmark):
             return 0

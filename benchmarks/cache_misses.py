@@ -46,4 +46,4 @@ OPERATIONS: Mapping[str, Callable[[System], Workload]] = {
     "miss: Traefik, 10 instances": lambda system: polls.traefik("Traefik", _with_unknown_service(system)),
     "miss: Prometheus, 10 instances": lambda system: polls.prometheus("Prometheus", _with_unknown_service(system)),
 }
-"""They require ``--consul``, and the keys of ``consul_load.fill_keys``."""
+"""Workloads by name. They require ``--consul``, and the keys of ``consul_load.fill_keys``."""

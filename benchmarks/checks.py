@@ -33,7 +33,7 @@ from jepsen_lite.registry import REGISTER, SERVICE, UNREGISTER, instance, instan
 PORTS = 20
 """The instances share this many ports, so that closed connections do not use up the local ports for any one of them."""
 VICTIMS = 20
-"""Instances that hang. Their checks have phases all over the interval."""
+"""Number of instances that are made to hang. Their probe times are spread over the check interval."""
 LOOKUP_PAUSE_S = 0.005
 POLL_S = 0.05
 WARM_UP_S_MAX = 90.0
@@ -52,7 +52,7 @@ WITH_TLS = ("https", "grpc-tls")
 
 
 class Phase(msgspec.Struct):
-    """Figures while no verdict changes."""
+    """Measurements of a period in which no check changes its status."""
 
     node_cpu_percent: dict[str, float]
     prober_cpu_percent: dict[str, float]
@@ -72,7 +72,7 @@ class Figures(msgspec.Struct):
     with_checks: dict[str, Phase]
     """By kind of check."""
     detection_bound_s: float
-    """What the manual promises."""
+    """The documented upper bound on the time to detect a hung instance."""
 
 
 @click.command()
@@ -134,7 +134,7 @@ def _item(service: str, number: int, kind: str, port: int) -> dict[str, object]:
 
 
 async def _warm_up(cluster: Cluster, interval_s: float) -> None:
-    """Wait for an interval in which no probe was missed. The first ones cost more: no TLS session can be resumed."""
+    """Wait for an interval without missed probes. Initial probes cost more, as they cannot resume a TLS session."""
     deadline = time.monotonic() + WARM_UP_S_MAX
     await asyncio.sleep(PROBER_START_S)
     for node in cluster.ids:
@@ -148,7 +148,7 @@ async def _warm_up(cluster: Cluster, interval_s: float) -> None:
 
 
 def _lower_priority(pid: int) -> None:
-    """Let the instances run first. Real ones have processors of their own; starved ones would fail their checks."""
+    """Lower a prober's priority. The fake instances share its CPUs, and would fail their checks if it starved them."""
     os.setpriority(os.PRIO_PROCESS, pid, PROBER_NICENESS)
     with contextlib.suppress(OSError):  # a kernel with autogroups compares priorities only within a session
         Path(f"/proc/{pid}/autogroup").write_text(str(PROBER_NICENESS))

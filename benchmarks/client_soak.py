@@ -1,8 +1,8 @@
 """``python -m benchmarks client-soak``: do Python clients lose registrations, or grow, while nodes fail?
 
-Nodes are killed and paused, now and then so many that no majority is left. Meanwhile a blocking and an asyncio client
-keep 50 instances, and this process cancels calls and forks. A lease that ended for a moment shows, because its instance
-has another version then.
+Nodes are killed and paused, sometimes until quorum is lost. Meanwhile a blocking and an asyncio client keep 50
+instances registered, and this process cancels calls and forks. Even a briefly expired lease is detected, because
+registering again changes the instance's version.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ SERVICE = "soak"
 INSTANCES = [Instance(service_id=SERVICE, instance_id=f"{n}", url=f"http://127.0.0.1:{n}/") for n in range(1, 51)]
 CHILD = Instance(service_id="soak-child", instance_id="1", url="http://127.0.0.1/")
 CHILD_S = 60
-"""A forked child that lives longer hangs."""
+"""A forked child that runs for longer than this is considered hung."""
 PARTS = 10
 SAMPLES = 50
-"""Of each part. The smallest counts, because a call in flight has a socket and perhaps a thread."""
+"""Resource samples per part of the run. The minimum is reported, since calls in flight add sockets and threads."""
 
 
 @click.command()
@@ -43,7 +43,7 @@ SAMPLES = 50
 @click.option("--seed", type=int, default=None, help="Start of the random faults. Default: the time.")
 def main(seconds: float, seed: int | None) -> None:
     """Keep 50 registrations amid faults. Exit code 1 if one was lost, or if a forked child failed."""
-    logging.disable(logging.WARNING)  # each outage has its lines
+    logging.disable(logging.WARNING)  # the clients would log every outage
     warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of forks beside threads
     try:
         with scratch("client-soak") as directory:

@@ -74,7 +74,7 @@ def kill_leader(cluster: Cluster, clients: int, ttl_s: int, busy: int) -> tuple[
         for first in numbers[::CLIENTS_PER_PROCESS]:
             group = numbers[first : first + CLIENTS_PER_PROCESS]
             pipes.append(pipe := stack.enter_context(_process(partial(_run_clients, connect, group))))
-            _receive(pipe)  # one process after the other, because their arrival is not the subject
+            _receive(pipe)  # start the processes one at a time, because startup load is not being measured
         before = _versions(connect, numbers)
         if len(before) != clients:
             raise BenchmarkError(f"only {len(before)} of {clients} clients are registered")
@@ -96,8 +96,8 @@ def _process(work: Callable[[Connection], None]) -> Iterator[Connection]:
     near, far = _FORK.Pipe()
 
     def run() -> None:
-        near.close()  # the pipe then ends with the parent
-        os.setsid()  # Linux shares the cores among sessions, and each node has its own
+        near.close()  # so that the child sees EOF when the parent exits
+        os.setsid()  # Linux divides CPU time among sessions, so use a separate session, as each node does
         work(far)
 
     process = _FORK.Process(target=run)

@@ -91,7 +91,7 @@ async def _commits(cluster: Cluster, options: Options) -> list[Row]:
     gc.set_threshold(*GC_THRESHOLDS)
     if options.at == "follower":
         async with _member(cluster) as node:
-            # Closed as a leader it hands its leadership over, and comes back as a follower.
+            # A leader that is closed transfers its leadership, so this member restarts as a follower.
             await _take_role(cluster, node, "leader")
     async with _member(cluster) as node:
         await _take_role(cluster, node, options.at)
@@ -141,12 +141,12 @@ async def _member(cluster: Cluster) -> AsyncIterator[Node]:
 
 
 def _stop(reason: str) -> None:
-    """Its proposals fail from here on, which ends the measurement."""
+    """Report a fatal error of the in-process member. Its proposals then fail, which ends the measurement."""
     print(f"the member in this process has stopped itself: {reason}", file=sys.stderr)
 
 
 async def _take_role(cluster: Cluster, node: Node, role: str) -> None:
-    """Have other members lead until the one in this process has the role asked for, and all are ready."""
+    """Restart the current leader until the in-process member has ``role`` and all members are ready."""
     others = [other for other in cluster.ids if other != DRIVER]
     deadline = time.monotonic() + LEADER_S
     while time.monotonic() < deadline:
@@ -165,7 +165,7 @@ async def _take_role(cluster: Cluster, node: Node, role: str) -> None:
 
 
 async def _drive(node: Node, count: int, seconds: float) -> moments.Times:
-    """``count`` proposals in flight for ``seconds``: milliseconds of each that ended in that time."""
+    """Keep ``count`` proposals in flight for ``seconds``, and return the latencies of those that completed."""
     commands = [_register(number) for number in range(INSTANCES)]
     found: list[float] = []
     end = time.perf_counter() + seconds

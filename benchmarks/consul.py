@@ -1,6 +1,6 @@
 """Three Consul servers. Instances are in the catalog, each with a check, on hosts of ten instances each.
 
-Heartbeats are for instances of the agent that is asked, as Consul has it: their checks are kept there.
+Heartbeats use separate instances registered with the agent, because Consul keeps TTL checks on the agent.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.registry import Consistency
 
 LAST_CHUNK = b"\r\n0\r\n\r\n"
-"""Of an answer that is longer than 2 kB."""
+"""Terminates a chunked response. Consul uses chunked encoding for responses above 2 kB."""
 LOCAL = 1_000
-"""Instances of the agent that is sent heartbeats."""
+"""Maximum number of instances registered with the agent for the heartbeat workload."""
 HOSTS_PER_REQUEST = 3
 """A transaction may have 64 operations."""
 
@@ -73,7 +73,7 @@ class Consul(System):
 
     @classmethod
     def _has_tls_port(cls) -> bool:
-        """Since 1.14 all servers would take the same one. Earlier ones refuse its name."""
+        """Whether Consul (1.14+) has a ``grpc_tls`` port, whose default would clash. Older versions reject it."""
         return [int(part) for part in re.findall(r"\d+", cls.version() or "")] >= [1, 14]
 
     def is_ready(self, node: str) -> bool:
@@ -151,7 +151,7 @@ class Consul(System):
 
 
 class _Poll(Listener):
-    """Asks for a newer version again and again; each answer waits until there is one."""
+    """Watches a service with repeated blocking queries."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -178,7 +178,7 @@ class _Poll(Listener):
 
 
 def host_of(number: int) -> str:
-    """Ten services have an instance each on one host."""
+    """Return the host of an instance. Each host has one instance of each of ten services."""
     service, position = divmod(number, INSTANCES_PER_SERVICE)
     return f"host-{service // 10}-{position}"
 

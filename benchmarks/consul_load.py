@@ -31,7 +31,7 @@ class Read(NamedTuple):
     paths: Sequence[str]
     """Requested in turn."""
     elements: int
-    """In each response."""
+    """Expected number of elements in each response."""
     gzip: bool = False
     blocks: bool = False
 

@@ -21,10 +21,10 @@ class Cost(NamedTuple):
     """One sample of one cluster."""
 
     cpu_us: float
-    """Of all nodes, for each request."""
+    """CPU time per request, summed over all nodes."""
     per_second: float
     response_bytes: float
-    """On the wire."""
+    """Mean size of a response on the wire."""
 
 
 class CostRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,7 +53,7 @@ class CostRow(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def medians(self) -> tuple[float, float]:
-        """Of the request and of its baseline."""
+        """The median CPU times of the request and of its baseline."""
         return statistics.median(self.cpu_us), statistics.median(self.baseline_cpu_us)
 
     @property

@@ -78,7 +78,7 @@ class Etcd(System):
         )
 
     def heartbeat(self) -> Workload:
-        """Keeps one lease. Only the leader knows of it: nothing is written."""
+        """Renew one lease per request. etcd renews in the leader's memory, without a log write."""
         bodies = [orjson.dumps({"ID": number + 1}) for number in range(self.size)]
         return Workload(name="heartbeat", path="/v3/lease/keepalive", bodies=bodies, expects=b'"TTL"')
 
@@ -87,7 +87,7 @@ class Etcd(System):
 
 
 class _Watch(Listener):
-    """One answer without an end."""
+    """A watch over one streaming HTTP response."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -112,7 +112,7 @@ def _put(number: int, turn: int = 0) -> dict[str, object]:
 
 
 def _keys_of(service: int) -> dict[str, object]:
-    """The range from ``name/`` to ``name0``: 0 follows the slash."""
+    """Return the key range for the prefix ``name/``. It ends at ``name0``, since "0" follows "/" in ASCII."""
     name = registry_load.service_id(service)
     return {"key": _base64(f"{name}/".encode()), "range_end": _base64(f"{name}0".encode())}
 

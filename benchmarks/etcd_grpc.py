@@ -1,4 +1,4 @@
-"""etcd as its own clients ask it: by gRPC. h2load sends one message again and again."""
+"""Drives etcd over gRPC, as its native clients do. h2load sends the same message repeatedly."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.wrk import BenchmarkError, Sample, Workload, children_s
 
 FOUND = re.compile(r"finished in ([\d.]+)s.*?(\d+) succeeded, 0 failed, 0 errored.*?\((\d+)\) data", re.DOTALL)
 EMPTY_BYTES = 5
-"""Of an answer without a message: an error."""
+"""Size of the gRPC message prefix. A response no larger than this has no content, and counts as an error."""
 
 
 class EtcdGrpc(Etcd):
@@ -62,5 +62,5 @@ def _field(number: int, value: bytes | int) -> bytes:
 
 
 def _number(value: int) -> bytes:
-    """Seven bits in each byte, the lowest first."""
+    """Encode a protobuf varint."""
     return bytes((value,)) if value < 128 else bytes((value & 127 | 128,)) + _number(value >> 7)

@@ -87,19 +87,19 @@ class Side(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     cpu_percent: float
-    """Of one core."""
+    """The server's CPU use, in percent of one core."""
     polls_per_s: float
     heartbeats_per_s: float
     full_lists: int
     """Fetched because the hash codes differed."""
     failures: int
-    """From the arrival of the first client on."""
+    """Failed requests since the first client arrived."""
     delta_bytes: int
     """The mean size of a compressed delta."""
     redeployed_seen: int
     """The new instances that the median client knows at the end."""
     arrival_cpu_s: float
-    """While the clients arrive and fetch their first full list."""
+    """The server's CPU time while the clients arrive and fetch their first full list."""
     memory_mb: float
     generator_cpu_percent: float
 

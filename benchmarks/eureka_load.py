@@ -25,7 +25,7 @@ POLL_S = 1.0
 HEARTBEAT_S = 30.0
 """The default of Eureka's client."""
 HEARTBEAT_SENDERS = 500
-"""Connections. Artemis delays its responses so that heartbeats share commits, and fewer would lower their rate."""
+"""Number of heartbeat connections. Artemis delays responses to batch commits, so fewer could not sustain the rate."""
 DIRTY_TIMESTAMP = 1_700_000_000_000
 REDEPLOYED = "-redeployed"
 """Ends the id of an instance that has replaced another."""
@@ -52,7 +52,7 @@ class EurekaLoad:
         """Successful requests by kind, ``failures``, and ``delta bytes``."""
         self.last_failure = ""
         self.caches: dict[int, Cache] = {}
-        """Of each poller that has fetched the full list."""
+        """The registry cache of each poller that has fetched the full list, by client number."""
         self._port = port
         self._ids = [f"{_address(number)}:{_application(number).lower()}:8090" for number in range(instances)]
         self._redeploying: int | None = None

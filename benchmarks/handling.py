@@ -1,13 +1,13 @@
 """``python -m benchmarks handling``: what a request costs the event loop of a node, without network, disk and peers.
 
-The server's protocol gets the bytes of requests, and its answers go nowhere. Behind it is the whole application on a
-registry in memory, whose barriers and proposals are answered in the next turn of the loop, as those of a cluster are
-answered later. Each figure is the least of several rounds, in microseconds of processor time per request.
+Request bytes are fed directly to the server's HTTP protocol, and responses are discarded. The whole application runs on
+an in-memory registry, which completes read barriers and proposals in the next event-loop iteration to mimic a cluster's
+asynchrony. Each figure is the minimum of several rounds, in microseconds of CPU time per request.
 
 ``--against COMMIT`` measures that commit of this repository too. Each version runs in a process of its own, and their
 rounds alternate, so that both meet the same load on the machine. The ratio is the median over the pairs of rounds. On a
-busy machine the work queue takes preemption for work and throttles the client, which costs more. ``--cpu-clock``
-prevents that in both versions, at the price of a slower clock.
+busy machine the server's scheduler counts preemption as the client's work and throttles the client, which adds cost.
+``--cpu-clock`` prevents this in both versions, but that clock is slower to read.
 
 Instructions are free of noise: ``valgrind --tool=callgrind python -m benchmarks handling --only heartbeat --rounds 1``.
 """
@@ -64,7 +64,7 @@ for line in sys.stdin:
 
 
 class LaterNode(_Node):
-    """Answers in the next turn of the event loop, all that wait together."""
+    """An in-memory node that completes all pending proposals and barriers in the next event-loop iteration."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -100,7 +100,7 @@ class LaterNode(_Node):
 
 
 class NoNetwork(asyncio.Transport):
-    """Takes each answer and asks for the next request."""
+    """A fake transport that passes each response to the callback ``answered``."""
 
     def __init__(self, port: int, answered: Callable[[bytes], None]) -> None:
         super().__init__({"sockname": ("127.0.0.1", PORT), "peername": ("127.0.0.1", port)})

@@ -5,6 +5,8 @@ A node alone in its cluster measures its own work (``metered_node``). First it g
 valid registrations. Then a third gets 100,000 instances. The search starts from
 an ordinary request for each route (``hostile_routes``), draws others from a grammar (``hostile_grammar``), keeps those
 that cost most time or memory, and changes them. ``--load`` is ``hostile_load``.
+
+A "turn" is one iteration of the node's event loop. A "target" is one route with one method.
 """
 
 from __future__ import annotations
@@ -50,28 +52,29 @@ INSTANCES = 50_000
 TURN_MS_MAX = 50.0
 """No read may hold the event loop for longer."""
 WRITE_TURN_MS_MAX = 150.0
-"""No write of the random search may, apart from applying its entry. Its body is decoded in one step."""
+"""Limit on how long a searched write may block the event loop, not counting the time to apply its log entry. It is
+higher than for reads because the body is decoded in one step."""
 PAUSE_MS_MAX = 1_000.0
-"""No event-loop iteration may take longer with its log entries. Members allow each other that without an election."""
+"""Limit on an event-loop iteration, including applying log entries. Members tolerate this without an election."""
 PEAK_BYTES_MAX = 128 * 1024 * 1024
 """No request may take more memory: it is one client's share of ``held_bytes_max``."""
 READ_S = 3.0
 """Time after which the client leaves a response that is still being streamed."""
 ANSWER_S = 1.0
-"""Time without a byte of the answer after which the client goes. Long polls wait longer."""
+"""Read timeout after which the client disconnects, for example from a long poll."""
 KEPT = 3
-"""Requests of a target that are changed further, for each measure."""
+"""Number of worst requests that are kept for further mutation, per target and cost metric."""
 REPEATS = 3
 KEPT_BYTES_SHOWN = 100_000
 PROMISING = 10
-"""Targets that are tried four times as often as the others: those with the longest turns so far."""
+"""Number of targets, those with the longest turns so far, that are tried four times as often as the rest."""
 WEBSOCKET_BYTES_MAX = 1_000_000
 ARGUMENTS = (
     *("--log-level", "error", "--no-rate-limiting", "--consul"),
     *("--held-bytes-max", str(256 * 1024 * 1024)),  # the default depends on the machine
     *("--default-ttl-ms", str(HOUR_MS), "--snake-ttl-ms", str(HOUR_MS), "--java-registry-ttl-ms", str(HOUR_MS)),
 )
-"""A lease that ends during the search would cost time that another request gets blamed for."""
+"""Node flags. TTLs are long because the cost of an expiry would be attributed to the request being measured."""
 
 
 class Cost(NamedTuple):
@@ -79,13 +82,13 @@ class Cost(NamedTuple):
 
     work_ms: float
     turn_ms: float
-    """Of the longest turn of the event loop."""
+    """Duration of the longest event-loop iteration, not counting the time to apply log entries."""
     pause_ms: float
-    """Of the longest event-loop iteration including its log entries, which ``turn_ms`` leaves out."""
+    """Duration of the longest event-loop iteration, including the time to apply log entries."""
     peak_bytes: int
     """By how much the resident memory rose."""
     kept_bytes: int
-    """Allocated afterwards and not before."""
+    """Memory that remained allocated after the request."""
     sent_bytes: int
     answer: str
     """HTTP status; ``none`` if there was none in time."""
@@ -106,9 +109,9 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     answer: str
     request: str
     once_ms: float
-    """The longest turn in the whole search. It did not come again, or had another reason."""
+    """The longest turn in the whole search, even if repeating the request did not reproduce it."""
     kept_bytes: int
-    """On average, by requests that differ in their texts only."""
+    """Memory retained by the request ``keeping``. Large values are averaged over repetitions with fresh strings."""
     keeping: str
     """The request that leaves most memory."""
     failing: str | None
@@ -208,7 +211,7 @@ def _amplified(probe: Probe, targets: Sequence[Target], rng: random.Random) -> l
 
 
 def measure_bulk_writes(directory: Path, only: str, rng: random.Random) -> list[Row]:
-    """Measure the largest valid writes. They get their own node, because its probes would disturb other figures."""
+    """Measure the largest valid writes, on a separate node because their health checks would distort other figures."""
     (port,) = free_ports(1)
     writes = list(bulk_writes(port))
     if not any(only in write.path for _, write in writes):
@@ -323,7 +326,7 @@ class _Hunt:
         return max(map(_turn, self._best), default=0.0)
 
     def row(self, repeats: int = REPEATS) -> Row:
-        """Measure the worst requests again: what happened once may have had another reason."""
+        """Build the result row. The worst requests are measured again to rule out one-off noise."""
         method = self._target.method
         (slow, slowest), (kept, keeping) = max(self._best, key=_turn), max(self._best, key=_memory)
         for _ in range(repeats):

@@ -33,7 +33,7 @@ def amplifying_writes(instances: int = 5_000) -> Iterator[Write]:
         on_node = [key | {"instance_id": f"i{number}", "machine_name": NAME} for number in numbers]
         yield Write("POST", "/api/registry/register", {"instances": on_node})
 
-    # It repeats the tags of a service in each of its checks.
+    # Consul repeats the tags of a service in each of its checks.
     tags = [f"{number}," + "t" * 1_000 for number in range(40)]
     for service_id in (f"checked{number}" for number in range(10)):
         checks = [{"CheckID": f"{service_id}-{number}", "ServiceID": service_id} for number in range(240)]
@@ -59,7 +59,7 @@ def amplifying_writes(instances: int = 5_000) -> Iterator[Write]:
         group = {"serviceId": NAME, "appId": f"a{number}", "canaryIps": members}
         yield Write("POST", "/api/management/canary/update-canary-ips.json", author | group)
 
-    # It also has the logical instances, which no lease and no quota limits.
+    # A lookup also lists logical instances: static entries of the management API, without a lease or a quota.
     logical = {"regionId": "lab", "serviceId": NAME, "zoneId": "z", "ip": "127.0.0.2", "port": 1, "metadata": {}}
     logical |= dict.fromkeys(("url", "machineName", "protocol", "healthCheckUrl", "groupId"), "x")
     for first in range(0, 4 * instances, 1_000):

@@ -21,12 +21,12 @@ from jepsen_lite.registry import LOOKUP, REGION, REGISTER, instance, instances_b
 
 ADDRESS = "127.0.0.66"
 PAUSE_S = 0.05
-"""After a connection that the node refused or cut."""
+"""Delay before reconnecting."""
 PIPELINED = 20
 RECEIVE_BUFFER_BYTES = 4096
 WRITES_PER_S = 20
 PAD_BYTES = 30_000
-"""Of each change that the watches do not read."""
+"""Padding of each change that is written to fill the buffers of the unread watches."""
 LARGE_WRITES = "large writes applied"
 AMPLIFIED = f"/v1/health/service/{NAME}"
 COSTLY_FILTER = " or ".join(['Node.Meta.k0 matches "(v?){1000}(v?){900}x"'] * 64)
@@ -43,13 +43,13 @@ BOMBS = tuple(
 
 
 class Results(Protocol):
-    """The way back to the process that measures."""
+    """A queue that carries results to the measuring process."""
 
     def put(self, obj: dict[str, int]) -> None: ...
 
 
 class Hostile:
-    """One connection, and the counter of what was done over all of them."""
+    """Hostile behaviours on one connection. ``done`` counts the actions of all connections."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, done: Counter[str]) -> None:
         self._reader = reader
@@ -69,7 +69,7 @@ class Hostile:
         await self._reader.read()
 
     async def bombs(self) -> None:
-        """Send bodies that are small on the way and large in memory."""
+        """Send gzip bombs: bodies that are small on the wire and large once decoded."""
         for bomb in itertools.cycle(BOMBS):
             self._writer.write(_head(REGISTER, len(bomb), "content-encoding: gzip\r\n") + bomb)
             await self._answer()
@@ -110,7 +110,7 @@ class Hostile:
             self._done["reads of an amplified response"] += 1
 
     async def amplified_unread(self) -> None:
-        """Ask for such a response, and read nothing."""
+        """Request a very large response, and never read it."""
         self._writer.transport.pause_reading()  # type: ignore[attr-defined]
         self._writer.write(_get(AMPLIFIED))
         self._done["responses that are not read"] += 1

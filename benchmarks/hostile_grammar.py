@@ -22,7 +22,7 @@ from artemis.api.service.validation import InstanceSpec
 from benchmarks.hostile_routes import SESSION, Example, filled
 
 BYTES_MAX = 2_200_000
-"""A little more than a node takes."""
+"""Maximum body size: slightly above the node's limit."""
 HEAD_BYTES_MAX = 33_000
 POOL = 5_000
 """Number of different instances. Otherwise writes would make the registry larger and larger."""
@@ -54,7 +54,7 @@ class Fields:
 
 
 Shape = str | Many | Fields
-"""A string is JSON as it is; ``#`` becomes the position in the list, ``~`` a text that no other request has."""
+"""A JSON template. A string is literal JSON, with ``#`` for the list index and ``~`` for a request-unique string."""
 
 _CAMEL = (
     '{"serviceId":"hostile","instanceId":"i#","regionId":"lab","zoneId":"z","ip":"127.0.0.2","port":1,"url":"http://a/",'
@@ -102,7 +102,7 @@ USUAL = (
     ("discovery_config", '{"service_id":"big"}'),
     ("serviceIds", '"scale-#"'),
 )
-"""Lists that requests have, and their elements."""
+"""Pairs of a field name of real requests and a typical element of that field."""
 LETTERS = ("a", " ", ",", "[", "é", "İ", "\U0001f600", "\\\\", '\\"', "\\u0130", "\\n", "\x7f")
 
 
@@ -128,7 +128,7 @@ OUTER_NAMES = [
     ),
     *("type", "since", "services", "version", "serviceId", "service_id", "serviceIds", "service_ids", "strategy"),
 ]
-"""Names that a whole request or message has."""
+"""Top-level field names of requests and WebSocket messages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -282,7 +282,7 @@ class Grammar:
         return Many(rng.choice(KINDS), self._count(), shape) if rng.random() < 0.5 else rng.choice(ATOMS)
 
     def _count(self) -> int:
-        """Each order of magnitude as often as the others, and often the largest number of instances or services."""
+        """Draw a log-uniform count or, 30% of the time, the maximum number of services or instances in a request."""
         if self._rng.random() < 0.3:
             return self._rng.choice((1_000, POOL))
         return int(math.exp(self._rng.uniform(0, math.log(BYTES_MAX))))
@@ -292,14 +292,14 @@ class Grammar:
 
 
 def target_of(request: Hostile, salt: str, session: str = "") -> str:
-    """Path and query, as long as a head may be."""
+    """Render the path and query, truncated to ``HEAD_BYTES_MAX``."""
     room = HEAD_BYTES_MAX // max(1, len(request.query))
     pairs = [f"{quote_plus(name)}={quote_plus(_text(value, salt, room))}" for name, value in request.query]
     return (request.path + ("?" + "&".join(pairs) if pairs else "")).replace(SESSION, session)[:HEAD_BYTES_MAX]
 
 
 def head_of(request: Hostile, salt: str) -> list[tuple[str, str]]:
-    """The headers, as long as a head may be."""
+    """Render the headers, with their values truncated to ``HEAD_BYTES_MAX`` in total."""
     room = HEAD_BYTES_MAX // max(1, len(request.headers))
     return [(name, _text(value, salt, room)) for name, value in request.headers]
 

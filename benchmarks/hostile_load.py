@@ -48,11 +48,11 @@ BEAT_S = 5.0
 LOOKUP_S = 1.0
 TIMEOUT_S = 5.0
 SETTLED_S = 5.0
-"""Honest clients are alone for so long, at the beginning."""
+"""Duration of the warm-up, and of the baseline measurement without hostile clients that follows it."""
 LARGE_WRITES_S_MIN = 6.0
 P99_MS_MAX = 50.0
 GROWTH_MAX = 1.1
-"""Of the memory, from the middle of the run to its end."""
+"""Maximum ratio of the node's memory at the end of the attack to its memory halfway through."""
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +72,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     failed: dict[str, int]
     """Honest requests without success, by reason."""
     memory_mb: list[float]
-    """Of the node: when the hostile clients come, and after each tenth of the time."""
+    """The node's memory when the hostile clients start, and after each tenth of the attack."""
     hostile: dict[str, int]
     """What the hostile clients did."""
 
@@ -82,7 +82,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
         if self.elections or self.lost or self.missing:
             return False
         if not self.hostile.get(LARGE_WRITES):
-            return False  # the second part has shown nothing
+            return False  # no large write succeeded, so that phase tested nothing
         return self.lookups.p99 < P99_MS_MAX and self.growth < GROWTH_MAX
 
     @property
@@ -119,7 +119,7 @@ class _Honest:
         try:
             while True:
                 await asyncio.sleep(due - loop.time())
-                due += LOOKUP_S  # counted from the last look-up, one stall would bring the clients in step for good
+                due += LOOKUP_S  # fixed schedule, or a single stall would synchronize all clients permanently
                 began = loop.time()
                 if not registered:
                     answer = await self._ask(connection, REGISTER, body)
@@ -141,7 +141,7 @@ class _Honest:
             connection.close()
 
     async def _ask(self, connection: Connection, path: str, body: bytes) -> Answer | None:
-        """The answer, or None if it does not tell of success. A refusal is one: the client would ask another node."""
+        """Send a request and return the response. If it fails or is refused, count the reason and return None."""
         try:
             answer = await connection.request("POST", path, body, timeout_s=TIMEOUT_S)
         except (NotSent, Lost) as exc:

@@ -27,7 +27,7 @@ _SPELLING = re.compile(r"^/artemis(?=/)|(?<=^/eureka)/v2|\.json$|(?<=.)/$")
 _CONSOLE = "/ui/$"
 
 SESSION = "SESSION-ID"
-"""Stands for the id of a session, which the node draws. The sender replaces it."""
+"""Placeholder for a session id, which the node generates. The sender substitutes the real id."""
 NEW_SESSION = b'{"ttl_ms":3600000}'
 
 
@@ -39,9 +39,9 @@ class Target(msgspec.Struct, frozen=True):
     method: str
     """``WS`` for a WebSocket."""
     route: str
-    """The plainest spelling of its path, with ``$`` for each variable."""
+    """The canonical form of its path, with ``$`` for each variable."""
     paths: list[str]
-    """All spellings."""
+    """All aliases of the path, such as those with ``/artemis`` or ``.json``."""
     writes: bool = False
 
 
@@ -268,4 +268,4 @@ EXAMPLES: dict[str, Example] = {
     "PUT /v1/txn": Example([{"KV": {"Verb": "set", "Key": "$/#", "Value": "dg=="}}]),
     "[!G]* /v1/$": Example(is_refused=True),
 }
-"""By a pattern of method and route."""
+"""Examples, keyed by a glob pattern of method and route. The first match applies."""

@@ -35,7 +35,7 @@ BATCH = 250
 """The size of a batch in a resync."""
 LOCAL_PER_SECOND = 100
 REMOTE_PER_SECOND = (0, 100, 1_000, 5_000)
-"""The last is the rate of a first copy."""
+"""Rates of imported changes to measure. The highest is that of a region's initial sync."""
 CHURNING_INSTANCES = 10_000
 DAY_MS = 86_400_000
 
@@ -54,7 +54,7 @@ def batch(log: Log, numbers: Iterable[int], instances: int) -> ImportBatch:
 
 
 def retained_seconds(remote_per_second: int) -> tuple[int, int]:
-    """How old a local watcher's cursor may be under steady churn: as it is, and if all sources shared one ring."""
+    """Return the seconds of local change history retained under churn: actual, and if all regions shared one buffer."""
     log = linked_log(CHURNING_INSTANCES)
     registry, remote = log.registry, count()
     shared = ChangeRing(registry.limits.changes_max, registry.limits.change_bytes_max)
@@ -81,7 +81,7 @@ def apply_ms(log: Log, *commands: Command) -> float:
 
 
 def until_finished(log: Log, command: Command) -> list[float]:
-    """The time of the entry with ``command``, and of each that its work needs after it."""
+    """Return the milliseconds to apply ``command``, and each further entry needed to finish its deferred work."""
     times = [apply_ms(log, command)]
     while log.registry.unfinished:
         times.append(apply_ms(log))

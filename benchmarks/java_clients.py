@@ -4,9 +4,9 @@ All clients live in this process, on the same cores as the nodes. Each holds a W
 instances every five seconds and pings every second, as the Java SDK does. A witness reads every change of the registry
 meanwhile: a removed instance is lost, and then the command fails.
 
-A Java client that meets the dead node five times in 20 s waits, by its own rule, until those 20 s are over. With three
-nodes and one of them dead for good that happens to one in eighty of those that were connected to it, and costs them
-their leases. Only the removals of such a client are excused, and counted as silent.
+After five attempts at the dead node within 20 s, a Java client stops reconnecting for the rest of that period. With one
+of three nodes permanently down, this affects one in eighty of that node's clients, and their leases expire. These
+removals are counted as ``silent`` and do not fail the run.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from jepsen_lite.process import ClusterError
 
 TTL_S = 20.0
 REGISTERED_S = 60.0
-"""Within which every client must have renewed all its instances once, after all have started."""
+"""Deadline for every client's first renewal of all its instances, after all clients have started."""
 RENEWED_S = 30.0
-"""The same at the end: five seconds between beats, and what a reconnect may wait."""
+"""Deadline for every client's final renewal. It covers the 5 s heartbeat interval and the reconnect backoff."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
     clients: int = 1_000
     instances: int = 5
-    """Of each client."""
+    """Number of instances per client."""
     seconds: float = 120.0
     ramp_s: float = 20.0
     restart_after_s: float = 5.0
@@ -56,16 +56,16 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     pongs: Latency
     heartbeats: Latency
     pongs_after_kill: Latency
-    """Of the ten seconds after the kill."""
+    """Ping latency in the ten seconds after the kill."""
     heartbeats_after_kill: Latency
     cpu_percent: dict[str, float]
-    """Of one core, per process, before the kill."""
+    """CPU use of each process before the kill, in percent of one core."""
     renewed_after_kill_s: float
-    """Until every client had renewed all its instances after the kill."""
+    """Time from the kill until every client had renewed all its instances."""
     lost: list[str]
     silent: list[str]
     missing: dict[str, int]
-    """Instances that a node does not list at the end, by node; none are left out."""
+    """Number of instances that each node does not list at the end. Nodes that list all are omitted."""
     unregistered: list[int]
     """Clients whose instances were not all renewed at the end."""
     events: dict[str, int]
@@ -140,7 +140,7 @@ async def _run(cluster: Cluster, options: Options, about: str) -> Figures:
         pongs, heartbeats = list(seen.pongs_s), list(seen.heartbeats_s)
         with contextlib.suppress(BenchmarkError):
             await _all_renewed(fleet, ended, RENEWED_S)
-        following.cancel()  # its connections serve one request at a time
+        following.cancel()  # the witness's connections serve one request at a time, and are needed below
         with contextlib.suppress(asyncio.CancelledError):
             await following
         await witness.look()

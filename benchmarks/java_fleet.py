@@ -28,7 +28,7 @@ STARTS_AT_A_TIME = 20
 
 
 def instance(client: int, number: int) -> Json:
-    """Of the size that such instances have: about 400 bytes."""
+    """Return an instance of typical size, about 400 bytes."""
     ip = f"10.{client // 250}.{client % 250}.{number}"
     return {
         "regionId": REGION,
@@ -48,7 +48,7 @@ def instance(client: int, number: int) -> Json:
 
 
 class Fleet:
-    """``clients`` processes as they would be elsewhere, each with its own list of nodes, WebSocket and connections."""
+    """Simulates ``clients`` independent processes, each with its own node list, WebSocket and connections."""
 
     def __init__(self, cluster: Cluster, clients: int, instances: int) -> None:
         self.observed = Observed()
@@ -67,7 +67,7 @@ class Fleet:
         }
 
     async def start(self, ramp_s: float) -> None:
-        """Start all over ``ramp_s``, so that their beats are spread as they are in life."""
+        """Start the clients evenly over ``ramp_s``, so that their heartbeats are spread out as in production."""
         places = asyncio.Semaphore(STARTS_AT_A_TIME)
 
         async def one(number: int, client: RegistryClient, delay_s: float) -> None:
@@ -100,7 +100,7 @@ class Witness:
     lost: list[str] = field(default_factory=list)
     """Instances that were removed, other than the ``silent`` ones."""
     silent: list[str] = field(default_factory=list)
-    """Instances that were removed after their owner had held back a reconnect and renewed nothing for a TTL."""
+    """Instances that expired because their client was in reconnect backoff and renewed nothing for a TTL."""
     unanswered_polls: int = 0
     _connections: dict[str, Connection] = field(default_factory=dict)
 

@@ -1,4 +1,4 @@
-"""Writes of keys that already have all their versions, so that each write also drops one."""
+"""Writes to keys whose version history is full, so that each new version also evicts an old one."""
 
 from __future__ import annotations
 

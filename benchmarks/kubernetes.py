@@ -31,7 +31,7 @@ FIRST_ADDRESS = IPv4Address("198.18.0.1")
 """In the range that RFC 2544 reserves for benchmarks."""
 DEADLINE_S = 300.0
 PAUSE_S = 0.2
-"""Between changes, so that each meets an idle sync."""
+"""Pause between changes, so that the sync is idle when each change arrives."""
 
 
 class Figures(msgspec.Struct):

@@ -1,8 +1,8 @@
 """``python -m benchmarks.metered_node``: ``artemis-node`` that measures itself for ``benchmarks.hostile``.
 
-It runs on asyncio's own event loop, because there a selector sees where each turn begins and ends. Only the processor
-time of the loop's thread counts, so other load on the machine does not change the numbers. They are in the file that
-the variable ``METER`` names, and other processes read them there (``Meter``).
+It uses asyncio's event loop instead of uvloop, so that a custom selector can time each iteration ("turn"). Only the CPU
+time of the loop's thread counts, so other load on the machine has no effect. The measurements are shared with other
+processes through the file named by the environment variable ``METER`` (see ``Meter``).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ENVIRONMENT = {"PYTHONMALLOC": "malloc"}
 """Without it Python allocates small objects where ``mallinfo2`` does not count them."""
 SETTLE_S = 120.0
 QUIET_S = 0.002
-"""Work between two questions when nothing else is done."""
+"""The node counts as idle if it uses at most this much CPU time between two polls by ``Meter.settled``."""
 
 WORK, LONGEST, ASKED, TOLD, ALLOCATED, LONGEST_WITH_ENTRIES = range(6)
 _SIZE = 8 * 6
@@ -58,7 +58,8 @@ class Meter:
         numbers, deadline = self.numbers, time.monotonic() + SETTLE_S
         before = float("-inf")
         while numbers[WORK] - before > QUIET_S:
-            # Counting memory can take longer than a slice of work, so it must not run between all slices of a request.
+            # Wait until the node is idle before requesting a memory count. Counting can take longer than one time slice
+            # of a request, so doing it between all slices would slow the request down.
             while numbers[WORK] - before > QUIET_S and time.monotonic() < deadline:
                 before = numbers[WORK]
                 time.sleep(0.01)
@@ -87,7 +88,7 @@ class _Selector(selectors.DefaultSelector):
         self._applying_s = 0.0
 
     def write_uncounted(self, transport: Transport, pieces: Iterable[bytes]) -> None:
-        """Write a long answer. asyncio copies it, and uvloop, which nodes use, does not."""
+        """Write a long response without counting the time: asyncio copies it, but production's uvloop does not."""
         began = time.thread_time()
         transport.write(b"".join(pieces))
         self._began += time.thread_time() - began

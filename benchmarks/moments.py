@@ -27,7 +27,7 @@ class Times:
         return Times(tuple(sorted(values)))
 
     def percentile(self, percent: float) -> float:
-        """The smallest value that is not below ``percent`` of them (nearest rank)."""
+        """Return the nearest-rank percentile."""
         rank = max(1, -(-len(self.ms) * percent // 100))
         return self.ms[int(rank) - 1]
 

@@ -72,7 +72,7 @@ class Metrics:
         return sum(float(line.split()[-1]) for line in lines if all(each in line for each in wanted))
 
     def buckets(self, name: str) -> dict[float, int]:
-        """Upper bound in seconds -> how many were at most that."""
+        """Return a histogram's cumulative counts, keyed by upper bound in seconds."""
         found = {float(le): int(float(count)) for family, le, count in _BUCKET.findall(self._text) if family == name}
         if not found:
             raise BenchmarkError(f"/metrics has no {name}")
@@ -80,6 +80,6 @@ class Metrics:
 
 
 def longest(before: Mapping[float, int], after: Mapping[float, int]) -> float:
-    """The upper bound, in seconds, of the longest that came between two scrapes; 0 if none came."""
+    """Return the bucket bound, in seconds, of the largest histogram sample between two scrapes, or 0 if none."""
     grown = [(bound, after[bound] - before[bound]) for bound in sorted(after)]
     return next((bound for bound, count in grown if count == grown[-1][1]), 0.0) if grown[-1][1] else 0.0

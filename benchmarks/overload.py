@@ -1,7 +1,7 @@
 """``python -m benchmarks overload``: writes at a fixed rate through all members, while one follower is slow.
 
-Case C30 of the Rust contract at its full size, with TLS and tokens. Latency counts from when a write was due, so a
-generator or a node that falls behind shows in it.
+This is the slow-follower case (C30) of the Rust server's contract tests at full size, with TLS and tokens. Latency is
+measured from when a write was scheduled, so it includes any backlog of the generator or a node.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.registry import REGISTER, SERVICE, evidence_of, instances_body, number, outcome_of, service_body
 
 CONNECTIONS = 200
-"""To each node."""
+"""Number of connections to each node."""
 TIMEOUT_S = 30.0
 PARTS = 6
 
@@ -100,7 +100,7 @@ class _Load:
 
 
 async def _revision(connection: Connection) -> int:
-    """Of a linearizable look-up. Raises ``ClusterError``."""
+    """Return the revision of a linearizable lookup. Raises ``ClusterError``."""
     answer = await connection.request("POST", SERVICE, service_body("none"), timeout_s=TIMEOUT_S)
     found = number(answer, "x-artemis-revision")
     if evidence_of(answer).code != "success" or found is None:

@@ -1,7 +1,7 @@
 """``python -m benchmarks peers``: Artemis, etcd and Consul at the same work, as a Markdown table.
 
-Every system that is installed runs alone: three nodes on loopback, asked at their leader. Every second round has the
-opposite order, so that a machine that gets slower hits all.
+Each installed system runs on its own, as three nodes on loopback with all requests sent to the leader. The order is
+reversed in every second round, so that drift in the machine's speed affects all systems alike.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ OPERATIONS: Mapping[str, Callable[[System], Workload | None]] = {
     f"heartbeats, {BATCH} a request": lambda system: system.heartbeats(),
 }
 CPU_AT = 32
-"""Connections at which processor time is shown."""
+"""The connection count for which CPU time is reported."""
 START = "start to ready, s"
 MEMORY = "memory of a node"
 IDLE = "idle, % of a core"
@@ -65,7 +65,7 @@ SETTLE_S = 2.0
 LARGER = 10
 """Memory is measured again with that many times the instances."""
 GENERATOR_MAX = 0.9
-"""Of one core: a generator that is busier is the limit."""
+"""Share of a core above which the load generator is considered the bottleneck."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +84,7 @@ class Options:
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
-    """``values`` by system: of rounds, or of single events."""
+    """One table row. ``values`` has the samples of each system: one per round or per measured event."""
 
     name: str
     values: dict[str, list[float]]
@@ -185,7 +185,7 @@ def measure(options: Options) -> Comparison:
 
 
 class _Run:
-    """Each part has nodes of its own, so that what one leaves behind does not slow down another."""
+    """Collects the measurements. Each group gets a fresh cluster, so that leftover state cannot slow down the next."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -245,7 +245,7 @@ class _Run:
                 self._add(f"{name}: p99 ms, {connections} connections", cluster, sample.p99_us / 1000)
 
     def _rest(self, cluster: System, size: int) -> None:
-        """Memory, and processor time of all nodes, while nobody asks."""
+        """Measure the memory and CPU use of the idle cluster."""
         time.sleep(SETTLE_S)
         before_us, began = cluster_cpu_us(cluster), time.perf_counter()
         time.sleep(self._options.idle_s)
@@ -255,7 +255,7 @@ class _Run:
         self._add(f"memory of a node with {size:,} instances, MB", cluster, memory)
 
     async def _tell(self, cluster: System) -> None:
-        """Changes of one service, each heard by all ``LISTENERS``."""
+        """Measure how long changes of one service take to reach ``LISTENERS`` watchers, and the watchers' memory."""
         node = cluster.leader()
         port, pid = cluster.addresses[node].http_port, cluster.nodes[node].pid
         audience = Audience(LISTENERS)
@@ -290,7 +290,7 @@ def cpu_row(operation: str) -> str:
 
 
 def _number(value: float) -> str:
-    """Three digits at least where there are so many."""
+    """Format with no decimals from 100, one from 10, and two below that."""
     if value >= 100:
         return f"{value:,.0f}"
     if value >= 10:

@@ -1,8 +1,9 @@
 """``python -m benchmarks readers``: what the table of recent readers adds to the cheapest lookup.
 
-wrk sends stale lookups of 1,000 services over loopback to the server of ``handling``, which switches the table on and
-off every 50 ms. Longer samples, or two processes, differ by more than the table costs. The CPU
-time is that of the server's thread, including the kernel's.
+The table (``RecentReaders``) records which clients read which services. wrk sends stale lookups of 1,000 services over
+loopback to the server of ``benchmarks.handling``, while the table is switched on and off every 50 ms. With longer
+samples or two processes, noise would exceed the table's cost. The CPU time is that of the server's thread, including
+the kernel's.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ end
 
 
 async def measure(script: Path, pairs: int) -> tuple[float, float]:
-    """Return the CPU µs of a lookup without the table, and the median ratio of that with the table to it."""
+    """Return the CPU µs of a lookup without the table, and the median ratio of the cost with and without it."""
     server = Server()
     for first in range(0, SERVICES, CONNECTIONS):
         await server.serve([_registration(first + offset) for offset in range(CONNECTIONS)], CONNECTIONS)
@@ -97,7 +98,7 @@ def main(pairs: int) -> None:
         script = directory / "lookups.lua"
         script.write_text(SCRIPT % (lookup, SERVICES))
         for name, bytes_max in {"known readers": readers.BYTES_MAX, "new readers, table full": 0}.items():
-            # Each sample has to pay for storing its reads, which the median would hide if only some did.
+            # Make the table store its reads in every sample. If only some samples did, the median would hide that cost.
             with patch.multiple(readers, BYTES_MAX=bytes_max, SLOT_S=SAMPLE_S):
                 cpu_us, ratio = uvloop.run(measure(script, pairs))
             print(f"{name:24} {cpu_us:5.0f} µs {ratio - 1:+.1%}", flush=True)

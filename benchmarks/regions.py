@@ -34,7 +34,7 @@ LOOKUP_PAUSE_S = 0.005
 POLL_S = 0.1
 WRITERS = 4
 RATES = (2, 50)
-"""Changes per second. At the lower rate the importer's request is nearly always waiting; at the higher it rarely is."""
+"""Changes per second. The importer's long poll is nearly always pending at the lower rate, and rarely at the higher."""
 
 
 class Figures(msgspec.Struct):
@@ -73,7 +73,7 @@ def main(instances: int, round_trip_ms: int, seconds: float, as_json: bool) -> N
 
 @contextlib.contextmanager
 def _wan_to(exporter: Cluster, round_trip_ms: int) -> Iterator[list[str]]:
-    """Yields the URLs at which the members are that far away."""
+    """Yield proxy URLs that reach the exporter's members with an added round trip of ``round_trip_ms``."""
     routes = [Route(node, socket.create_server((HOST, 0)), at.http_port) for node, at in exporter.addresses.items()]
     with Wan(routes, round_trip_ms / 1000):
         yield [f"https://{HOST}:{route.listener.getsockname()[1]}" for route in routes]

@@ -16,7 +16,7 @@ BATCH = 100
 HOUR_MS = 3_600_000
 SUCCESS = b'"errorCode":"success"'
 ARGUMENTS = ("--log-level", "warning", "--no-rate-limiting")
-"""The limits of the earlier servers allow 10,000 registers a second, which is near to what is measured here."""
+"""Node flags. Rate limiting is off because the measured rate is close to its limit of 10,000 registrations a second."""
 
 
 class Artemis(System):
@@ -52,7 +52,7 @@ def service_id(service: int) -> str:
 
 
 def metadata_of(number: int, turn: int = 0) -> dict[str, str]:
-    """Five entries as deployments write them; ``turn`` changes one."""
+    """Return five typical metadata entries. ``turn`` changes the version entry."""
     return {
         "version": f"2.{number % 31}.{turn}",
         "weight": "5",
@@ -63,7 +63,7 @@ def metadata_of(number: int, turn: int = 0) -> dict[str, str]:
 
 
 def instance_of(number: int, turn: int = 0) -> dict[str, object]:
-    """Ten after one another are in one service, each with an address of its own.
+    """Return instance ``number``. Ten consecutive instances share a service, and each has its own address.
 
     Leases outlive the run, so that what is measured does not depend on who renews.
     """
@@ -79,7 +79,7 @@ def instance_of(number: int, turn: int = 0) -> dict[str, object]:
 
 
 def in_turn(size: int) -> Iterator[tuple[int, int]]:
-    """Every instance twice with different metadata, neighbours from different services."""
+    """Yield (instance number, metadata version) twice per instance. Consecutive items are from different services."""
     for turn in (1, 2):
         for position in range(INSTANCES_PER_SERVICE):
             for number in range(position, size, INSTANCES_PER_SERVICE):
@@ -108,7 +108,7 @@ def lookup(level: Consistency, size: int) -> Workload:
 
 
 def heartbeat(size: int, batch: int) -> Workload:
-    """As Java clients send them: whole instances."""
+    """Heartbeats that carry whole instances, as Java clients send them."""
     return Workload(
         name="heartbeat" if batch == 1 else f"heartbeat x{batch}",
         path=registry.HEARTBEAT,

@@ -1,15 +1,15 @@
 """``python -m benchmarks scale``: what a registry of 100,000 instances in 10,000 services costs on three nodes.
 
-One register is compared with that in a cluster of 1,000 instances beside it. Both are asked in turn, a second each, and
-each pair of samples gives a ratio: other programs on the machine slow both.
+The cost of one registration is compared with that in a second cluster of 1,000 instances. The clusters are sampled
+alternately for a second each, and each pair gives a ratio, so that other load on the machine cancels out.
 
-Then, at the full size: look-ups stale and linearizable in turn, the list of all services, snapshots while all instances
-are registered again and again, the kill of a follower and of all nodes, and at last a minute of renewals with short
-leases, during which the revision must not move: a lease that ended would move it. Exit code 1 if one did or if a
-heartbeat was refused. What misses its target is marked.
+The large cluster then runs stale and linearizable lookups, a listing of all services, snapshots under continuous
+registration, and restarts of a follower and of all nodes. Last comes a minute of renewals with short leases, in which a
+change of the revision means that a lease expired. The exit code is 1 if a lease expired or a heartbeat was refused.
+Results that miss their target are marked.
 
-Processor time is shown beside times because it depends less on what else runs: a loop's *work* lag leaves out the time
-in which the kernel ran something else.
+CPU time is shown next to wall-clock time because it depends less on other load. The event loop's *work* lag excludes
+the time in which the kernel ran other processes.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ POLL_S = 0.02
 READY_S = 120.0
 SNAPSHOTS_S = 180.0
 SAMPLES = 4
-"""Of each load and round."""
+"""Number of samples per workload and round."""
 MEMORY_MB_MAX = 400.0
 RATIO_MAX = 1.2
 READ_RATIO_MIN = 0.4
@@ -121,7 +121,7 @@ class _Run:
     broken: list[str] = field(default_factory=list)
 
     def registers(self) -> None:
-        """One register at both sizes, in turn."""
+        """Compare the cost of one registration in the small and the large cluster."""
         count = self.options.instances
         seconds = grow(self.cluster, self.cluster.leader(), 0, count)
         self._add(f"registered in batches of {BATCH}", f"{count / seconds:,.0f} instances/s")
@@ -158,7 +158,7 @@ class _Run:
         self._add(name, value, f">= {100 * READ_RATIO_MIN:.0f} %", slow / fast >= READ_RATIO_MIN)
 
     def listing(self) -> None:
-        """All services twice: the second time from what is kept."""
+        """List all services twice. The second response comes from the cache."""
         leader = self.cluster.leader()
         before = Metrics(self.cluster, leader)
         seconds: list[float] = []
@@ -213,7 +213,7 @@ class _Run:
             time.sleep(POLL_S)
         seconds = time.monotonic() - began
         work_s = max(processor_us(self.cluster.nodes[node].pid) for node in nodes) / 1e6
-        # Killed together they share the machine's cores, so the target is that of one.
+        # Nodes that restart together compete for the cores, so the target applies only to a single node.
         met = seconds <= RESTART_S_MAX if len(nodes) == 1 else None
         self._add(
             name,
@@ -223,7 +223,7 @@ class _Run:
         )
 
     def renewals(self) -> None:
-        """All leases short, all renewed in turn: nothing may end."""
+        """Give all instances short leases and renew them in turn. No lease may expire."""
         options, nodes = self.options, self.cluster.ids
         grow(self.cluster, self.cluster.leader(), 0, options.instances, options.ttl_ms)
         self._settle()
@@ -261,7 +261,7 @@ class _Run:
         self._stalls("longest pause meanwhile", before)
 
     def _settle(self) -> None:
-        """Until all nodes have applied the same revision: a write is answered when the node asked has applied it."""
+        """Wait until all nodes are at the same revision. An acknowledged write may not be applied everywhere yet."""
         deadline = time.monotonic() + ALL_TIMEOUT_S
         while len({Metrics(self.cluster, node).value("artemis_registry_revision") for node in self.cluster.ids}) > 1:
             if time.monotonic() > deadline:

@@ -32,7 +32,7 @@ TIMEOUT_S = 10.0
 WRITES_AT_A_TIME = 4
 BEATS_AT_A_TIME = 32
 BEHIND_S_MAX = 5.0
-"""Beats that are sent later than that are not the load that was asked for."""
+"""The benchmark fails if heartbeats fall this far behind schedule, because the requested rate is not reached."""
 
 Item = dict[str, object]
 
@@ -55,8 +55,10 @@ def batches(found: Sequence[Item]) -> list[bytes]:
 
 
 def register_one(instances: int, bodies: int) -> Workload:
-    """One instance per request, in turn ``bodies`` of them spread evenly over the first ``instances``, all of which
-    exist. For a small registry the same come again: the generator's work does not depend on the registry's size."""
+    """Build ``bodies`` requests that each register one existing instance again, spread over the first ``instances``.
+
+    Bodies repeat for a small registry, so that the load generator's work does not depend on the registry's size.
+    """
     step = max(1, instances // bodies)
     every = [instances_body(items(number, number + 1)) for number in range(0, instances, step)]
     return Workload(name="register", path=REGISTER, bodies=[every[at % len(every)] for at in range(bodies)])
@@ -83,13 +85,13 @@ def grow(cluster: Cluster, node: str, first: int, end: int, ttl_ms: int = HOUR_M
 
 @dataclass(slots=True)
 class Beats:
-    """What became of heartbeats. Times are from when a beat was due, not from when there was time to send it."""
+    """Heartbeat results. Latency is measured from each heartbeat's scheduled time, not from when it was sent."""
 
     sent: int = 0
     seconds: list[float] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
     behind_s: float = 0.0
-    """How late the latest beat was sent."""
+    """The longest delay between a heartbeat's scheduled time and its sending."""
 
 
 async def renew(cluster: Cluster, instances: int, per_second: int, seconds: float) -> Beats:

@@ -18,7 +18,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     facts: list[Fact]
     broken: list[str]
-    """Promises that did not hold."""
+    """Descriptions of correctness violations, such as expired leases."""
 
 
 def shown(figures: Figures) -> str:

@@ -1,8 +1,7 @@
 """``python -m benchmarks security``: what TLS and tokens cost.
 
-The leader of three members is asked in four ways, by turns. The members then change to TLS between each other, and are
-asked once more. What counts is the processor time of the leader for each request, in the round with the least: other
-work of the machine only adds to it.
+The leader of three members is measured with all four combinations of TLS and tokens, and then also with TLS between
+members. The result is the leader's CPU time per request in the best round, since other load can only add to it.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class _Bench:
         self._found: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
 
     def measure(self, rounds: int) -> dict[tuple[str, str], list[float]]:
-        """Microseconds per request, by what is used and by operation."""
+        """Return the CPU microseconds per request, keyed by security configuration and operation."""
         members = self._members
         authority = CertificateAuthority.create("benchmark")
         members.issue(authority, authority)
@@ -97,7 +96,7 @@ class _Bench:
             self._found[way, workload.name].append((processor_us(pid) - before_us) / sample.requests)
 
     def _check(self, url: str, workload: Workload, headers: dict[str, str]) -> None:
-        """wrk counts answers, and an application error is HTTP 200."""
+        """Check that the request succeeds. wrk cannot tell, because application errors also have status 200."""
         answer = self._ask(url, workload.path, workload.bodies[0], headers)
         if '"success"' not in answer.text:
             raise BenchmarkError(f"{workload.name}: {answer.status_code} {answer.text[:300]}")

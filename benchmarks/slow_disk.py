@@ -29,7 +29,7 @@ from jepsen_lite.http1 import Lost, NotSent
 
 INSTANCES = 100
 INTERVAL_S = 0.37
-"""Between two requests of one kind. They overlap, and so arrive at every phase of an fsync."""
+"""Interval between requests of one kind. Requests overlap, and so arrive at every phase of an fsync."""
 
 
 @contextmanager

@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 def instance(number: int, version: int = 0) -> Instance:
-    """Ten after one another are in one service, each with an address of its own."""
+    """Return instance ``number``. Ten consecutive instances share a service, and each has its own address."""
     service, place = divmod(number, INSTANCES_PER_SERVICE)
     name = f"{WORDS[service % len(WORDS)]}-{service}"
     ip = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
@@ -108,7 +108,8 @@ def main(instances: int, rounds: int) -> None:
     """Measure the state machine with 100,000 instances."""
     gc.set_threshold(*GC_THRESHOLDS)
     log = Log()
-    log.apply(log.entry(SetProtection(ProtectionSettings(enabled=False))))  # otherwise it holds leases that should end
+    # Protection against mass eviction would keep the leases from expiring.
+    log.apply(log.entry(SetProtection(ProtectionSettings(enabled=False))))
     log.apply(log.entry(Register((Registration(instance(0), TTL_MS),))))
     gc.collect()
     before = memory_mb(os.getpid())
@@ -163,7 +164,7 @@ def _round(log: Log, instances: int, turn: int) -> Iterator[tuple[str, float]]:
         sum(MinimumCheck(registry.management, registry, zone, minimum).steps())
 
     yield "a zone, --min-available 2", timed(lambda: count_minimum(2))[0]
-    # The worst case: all instances are counted, while the pull-out of another zone is still being applied.
+    # The worst case: all instances are counted, while the drain of another zone is still being applied.
     other = Target("zone", "eu-west-1", "", "empty")
     log.apply(log.entry(Manage((Begin(other, "pull-out"),), Author())))
     yield "a zone, the costliest minimum", timed(lambda: count_minimum(INSTANCES_PER_SERVICE))[0]

@@ -1,4 +1,4 @@
-"""A system under measurement: three nodes on loopback, and the same work in the requests that this system knows."""
+"""Base class of the benchmarked systems: three nodes on loopback, and the common workloads in each system's API."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class System(Cluster):
     name: ClassVar[str]
     version_command: ClassVar[Sequence[str]]
     only_operations: ClassVar[bool] = False
-    """Memory, failover and the rest are those of another."""
+    """Measure only requests, because another ``System`` already covers the same server's memory, failover and so on."""
     arguments: ClassVar[Sequence[str]] = ()
     """Added to the command line of ``artemis-node``."""
 
@@ -74,7 +74,7 @@ class System(Cluster):
 
     @abstractmethod
     def listener(self, told: Told) -> Listener:
-        """Hears of changes of the first service."""
+        """Return a watcher of the first service."""
 
     def drive(self, node: str, workload: Workload, connections: int, seconds: float) -> Sample:
         """Raises ``BenchmarkError`` when the answers are not those of the workload."""
@@ -153,7 +153,8 @@ async def _acknowledged(cluster: Cluster, nodes: Sequence[str], workload: Worklo
     while not times:
         if time.perf_counter() > began + TIMEOUT_S:
             raise BenchmarkError(f"no write was acknowledged within {TIMEOUT_S:g} s")
-        # Some systems hold a write that came without a leader, others lose it: nobody waits for an earlier one.
+        # Start new attempts without waiting for earlier ones: without a leader, some systems queue a write and others
+        # drop it.
         attempts += [asyncio.create_task(write(node)) for node in nodes]
         await asyncio.sleep(RETRY_S)
     for attempt in attempts:
@@ -163,10 +164,10 @@ async def _acknowledged(cluster: Cluster, nodes: Sequence[str], workload: Worklo
 
 
 class _Check:
-    """wrk counts answers, not successes. Taken before a sample, compared after.
+    """Verifies that a wrk sample measured successful requests. Create it before the sample, and ``confirm`` after.
 
-    A right answer is known by what it contains, and the others by their length. Where answers tell the revision,
-    registers must have moved it.
+    wrk does not inspect bodies, so one probe response is checked by content and wrk's responses by their mean length.
+    If responses carry a revision, registrations must also have advanced it.
     """
 
     def __init__(self, cluster: Cluster, node: str, workload: Workload) -> None:

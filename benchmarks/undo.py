@@ -17,9 +17,9 @@ from benchmarks.scratch import scratch
 from jepsen_lite.cluster import Cluster
 
 VALUE_BYTES = 1_150
-"""``UNDO_KEYS_MAX`` such values nearly fill the default budget."""
+"""``UNDO_KEYS_MAX`` values of this size nearly fill the default memory budget for old versions of keys."""
 OTHER_KEYS = 180_000
-"""The rest of the default quota."""
+"""Number of further keys needed to reach the default key quota."""
 BATCH_KEYS = 125
 ROUNDS = 5
 
@@ -113,7 +113,7 @@ def _report_pauses(cluster: Cluster, before: dict[str, Metrics]) -> None:
 def endless_writer(cluster: Cluster, http: httpx.Client, seconds: int) -> None:
     """Write and delete keys whose names never repeat, so that only the budget bounds their versions.
 
-    The requests have no ids, because the cache of those grows for ten minutes before it levels off.
+    The requests have no request ids, because the deduplication cache would grow for ten minutes before leveling off.
     """
     batches = count(1)
     for sixth in range(1, 7):

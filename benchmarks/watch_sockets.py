@@ -23,13 +23,13 @@ CONNECTING_AT_ONCE = 50
 
 
 class Listener(asyncio.Protocol):
-    """One connection over which changes are heard. ``told`` is called with their number so far."""
+    """One watch connection. ``told`` is called with the number of changes received so far."""
 
     def __init__(self, told: Told, *, stalled: bool = False) -> None:
         self.stalled = stalled
-        """Reads nothing."""
+        """Whether the client stops reading after it has subscribed."""
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Every later change will be heard."""
+        """Completes once the subscription is active."""
         self.closed = False
         self.changes = 0
         self._told = told
@@ -119,7 +119,7 @@ class Audience:
                 self._all_arrived.set()
 
     async def reach(self, change: Awaitable[object]) -> list[float]:
-        """Make a change, and wait until all have heard of it: the seconds of each, sorted."""
+        """Make a change, wait until all listeners have received it, and return their sorted latencies in seconds."""
         self._arrivals_s, self._all_arrived = [], asyncio.Event()
         self.sent += 1
         self._began = time.perf_counter()
@@ -145,6 +145,6 @@ async def join(port: int, listener: Listener) -> None:
 
 
 async def join_all(port: int, listeners: Sequence[Listener]) -> None:
-    """A few at a time."""
+    """Connect and subscribe all listeners, in batches of ``CONNECTING_AT_ONCE``."""
     for first in range(0, len(listeners), CONNECTING_AT_ONCE):
         await asyncio.gather(*(join(port, one) for one in listeners[first : first + CONNECTING_AT_ONCE]))

@@ -32,14 +32,14 @@ from jepsen_lite.registry import REGISTER, evidence_of, instance, instances_body
 SERVICE = "watched"
 TIMEOUT_S = 30.0
 PAD_BYTES = 500
-"""Of the instance's metadata."""
+"""Size of the padding in the instance's metadata."""
 FILLER = "filler"
-"""A service that only those watch that do not read: its changes fill their buffers, the kernels' too."""
+"""A service that only the stalled sockets watch. Its changes fill their buffers in the node and in the kernel."""
 FILL_BYTES = 50_000
 FILL_S = 60.0
 FILL_PAUSE_S = 0.2
 KB_PER_SOCKET_MAX = 60
-"""Of the node's memory, stalled sockets and their buffers included."""
+"""Limit on the node's memory growth per socket, including stalled sockets and their buffers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class Options:
 
 
 class Spread(msgspec.Struct, frozen=True, kw_only=True):
-    """Milliseconds over all sockets and changes; ``last``: until the last socket had the change, median of changes."""
+    """Delivery latency in ms over all sockets and changes. ``last`` is the median time to reach the last socket."""
 
     p50: float
     p99: float
@@ -72,9 +72,9 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     kb_per_socket: float
     connect_s: float
     idle_cpu_percent: float
-    """Of one core, with all sockets open and nothing to tell."""
+    """The node's CPU use in percent of one core, with all sockets open and no changes."""
     loop_stalls: int
-    """Of the node, over 100 ms, in the whole run."""
+    """Number of stalls over 100 ms of the node's event loop during the run."""
     cut_off: int
     missed: int
 
@@ -167,7 +167,7 @@ class _Bench:
         opened = [Watcher(services, self._audience.told, stalled=stalled) for _ in range(count)]
         await join_all(self._port, opened)
         self._watchers += opened
-        # Changes count from here on, for everybody.
+        # Reset all counters, so that old and new watchers count from the same change.
         for watcher in self._watchers:
             watcher.changes = 0
         self._audience.sent = 0
@@ -183,7 +183,7 @@ class _Bench:
         return Spread(p50=times.percentile(50), p99=times.percentile(99), worst=times.ms[-1], last=last.percentile(50))
 
     async def _fill(self, writer: Connection) -> None:
-        """Go on with changes for those that do not read until they were cut off, for ``FILL_S`` at most."""
+        """Write large changes until the node has disconnected the stalled sockets, for at most ``FILL_S``."""
         deadline = time.perf_counter() + FILL_S
         while self._cut_off() < self._options.stalled and time.perf_counter() < deadline:
             await self._change(writer, FILLER, FILL_BYTES)
@@ -201,7 +201,7 @@ class _Bench:
             raise BenchmarkError(f"register: {answer.status} {answer.body[:300]!r}")
 
     async def _idle_cpu(self) -> float:
-        """Over fifteen seconds: longer than the time between two bookmarks."""
+        """Measure the idle CPU use over 15 s, long enough to include a periodic progress message (bookmark)."""
         before_us, began = processor_us(self._pid), time.perf_counter()
         await asyncio.sleep(15.0)
         return (processor_us(self._pid) - before_us) / 1e4 / (time.perf_counter() - began)

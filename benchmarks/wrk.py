@@ -20,7 +20,7 @@ UNIQUE = "UNIQUE"
 
 
 class BenchmarkError(Exception):
-    """The measurement cannot be made, or would not be one."""
+    """The measurement failed, or its result would be invalid."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,18 +31,18 @@ class Workload:
     bodies: Sequence[bytes]
     path: str = ""
     paths: Sequence[str] = ()
-    """Of each body, where they differ."""
+    """One path per body, used instead of ``path`` if the paths differ."""
     method: str = "POST"
     headers: Mapping[str, str] = field(default_factory=dict)
     expects: bytes = b""
-    """A part of every right answer."""
+    """Bytes that every correct response contains."""
     status: int = 200
-    """Of every correct response."""
+    """The expected HTTP status."""
     units_per_request: int = 1
-    """What one request does that many times: a batch of 100 heartbeats counts as 100 renewals."""
+    """Number of operations per request: a batch of 100 heartbeats counts as 100 renewals."""
 
     def requests(self) -> Iterator[tuple[str, bytes]]:
-        """Path and body of each."""
+        """Iterate over the path and body of each request."""
         return zip(self.paths or repeat(self.path), self.bodies, strict=bool(self.paths))
 
 
@@ -53,12 +53,12 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     duration_us: int
     bytes: int
     p99_us: int | None = None
-    """From the write of a request to its whole answer."""
+    """99th percentile of the time from sending a request to receiving its complete response."""
     failed: int = 0
     """Connections refused, broken or timed out."""
     not_2xx: int = 0
     generator: float = 0.0
-    """Share of one core that the generator used. Near 1 it was the limit, as it has one thread."""
+    """Share of a core that the single-threaded load generator used. Near 1, it was the bottleneck."""
 
     @property
     def per_second(self) -> float:

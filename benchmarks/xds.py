@@ -39,9 +39,9 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """From the start of the driver until every stream had the endpoints."""
     change: Latency
     processor_ms: float
-    """Of the xDS process, per change."""
+    """CPU time of the xDS process per change."""
     peak_mb: float
-    """Of the xDS process."""
+    """Peak memory of the xDS process."""
 
 
 class XdsCluster(Cluster):

@@ -16,7 +16,7 @@ from jepsen_lite.cluster import HOST
 
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 QUIET = ("--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync")
-"""Without these, Chromium asks servers of its makers."""
+"""Flags that keep Chromium from contacting Google's servers."""
 
 REFUSED = re.compile(r"the server responded with a status of 4\d\d|Status Error Code 401")
 
@@ -24,7 +24,7 @@ Theme = Literal["light", "dark"]
 
 
 class NoBrowser(Exception):
-    """There is none on PATH."""
+    """No Chromium or Chrome is on PATH."""
 
 
 @contextlib.contextmanager
@@ -50,9 +50,11 @@ def new_page(
     refusals: bool = False,
     folder: Path | None = None,
 ) -> Iterator[Page]:
-    """A page with cookies of its own. At the end, ``AssertionError`` names each message in the console of the browser,
-    and each request that did not go to this machine. ``refusals``: the node may refuse what the page asks for.
-    ``folder``: the page is offline, and may only load files from there."""
+    """Open a page with its own cookies. On exit, assert that it logged nothing and contacted no other host.
+
+    ``refusals`` allows console messages about 4xx responses. With ``folder``, the page is offline and may load files
+    only from that folder.
+    """
     wrong: list[str] = []
 
     def hear(message: ConsoleMessage) -> None:

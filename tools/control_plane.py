@@ -131,7 +131,7 @@ class ControlPlane:
         self.api_server.wait_until(self._is_ready, "is ready", READY_S)
 
     def restart_controllers(self) -> None:
-        """After an outage of the API server this is faster than their backoff, which reaches a minute."""
+        """Restart the controller manager, to skip its backoff of up to a minute after an outage of the API server."""
         self.controllers.strike()
         self.controllers.reap()
         self.controllers.start(self.reaper)

@@ -59,7 +59,7 @@ class Shop:
         self.start("worker", "celery", "-A", "tasks", "worker", "--concurrency=1", "--without-mingle", "-l", "info")
 
     def start_scheduler(self, name: str, *wrapper: str) -> None:
-        """Start a candidate for running beat. ``wrapper`` is put in front of beat's command."""
+        """Run Celery beat whenever this candidate is the elected primary. ``wrapper`` prefixes beat's command."""
         beat = ("celery", "-A", "tasks", "beat", "-l", "info")
         self.start(name, "artemis", "run", "scheduler", "--primary", "--", *wrapper, *beat)
 

@@ -50,7 +50,7 @@ class LocalCluster(Cluster):
 
     def wait_ready(self, nodes: Iterable[str] | None = None, timeout_s: float = READY_S) -> None:
         super().wait_ready(nodes, timeout_s)
-        # Only now, so that a failed start does not replace the files of a cluster that runs in this directory.
+        # Write pid files only once ready, so that a failed start does not overwrite those of a running cluster.
         for node in self.running():
             (self.directory / f"{node}.pid").write_text(f"{self.nodes[node].pid}\n", encoding="utf-8")
 

@@ -25,7 +25,7 @@ def render(name: str) -> str:
     environment = {**os.environ, "KUBECONFIG": os.devnull}
     text = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
     text = text.replace('  namespace: "artemis"\n', "")  # kustomization.yaml sets it
-    # Only Helm reads this one, and kubectl's ownership of it would conflict with upgrades after a move to Helm.
+    # Only Helm reads this annotation. If kubectl owned it, upgrades would conflict after a move to Helm.
     text = re.sub(r"  annotations:\n    artemis/pod-template: .*\n", "", text)
     documents = re.split(r"^---\n# Source: .*\n", text, flags=re.MULTILINE)
     return HEADER + "---\n".join(f"{document.strip()}\n" for document in documents if document.strip())

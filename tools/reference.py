@@ -44,7 +44,7 @@ def render() -> str:
 
 
 def updated(page: str) -> str:
-    """The page with its table made anew. Raises ``ValueError`` if the page has lost its marks."""
+    """Return the page with regenerated settings tables. Raises ``ValueError`` if its marker comments are missing."""
     return between(page, BEGIN, END, render())
 
 
@@ -54,7 +54,7 @@ def page_of(peer: str) -> Path:
 
 
 def with_differences(peer: str, page: str) -> str:
-    """The page with the current table of differences from ``peer``. Raises ``ValueError`` if it has lost its marks."""
+    """Return the page with the current differences from ``peer``. Raises ``ValueError`` if its markers are missing."""
     begin = f"<!-- differences from {peer}: made from tests/differential/differences.toml by `make fix` -->\n"
     return between(page, begin, f"<!-- end of differences from {peer} -->\n", differences.render(peer))
 

@@ -64,7 +64,7 @@ def _instance(region: str, service: str, number: int, copy: int) -> dict[str, An
 
 
 def fill(client: httpx.Client) -> None:
-    """Register everything, start a canary, pull a machine and an instance out, and let a few checks fail or warn."""
+    """Register all instances, start a canary, drain a machine and an instance, and let a few checks fail or warn."""
     post(client, "registry/register", {"instances": list(instances())})
     post(client, "tokens/create", {"id": "deploy-bot", "right": "operate"})
     post(client, "tokens/create", {"id": "shop", "right": "register", "services": ["cart", "checkout"]})

@@ -38,11 +38,11 @@ TTL_MS = 15_000
 LOOK_SECONDS = 5.0
 """Mean pause between two lookups of an application."""
 STEP_SECONDS = 3.0
-"""Time for which the load meets each state of the cluster."""
+"""How long the load runs after each step."""
 
 
 class Applications:
-    """Each registers one instance, and looks its service up again and again."""
+    """Simulated applications. Each registers one instance and repeatedly looks up its own service."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -51,7 +51,7 @@ class Applications:
         self._running: dict[int, asyncio.Task[None]] = {}
 
     async def start(self, nodes: list[str], **options: Any) -> None:
-        """Start all of them. Those that run are replaced one by one. Raises ``ClusterError``."""
+        """Start all applications, replacing running ones one at a time. Raises ``ClusterError``."""
         for number in range(self.count):
             if (before := self._running.get(number)) is not None:
                 before.cancel()
@@ -125,11 +125,11 @@ class Members:
         for node_id in self._cluster.nodes:
             path = self._write(node_id)
             self._cluster.stop(node_id)
-            # The cluster gives --listen too: the port that is plain in the beginning.
+            # Override the cluster's own --listen, which names the original plaintext port.
             listen = ("--listen", f"{HOST}:{self._tls_ports[node_id]}") if "tls_cert_file" in settings else ()
             self._cluster.restart(node_id, "--config", str(path), *listen)
             self._cluster.wait_ready([node_id])
-            time.sleep(STEP_SECONDS)  # for the clients, which all connect to other members now
+            time.sleep(STEP_SECONDS)  # let the clients reconnect to other members
 
     def reload(self, **settings: str) -> None:
         """Change these settings on one member after the other."""

@@ -81,7 +81,7 @@ def state_of(cluster: LocalCluster, node_id: str) -> str:
 
 
 def reads_new_log(program: Path) -> bool:
-    """True if this version knows today's log format. Version 0.1.0 has no such name."""
+    """Whether ``program`` can read the current log format. Version 0.1.0 does not define ``LOG_FORMAT``."""
     code = f"from artemis import commands; exit(getattr(commands, 'LOG_FORMAT', 0) < {LOG_FORMAT})"
     return subprocess.run([program.with_name("python"), "-c", code], cwd=program.parent, check=False).returncode == 0
 

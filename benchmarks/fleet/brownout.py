@@ -1,4 +1,4 @@
-"""A fleet of living applications, while the members are short of CPU for a time. No application ever stops."""
+"""Measures a fleet of applications while the members' CPU is throttled. All applications keep running throughout."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Brownout(msgspec.Struct, frozen=True, kw_only=True):
     needed_cpu: float
     allowed_cpu: float
     goodput: float
-    """The renewals of the last two thirds of the limit, as a fraction of the usual ones."""
+    """The renewal rate in the last two thirds of the throttled period, as a fraction of the rate before it."""
     last_failure_s: int
     """The time from the start of the limit to the last request or watch that failed under it."""
     limited: Phase

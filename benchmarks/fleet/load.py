@@ -24,7 +24,7 @@ APPLICATIONS_MAX = 8_000
 TTL_S = 20
 """The default of the Python client."""
 TTLS_PER_CHANGE = 15
-"""The mean time between two changes of an application. So a longer TTL slows all its writes alike."""
+"""Mean time between two changes of an application, in TTLs, so that a longer TTL slows changes like renewals."""
 
 
 class Second(msgspec.Struct, frozen=True):
@@ -71,7 +71,7 @@ class Load:
 
     def __init__(self) -> None:
         self.processes: dict[Path, subprocess.Popen[bytes]] = {}
-        """By the file that has the output."""
+        """The processes, keyed by their output file."""
 
     def seconds(self) -> list[Second]:
         """All complete lines so far."""

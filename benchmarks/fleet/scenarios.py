@@ -45,7 +45,7 @@ class Life(msgspec.Struct, frozen=True, kw_only=True):
     """The part of ``steady_cpu`` that is not used by child processes."""
     generator_cpu: float
     memory_mb: float
-    """The largest node, with its child processes."""
+    """Memory of the largest node, including its child processes."""
     memory_after_kill_mb: float
     arrival: Phase
     steady: Phase
@@ -73,7 +73,7 @@ class Storm(msgspec.Struct, frozen=True, kw_only=True):
     """Applications that never got in."""
     newcomers: Phase
     residents: Phase
-    """What the applications that were there before saw during the storm, and for one TTL after it."""
+    """What the already registered applications saw during the storm, and for half a TTL after it."""
 
 
 def life(
@@ -108,7 +108,7 @@ def life(
         refusals = Counter[str]()
         if durations.failover:
             leader = cluster.leader()
-            refusals += _refusals(system, cluster, leader)  # its counters end with it
+            refusals += _refusals(system, cluster, leader)  # read its counters before the kill resets them
             _sleep_until(began + killed + 1)
             cluster.kill(leader)
             _sleep_until(began + restarted)

@@ -114,7 +114,7 @@ def beside_a_fleet(driver: Path, generator: Path, system: str, cluster: Cluster,
 
 
 def under_faults(driver: Path, system: str, directory: Path, seconds: float) -> str:
-    """Run the lock workload of jepsen-lite. Nodes are killed and paused: its proxies cannot part etcd's members."""
+    """Run jepsen-lite's lock workload. It only kills and pauses nodes, since its proxies cannot partition etcd."""
 
     def etcd_contender(nodes: Sequence[str], settings: locks.Settings) -> list[str]:
         limits = [f"-ttl={settings.ttl_s}s", f"-seconds={settings.seconds + locks.CONTENDER_EXTRA_S}"]

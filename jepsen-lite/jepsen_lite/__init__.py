@@ -10,22 +10,22 @@
     cluster    several of them: addresses, readiness, leader, teardown
     history    events, their file, and their pairing into operations
     pool       connections that are kept and used again
-    proxy      links that can be cut per direction, and what was said on them
-    namespaces the same with packets that are lost in the kernel
+    proxy      TCP proxies that cut links per direction and record their traffic
+    namespaces link cuts that drop packets in the kernel
     workload   the generator: unique elements added and whole-service reads, on all nodes
     nemesis    faults of processes, links, disks, members and versions, by a seeded plan
     owners     clients with short leases that stop and come back
-    leases     a run with them; tails is its arithmetic, lease_report the verdict
+    leases     the lease workload; tails computes expiry times, lease_report the verdict
     watchers   clients that watch one node after the other
-    hopping    a run with them; replay holds what they were told against reads
+    hopping    the watch workload; replay compares the received changes with reads
     images     loop-mounted file systems whose files are copied as a power cut leaves them
     powercut   power cuts of all nodes under load
     diskfaults full and stuck disks
     strace     a running process's system calls
-    promises   the verdict on them: was it on disk before it was promised
-    strangers  an attack on the Raft ports
+    promises   checks in a trace that fsync precedes acknowledgements and votes
+    strangers  unauthenticated peers on the Raft ports
     metrics    single values of a node's /metrics
-    load       writes for the instruments above
+    load       a simple write load without a history
     checker    the verdict: a pure function of a history
     run        one run from start to verdict
     report     the summary table

@@ -55,7 +55,7 @@ def _install(commit: str) -> Path:
 
 
 class _FragileCluster(ImageCluster, ProxiedCluster):
-    """Its disks and its links can fail."""
+    """A cluster that supports both disk faults and network faults."""
 
 
 @click.group()

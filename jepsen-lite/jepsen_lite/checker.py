@@ -12,11 +12,11 @@ What must hold in each set (``linearizable`` reads unless said otherwise):
 - **revision-shrank**: a read of a higher revision has all elements of a lower one (nothing is removed here).
 - **two-leaders**: one term has one leader.
 - **revision-misplaced**: a read of revision r has the acknowledged adds with a revision up to r, and no others.
-- **not-linearizable**: one order of all adds and linearizable reads explains them. A second opinion that shares nothing
-  with the rules above; asked when those have found nothing, because they name what they find better.
+- **not-linearizable**: one order of all adds and linearizable reads explains them. This independent check runs only if
+  the rules above find nothing, because their messages are more specific.
 
-Intervals are closed: an operation that begins at the very instant another ends is concurrent with it. Read otherwise,
-a clock that does not move between "ack 5" and "read" in two processes would turn a legal history into a violation.
+Intervals are closed: an operation that begins at the instant another ends is concurrent with it. Otherwise two events
+that a coarse clock gives the same timestamp could make a legal history look like a violation.
 
 Before any of this the harness itself is checked; a run that proves nothing is ``inconclusive``, not valid.
 """
@@ -70,7 +70,7 @@ class _Read:
 
 
 def check(events: Sequence[Event], limits: Limits | None = None) -> Verdict:
-    """Judge a history. Anomalies outweigh thinness: a short run that shows a loss is invalid."""
+    """Check a history. A run with an anomaly is invalid, even if it is too short to have counted as valid."""
     limits = limits or Limits()
     operations, faults = pair(events)
     faults += distrust(events, operations)
@@ -199,7 +199,7 @@ def _known_since(operations: Sequence[Operation], reads: Sequence[_Read]) -> dic
 
 
 def _revision_order(operations: Sequence[Operation]) -> Iterator[Anomaly]:
-    """Real time against revisions: adds and linearizable reads only, a stale read may be old."""
+    """Check that revisions follow real-time order. Stale reads are exempt."""
     done = [
         (operation.invoke, operation.ok)
         for operation in operations

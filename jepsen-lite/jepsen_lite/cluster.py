@@ -42,7 +42,7 @@ READY_S = 60.0
 """Deadline for a node to become ready: interpreter start, replay and an election on a busy machine."""
 POLL_S = 0.02
 HARNESSES = 50
-"""How many processes can each have a share of the ports to themselves. Ports that are 1000 apart have one owner."""
+"""Number of disjoint port sets, one per concurrent harness process. Ports that are 1000 apart are in the same set."""
 T = TypeVar("T")
 
 
@@ -110,10 +110,10 @@ def free_ports(count: int, *, offset: int = 0) -> list[int]:
     connection of a neighbour may be given it (the restart fails with "address in use"), and a neighbour that dials it
     may be given it as its own source port, in which case TCP connects the socket to itself.
 
-    A dead node's port looks free to another harness too, so each process claims its own share of the ports. It returns
-    none of them twice until it has returned all, because an earlier caller may not listen yet.
+    A dead node's port also looks free to other harness processes, so each process claims its own share of the ports. A
+    port is reused only after all others have been returned, because an earlier caller may not be listening yet.
 
-    The port ``offset`` above each one is reserved too. That must be a multiple of ``HARNESSES``.
+    For each returned port, ``port + offset`` is reserved too. ``offset`` must be a multiple of ``HARNESSES``.
     """
     usable = _port_range()
     first = _claim_share(usable.start, os.getpid()) + HARNESSES
@@ -277,7 +277,7 @@ class Cluster:
         self.nodes[node].start(self._reaper, *once)
 
     def kill(self, *nodes: str) -> None:
-        """SIGKILL all of them, then reap: the last is hit while the first is not yet gone."""
+        """Send SIGKILL to all ``nodes`` before waiting for any, so that they die at nearly the same time."""
         for node in nodes:
             self.nodes[node].strike()
         for node in nodes:
@@ -299,7 +299,7 @@ class Cluster:
         self.wait_ready()
 
     def wait_ready(self, nodes: Iterable[str] | None = None, timeout_s: float = READY_S) -> None:
-        """Wait until each one ``is_ready``. Raises ``ClusterError`` at the deadline or when one ends."""
+        """Wait until ``nodes`` (default: all) are ready. Raises ``ClusterError`` on timeout or if a node exits."""
         if nodes is None:
             nodes = self.ids
         for node in nodes:
@@ -350,7 +350,7 @@ class Cluster:
         return "" if found is None else found[2].decode(errors="replace")
 
     def manage(self, path: str, request: Mapping[str, object]) -> bytes:
-        """Ask one founder after the other, with its admin token, until one agrees. Raises ``ClusterError``."""
+        """POST as admin to each of the initial members in turn, until one returns 200. Raises ``ClusterError``."""
         deadline, found = time.monotonic() + READY_S, None
         while time.monotonic() < deadline:
             for node in [node for node in self.running() if node in self.founders]:

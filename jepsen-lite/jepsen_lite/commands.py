@@ -1,4 +1,4 @@
-"""The commands beside ``run`` and ``check``. Exit codes are theirs: 0 valid, 1 invalid, 2 inconclusive."""
+"""The subcommands other than ``run`` and ``check``. Exit codes: 0 valid, 1 invalid, 2 inconclusive."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ namespaces_option = click.option(
     "--namespaces", is_flag=True, help="Lose packets in network namespaces instead of holding bytes in proxies (root)."
 )
 CANNOT = "cannot mount images: "
-"""Begins the line that says why; the kill -9 of all nodes (``run``, tests/cluster) is the tier below."""
+"""Error prefix if images cannot be mounted. The weaker kill -9 tests (``run``, tests/cluster) need no mounts."""
 
 
 @click.command("powercut")
@@ -209,7 +209,7 @@ def watch_command(
 
 
 def worker_flags(workers: int) -> list[str]:
-    """The flags of a node with so many workers. None for 0, because version 0.1.0 does not know the setting."""
+    """Return the node flags for ``workers`` workers. Empty for 0, because version 0.1.0 lacks the setting."""
     return [f"--readers={workers}"] if workers else []
 
 
@@ -240,7 +240,7 @@ def regions_command(seconds: float, seed: int | None, store: Path) -> None:
 def _severable(
     directory: Path, nodes: int, secure: bool, namespaces: bool, arguments: Sequence[str] = ()
 ) -> SeverableCluster:
-    """Ends the command where there can be no namespaces."""
+    """Create a cluster whose links can be cut. Exits if ``namespaces`` is set but they are unavailable."""
     if not namespaces:
         return ProxiedCluster(directory, size=nodes, secure=secure, arguments=arguments)
     if reason := obstacle_to_namespaces():
@@ -261,7 +261,7 @@ def new_directory(store: Path, name: str) -> Path:
 
 
 def judge(directory: Path, make: Callable[[], C], check: Callable[[C], tuple[Result, str]]) -> NoReturn:
-    """Check a cluster and end with the verdict. Its directory stays unless it is valid."""
+    """Run ``check`` on a new cluster and exit with the verdict. ``directory`` is deleted only after a valid run."""
     try:
         cluster = make()
         with cluster:
@@ -274,6 +274,6 @@ def judge(directory: Path, make: Callable[[], C], check: Callable[[C], tuple[Res
 
 
 def finish(result: Result, text: str = "") -> NoReturn:
-    """Print what is to say and the verdict, and end with its exit code."""
+    """Print ``text`` and the verdict, and exit with the verdict's code."""
     print(f"{text}\nverdict: {result}" if text else f"verdict: {result}", flush=True)
     sys.exit(EXIT_CODES[result])

@@ -26,9 +26,9 @@ FAULTS = ("full", "stuck")
 ROLES = ("leader", "follower")
 WRITES = 100
 LEADER_S = 5.0
-"""An election timeout until the leader gives way, one for the election, and a busy machine."""
+"""Deadline for a new leader: one election timeout for the step-down, one for the election, and a margin."""
 NOTICED_S = 20.0
-"""A write counts as hung after 5 s. That takes up to 15 s on a node whose disk has just recovered from a hang."""
+"""Deadline for a node to report its disk fault. Detecting a hung write takes 5 s, or up to 15 s after a recent hang."""
 BACK_S = 30.0
 POLL_S = 0.02
 
@@ -53,7 +53,7 @@ def diskfaults(cluster: ImageCluster, say: Callable[[str], None] = print) -> tup
 
 
 async def _one(cluster: ImageCluster, fault: str, victim: str, writes: Writes) -> str:
-    """What the victim said. Raises ``ClusterError`` when somebody did not do what it must, ``TimeoutError``."""
+    """Inject one disk fault under load, and summarize the recovery. Raises ``ClusterError`` or ``TimeoutError``."""
     others = [node for node in cluster.ids if node != victim]
     async with writing(cluster, writes, [*others, *others, victim]):
         await writes.more(WRITES)
@@ -110,7 +110,11 @@ def full(cluster: ImageCluster, node: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def stuck(cluster: ImageCluster, node: str) -> Iterator[None]:
-    """Thaws also when this process is killed: its child sees the end of the pipe. Nothing could end the node else."""
+    """Freeze the node's file system while the context is open.
+
+    A child process thaws it when its stdin closes, and so even if the harness is killed. A node that is blocked on a
+    frozen file system cannot be killed.
+    """
     path = str(cluster.images[node].mounted_on)
     guard = subprocess.Popen(
         ["sh", "-c", 'read -r _; fsfreeze --unfreeze "$0"', path], stdin=subprocess.PIPE, start_new_session=True

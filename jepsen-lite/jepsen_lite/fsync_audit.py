@@ -1,6 +1,6 @@
-"""Traces all nodes of a cluster under load and through a change of leaders, and judges what each promised when.
+"""Trace all nodes under load and through a leader change, and check that they fsync before they acknowledge or vote.
 
-Complete where a power cut is a sample: it finds a promise that left one system call too early even if no power went.
+A power cut tests one moment. This audit checks every such message, and finds any that was sent before its fsync.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from jepsen_lite.strace import Strace, TraceError, calls
 
 WRITERS_PER_NODE = 2
 NEEDED = {"acknowledgement": 50, "commit index": 50, "vote": 1, "candidacy": 1}
-"""What must have been judged for the run to prove anything."""
+"""Minimum number of audited messages of each kind. With fewer, the run is inconclusive."""
 WRITES_AFTER = 50
-"""Acknowledged after the change of leaders: enough to judge, however slow the machine is."""
+"""Number of acknowledged writes to wait for after the leader change, so that a slow machine also yields enough."""
 SHOWN_MAX = 10
 
 

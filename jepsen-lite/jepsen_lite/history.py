@@ -42,7 +42,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The element added; the elements read, in the order of the answer and with repetitions; details of a fault."""
     op: int | None = None
     key: int = 0
-    """Of an invocation: the number of the set."""
+    """Number of the set that the operation uses. Only invocations have it."""
     node: str | None = None
     consistency: Consistency | None = None
     final: bool = False

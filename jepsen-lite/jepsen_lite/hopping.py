@@ -1,5 +1,8 @@
-"""Watchers that go from node to node while the cluster is struck, by long poll and by WebSocket; what they were told is
-held against linearizable reads (``replay``)."""
+"""Watch workload: long-poll and WebSocket watchers switch ("hop") between nodes while faults are injected.
+
+``replay`` compares the changes that they received with linearizable reads. A bookmark is a watch message that has a
+revision but no changes.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ SERVICES = ("churn-1", "churn-2", "twins", "leased")
 INSTANCES = 12
 READ_S = 0.15
 QUIET_EVERY_S, QUIET_S = 2.0, 0.4
-"""Writers rest now and then, so that reads meet the revisions at which batches and bookmarks end."""
+"""Writers pause periodically, so that some reads return exactly the revision of a batch end or a bookmark."""
 SOON_A_BOOKMARK = ("--watch-bookmark-ms", "500")
-"""For the nodes: a WebSocket that stays with one of them for seconds would else never be told a bookmark."""
+"""Node flags. A WebSocket stays on a node for only seconds, too short for a bookmark at the default interval."""
 DAY_MS = 24 * 3600 * 1000
 SHORT_TTL_MS = 1000
 STILL_S = 2.5
-"""No change for longer than any short lease lasts: nothing else will come."""
+"""The state is final after this long without a change, because all short leases have expired by then."""
 CATCH_UP_S = 30.0
 SHOWN_MAX = 12
 
@@ -39,10 +42,10 @@ class Settings:
     plan: Sequence[nemesis.Fault]
     seconds: float
     least_changes: int = 500
-    """All watchers together; fewer prove nothing."""
+    """Minimum number of changes received by all watchers together. With fewer, the run is inconclusive."""
     least_hops: int = 20
     least_at_told: int = 20
-    """Reads at the very revision at which a batch ended or a bookmark stood."""
+    """Minimum number of reads at exactly the revision of a batch end or a bookmark."""
 
 
 def hopping(cluster: Cluster, settings: Settings) -> tuple[Result, str]:
@@ -162,20 +165,20 @@ class _Run:
             await self._write(REGISTER if self._rng.random() < 0.7 else UNREGISTER, [item])
 
     async def _twins(self) -> None:
-        """Both in one request, always with one value."""
+        """Write pairs of instances in one request and with the same value, to test that watches are atomic."""
         while not self._stopping:
             name, value = f"i{self._rng.randrange(INSTANCES)}", str(self.journal.writes)
             items = [instance("twins", name + suffix, {"v": value}, ttl_ms=DAY_MS) for suffix in TWINS]
             await self._write(REGISTER if self._rng.random() < 0.7 else UNREGISTER, items)
 
     async def _lease(self) -> None:
-        """Nobody renews these: their ends are changes that no request made."""
+        """Register leases that are never renewed, so that watchers also receive changes caused by expiry."""
         while not self._stopping:
             name = f"i{self._rng.randrange(INSTANCES)}"
             await self._write(
                 REGISTER, [instance("leased", name, {"v": str(self.journal.writes)}, ttl_ms=SHORT_TTL_MS)]
             )
-            await asyncio.sleep(0.25)  # so few that protection against mass eviction holds none of them
+            await asyncio.sleep(0.25)  # slow enough not to trigger the protection against mass eviction
 
     # readers
 

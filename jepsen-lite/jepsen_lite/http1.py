@@ -1,7 +1,7 @@
 """One HTTP/1.1 connection that knows whether the first byte of a request left.
 
-Ordinary clients hide it: a refused connection and a reset after the request was sent arrive as one kind of error, and
-the first proves that nothing happened while the second proves nothing. Here they are two exceptions.
+Ordinary clients raise the same kind of error for a refused connection, which proves that the request had no effect, and
+for a reset after sending, which proves nothing. This client raises ``NotSent`` and ``Lost`` respectively.
 
 Not done: pipelining, redirects, proxies.
 """

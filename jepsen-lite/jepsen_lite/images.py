@@ -7,8 +7,8 @@ was written back. So copying the file and mounting the copy is a power cut, with
 
     data directory ── ext4 (page cache) ── loop device ── image file ── copy ── mounted instead
 
-Mounts belong to the mount namespace of ``enter_namespace``: they are seen by this harness and its nodes only and vanish
-with the last of them, however that one ends.
+Mounts belong to the mount namespace of ``enter_namespace``. Only this harness and its nodes see them, and the kernel
+removes them when the last of these processes exits, even by a crash.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from pathlib import Path
 IMAGE_BYTES = 96 * 1024 * 1024
 TOOLS = ("mkfs.ext4", "mount", "umount", "unshare", "cp", "fsfreeze")
 MOUNT_OPTIONS = "loop,commit=300,noatime"
-"""``commit``: the file system's own periodic sync, every 5 s by default, must not do what the node forgot."""
+"""``commit=300`` delays ext4's periodic sync (5 s by default), which would hide a missing fsync in the node."""
 COPIES_MAX = 20
 _INSIDE = "JEPSEN_LITE_MOUNT_NAMESPACE"
 
 
 class ImageError(Exception):
-    """The machine did not do what a power cut needs; nothing is known about the nodes."""
+    """The power cut could not be simulated on this machine. This says nothing about the nodes' correctness."""
 
 
 def enter_namespace(module: str, arguments: Sequence[str]) -> None:
@@ -104,7 +104,7 @@ class Image:
             self.mounted_on.rmdir()
 
     def copy(self) -> None:
-        """What the disk has now. Copied until two copies are equal: one taken during a write-back shows no moment."""
+        """Snapshot the image. Repeat until two copies are equal, since a copy made during writeback is inconsistent."""
         other = self.file.with_suffix(".other")
         self._copy_to(self.copy_file)
         for _ in range(COPIES_MAX):
@@ -126,13 +126,13 @@ class Image:
 
 
 def copy_all(images: Sequence[Image]) -> None:
-    """All at once: nodes that are dead write nothing, but the kernel goes on writing back."""
+    """Copy the images in parallel, because the kernel continues its writeback after the nodes are killed."""
     with ThreadPoolExecutor(len(images)) as threads:
         list(threads.map(Image.copy, images))
 
 
 class Canaries:
-    """Two files per image: one synced, which a power cut must keep, one not, which it must lose to have been one."""
+    """Two files per image that validate a power cut: the synced file must survive, and the unsynced must be lost."""
 
     def __init__(self, images: Mapping[str, Image]) -> None:
         self._images = images
@@ -150,7 +150,7 @@ class Canaries:
             (image.mounted_on / "unsynced").write_bytes(self._unsynced)
 
     def faults(self) -> list[str]:
-        """Why what happened was no power cut, per image; empty if it was one."""
+        """Describe each sign that the power cut was not simulated correctly. Empty if there is none."""
         found = []
         for node, image in self._images.items():
             if _content(image.mounted_on / "synced") != self._synced:

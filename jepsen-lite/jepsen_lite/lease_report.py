@@ -1,8 +1,8 @@
 """The verdict on leases under faults, and the table that shows it.
 
-A lease is gone early if an answer shows it gone before its TTL has passed since its last acknowledged renewal was
-called (P4), and late if a read shows it more than ``LATE_S`` after its TTL has run out, the time in which the canary
-could not renew left out (P5). Both are certain: what was not observed counts for the cluster.
+A lease expired early if a response shows it gone less than one TTL after its last acknowledged renewal was sent. It
+expired late if a read shows it more than ``LATE_S`` after its TTL ran out. Outages, in which a continuously renewing
+probe client got no acknowledgement, are not counted. Only observed violations count, so there are no false alarms.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from jepsen_lite.owners import Lease
 from jepsen_lite.tails import Ended, Outages
 
 LATE_S = 1.0
-"""P5. Beyond the TTL and the outages."""
+"""How long a lease may outlive its TTL, not counting outages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,7 +29,7 @@ class Least:
 
 @dataclass(slots=True)
 class Struck:
-    """A fault as it was noted."""
+    """The record of one injected fault."""
 
     kind: str
     node: str
@@ -49,14 +49,14 @@ class Run:
     renewals: int
     seconds: float
     steadfast: bool = False
-    """No owner fell silent before the end."""
+    """Whether all lease owners kept renewing until the end of the run."""
     struck: list[Struck] = field(default_factory=list)
     not_healed: str = ""
     """Why the nodes did not all come back after the faults."""
 
 
 def judge(run: Run, least: Least) -> tuple[Result, list[str]]:
-    """Sentences that say what is wrong, or why nothing is proved."""
+    """Return the verdict, with the violations or the reasons why the run is inconclusive."""
     wrong: list[str] = [f"not healed: {run.not_healed}"] if run.not_healed else []
     for lease in run.leases:
         wrong += [f"{lease.name}: {fault}" for fault in lease.faults]
@@ -88,7 +88,7 @@ def judge(run: Run, least: Least) -> tuple[Result, list[str]]:
 
 
 def tails(run: Run, lease: Lease) -> Ended:
-    """As it was observed: the end by the first answer without it, so ``late`` includes the time to the next read."""
+    """Measure how long after its TTL a lease was first seen gone. ``late`` includes the wait for that response."""
     assert lease.gone_at is not None
     outage = run.outages.between(lease.renewed_by, lease.gone_at)
     return Ended(
@@ -100,7 +100,7 @@ def tails(run: Run, lease: Lease) -> Ended:
 
 
 def certainly_late(run: Run, lease: Lease) -> float:
-    """Seconds beyond TTL and outages at which the lease was still there, by the call of the last read that shows it."""
+    """Return a lower bound of the lateness: seconds beyond TTL and outages until the last read that saw the lease."""
     return lease.seen_at - lease.renewed_by - lease.ttl_s - run.outages.between(lease.renewed_by, lease.seen_at)
 
 

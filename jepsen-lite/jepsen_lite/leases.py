@@ -1,5 +1,8 @@
-"""Leases under faults: owners that stop and come back, readers that see their leases go, and a canary that tells when
-nobody could renew. ``lease_report`` judges what they saw."""
+"""Lease workload under faults. ``lease_report`` checks the observations.
+
+Owners stop and resume renewing their leases, readers observe the expiries, and a canary instance is renewed
+continuously to detect the periods in which no renewal was possible.
+"""
 
 from __future__ import annotations
 
@@ -37,12 +40,12 @@ READ_S = 0.06
 WARM_UP_S = 10.0
 """How long all owners may take to register before the faults begin."""
 DRAIN_S = 30.0
-"""How long all leases may take to end when their owners are silent and all nodes are well."""
+"""Time allowed for all leases to expire after their owners have stopped and the cluster is healed."""
 CANARY = "canary"
 BALLAST = "ballast"
 BALLAST_PER_OWNER = 20
-"""Instances that never end, so that the ends of all others together are no mass eviction, from which the registry
-protects itself (``artemis.leases.protection``)."""
+"""Number of long-lived instances per owner. They keep the share of expiring leases low enough not to trigger the
+protection against mass eviction (``artemis.leases.protection``)."""
 REGISTERED_AT_ONCE = 500
 DAY_MS = 24 * 3600 * 1000
 SHOWN_MAX = 12
@@ -53,7 +56,7 @@ class Settings:
     seed: int
     plan: Sequence[nemesis.Fault]
     seconds: float | None = None
-    """Of faults; None: until the plan is done."""
+    """Duration of the fault phase. None runs the whole plan."""
     owners: int = 200
     habits: Habits = field(default_factory=Habits)
     least: Least = field(default_factory=Least)
@@ -75,7 +78,8 @@ class _LeaseRun:
         self._clock: Callable[[], float] = lambda: time.monotonic() - started
         self._leases = Leases(self._clock)
         self._pool = Pool(cluster, TIMEOUT_S, handshakes_max=2)
-        # Nodes pace the heartbeats of connections that were idle. With TLS, so many handshakes would exceed the TTLs.
+        # Nodes delay heartbeats on connections that were idle, so each owner has its own connections. With TLS the
+        # owners share a pool, because that many handshakes would take longer than the TTLs.
         self._owner_pools = [self._pool if cluster.tls else Pool(cluster, TIMEOUT_S) for _ in range(settings.owners)]
         self._outages = Outages(0.0)
         self._struck: list[Struck] = []
@@ -99,7 +103,7 @@ class _LeaseRun:
                     self._cluster, settings.plan, self._note, settings.seed, settings.seconds
                 )
                 self._leases.stopping.set()
-            # What is left when the time is up is judged as never ended.
+            # Leases that remain after this timeout are reported as never expired.
             await self._until(self._all_gone, DRAIN_S, watching)
         finally:
             for task in watching:
@@ -137,7 +141,7 @@ class _LeaseRun:
     async def _until(
         self, condition: Callable[[], bool], seconds: float, watching: Sequence[asyncio.Task[None]]
     ) -> None:
-        """Wait for a condition, so long at most. Raises what a task that should never end has raised."""
+        """Wait up to ``seconds`` for a condition. Re-raise the exception of any failed ``watching`` task."""
         deadline = self._clock() + seconds
         while not condition() and self._clock() < deadline:
             for task in watching:
@@ -182,7 +186,7 @@ class _LeaseRun:
             await asyncio.sleep(READ_S)
 
     def _observe(self, names: Mapping[str, bool], called_at: float, returned_at: float) -> None:
-        """A linearizable read between these times saw these instances, held or not."""
+        """Record a linearizable read. ``names`` maps each instance to whether it is kept ("held") past its TTL."""
         leaderships = len(self._leases.terms)
         for name, lease in self._leases.by_name.items():
             if name in names:

@@ -1,4 +1,4 @@
-"""Plain load for the instruments that need writes and know what became of each, without a recorded history."""
+"""A simple write load that tracks the outcome of each write without recording a history."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ READ_S = 30.0
 
 @dataclass(slots=True)
 class Writes:
-    """All writes so far, by outcome. ``distinct`` elements are written in turn; each is a new one if None."""
+    """All writes so far, by outcome. Writes cycle through ``distinct`` elements, or use new elements if it is None."""
 
     service: str
     distinct: int | None = None

@@ -29,7 +29,7 @@ class SharedCounter:
         """Requests that were refused. Without the tokens, each could have lost an update."""
         self.tenures: dict[tuple[str, int], Tenure] = {}
         self.stored = Counter[int]()
-        """How often the cluster acknowledged each value of the counter in a key."""
+        """For a second counter, stored in the cluster's key-value store: how often each value was acknowledged."""
         self.last_holder: str | None = None
 
     def handle(self, process: str, line: str) -> str | None:

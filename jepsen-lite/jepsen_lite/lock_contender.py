@@ -34,7 +34,7 @@ def ask(request: str) -> str:
 
 def hold(client: ArtemisClient, lock: Lock) -> None:
     for _ in range(random.randint(1, STEPS_MAX)):
-        now = time.monotonic()  # before the check: a pause in between must not move the belief to a later time
+        now = time.monotonic()  # read first, or a pause after the check would report the lock as held too late
         if not lock.held:
             return
         print(f"held {lock.token} {now:.9f}", flush=True)
@@ -65,7 +65,7 @@ def take_locks(client: ArtemisClient, ttl_ms: int, end: float) -> None:
 
 
 def serve_terms(client: ArtemisClient, ttl_ms: int, end: float) -> None:
-    """Work in each term, and leave one write for the next: a slow worker, whose lock has to be refused by then."""
+    """Work during each term as primary. Delay one write until the next term, when its stale lock must be rejected."""
     terms = SimpleQueue[Lock]()
     instance = Instance(service_id="jepsen", instance_id=str(os.getpid()), url="http://127.0.0.1/")
     registration = client.register(instance, wait=False)

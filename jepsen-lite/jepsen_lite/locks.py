@@ -214,7 +214,8 @@ class _Contender:
                 if line.startswith(b"struck "):
                     reply: str | None = "yes" if self.is_struck else "no"
                 else:
-                    # Processes of one name are distinct, so that a token that both got counts as given out twice.
+                    # Include the pid, so that a token issued both before and after a restart is detected as a
+                    # duplicate.
                     reply = self._counter.handle(f"{self._name}:{process.pid}", line.decode())
                 if reply:
                     process.stdin.write(f"{reply}\n".encode())

@@ -6,11 +6,12 @@ from jepsen_lite.cluster import HOST, Cluster
 
 CHANGE = "/api/members/change"
 GROWN = 5
-"""A smaller cluster grows before a member leaves."""
+"""Members are added until the cluster has this size. Only then is a member removed."""
 
 
 def come_or_go(cluster: Cluster) -> tuple[str, str]:
-    """Let a member join, or the oldest one leave that has joined. Returns ``join`` or ``leave``, and its id.
+    """Add a member, or remove the oldest member that was added after bootstrap. Return ``join`` or ``leave``, and its
+    id.
 
     Raises ``ClusterError`` if that takes too long.
     """

@@ -1,4 +1,4 @@
-"""What a node's ``/metrics`` (Prometheus text format 0.0.4) and the kernel say of it."""
+"""Reads a node's ``/metrics`` (Prometheus text format 0.0.4) and its memory use from ``/proc``."""
 
 from __future__ import annotations
 

@@ -145,7 +145,7 @@ class NamespaceCluster(SeverableCluster):
 
 
 class _Neighbours:
-    """Links that are cut by the sender's table of neighbours."""
+    """Cuts links by putting a wrong hardware address into the sender's neighbour (ARP) table."""
 
     def __init__(self, namespaces: dict[str, str], ips: dict[str, str]) -> None:
         self._namespaces = namespaces
@@ -172,9 +172,9 @@ class _Neighbours:
 
 
 class _Door:
-    """Forwards connections to a port of this namespace's loopback to the same port of another's.
+    """Forwards a loopback port of the harness's network namespace to the same port in a node's namespace.
 
-    The listening socket is made here. The thread that dials enters the other namespace, which is a property of threads.
+    Namespaces are per thread: the calling thread creates the listener, and the forwarding thread enters ``namespace``.
     """
 
     def __init__(self, namespace: str, port: int) -> None:

@@ -1,8 +1,8 @@
 """Faults on real processes, of the leader and of followers: signals, links, disks, members and versions.
 
-The plan is drawn from a seed before the run, so that one number repeats it; which process it hits depends on who leads
-at that moment and is noted. A fault is noted after it acted, and its end before it is ended: the noted interval lies
-within the real one.
+The plan is generated from a seed before the run, so it is repeatable. The process that a fault hits depends on the
+current leader, and is recorded. A fault's start is recorded after it takes effect and its end before it is healed, so
+the recorded interval lies within the real one.
 """
 
 from __future__ import annotations
@@ -56,17 +56,17 @@ ALL_FAULTS: tuple[tuple[Kind, Target], ...] = (
     ("mute", "follower"),
     ("pause", "followers"),
 )
-"""With faults of links, for a ``SeverableCluster``."""
+"""The process faults plus network faults. Requires a ``SeverableCluster``."""
 LONGEST_S = 4.0
-"""Longer than several election timeouts, shorter than any lease of the set workload."""
+"""Maximum duration of a fault: several election timeouts, but shorter than any lease of the set workload."""
 ROUND_TRIP_MS = (50, 2_000)
 """The range from which the round trip of a slow link is drawn."""
 SLOW_ROUND_TRIPS = 4
 """A slow link lasts this many round trips longer than other faults, so that elections and commits complete over it."""
 BACK_S = 90.0
-"""For a node to be ready again: it may have to take 100,000 instances, on a busy machine."""
+"""Timeout for a node to become ready again. It may have to load 100,000 instances on a busy machine."""
 Note = Callable[[str, str | None, Mapping[str, Detail]], None]
-"""Takes what happened, to which node, and details."""
+"""Callback that records an event: its name, the node and details."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,15 +77,15 @@ class Fault:
     then_quiet_s: float
     """Time from the heal to the next fault."""
     beside: Kind | None = None
-    """Strikes another follower at the same time."""
+    """A second fault, injected into another follower at the same time."""
 
 
 def plan(
     seed: int, seconds: float, kinds: Sequence[tuple[Kind, Target]] = PROCESS_FAULTS, *, pairs: bool = False
 ) -> list[Fault]:
-    """Faults for a run of that length: every one of ``kinds`` comes before any is repeated, the leader's first.
+    """Plan faults for ``seconds``, in rounds. Each round has all ``kinds``, with the leader faults first.
 
-    ``pairs``: half of them have a second one beside them, for a cluster that can lose two members.
+    With ``pairs``, half of the faults get a simultaneous second fault. The cluster must then tolerate two failures.
     """
     others = [kind for kind, _ in kinds if kind not in ("members", "upgrade")] if pairs else []
     rng = random.Random(seed)
@@ -123,7 +123,7 @@ def recorded_in(recorder: Recorder) -> Note:
 async def unleash(
     cluster: Cluster, faults: Sequence[Fault], note: Note, seed: int, seconds: float | None = None
 ) -> str:
-    """Carry out the plan, for so long at most, and heal the cluster. Why it did not heal, or nothing."""
+    """Inject ``faults`` for at most ``seconds``, then heal the cluster. Return the error from healing, or ""."""
     stop = asyncio.Event()
     carried_out = asyncio.create_task(_carry_out(cluster, faults, note, stop, seed))
     await asyncio.wait([carried_out], timeout=seconds)
@@ -154,7 +154,7 @@ async def _carry_out(cluster: Cluster, faults: Sequence[Fault], note: Note, stop
 
 
 def _note_the_dead(cluster: Cluster, note: Note) -> bool:
-    """Between faults all nodes run. True if one does not."""
+    """Record each node that has exited unexpectedly between faults. Return True if there is any."""
     dead = [process for process in cluster.nodes.values() if process.state == "dead"]
     for process in dead:
         note("trouble", None, {"error": f"{process.node_id} ended with {process.exit_code}:\n{process.log_tail(5)}"})
@@ -180,7 +180,7 @@ async def _strike(cluster: Cluster, fault: Fault, rng: random.Random, note: Note
     if any(kind in NEMESES["slow"] for kind in victims.values()):
         round_trip_ms = rng.randint(*ROUND_TRIP_MS)
         lasts_s += SLOW_ROUND_TRIPS * round_trip_ms / 1000
-    # All ends are noted before the first is made: healing one link heals them all.
+    # Record the end of all faults before undoing any, because healing one link heals them all.
     with contextlib.ExitStack() as undo, contextlib.ExitStack() as ends:
         for node, kind in victims.items():
             about: dict[str, Detail] = {
@@ -208,7 +208,7 @@ async def _strike(cluster: Cluster, fault: Fault, rng: random.Random, note: Note
         await asyncio.to_thread(undo.close)
     for node, kind in victims.items():
         if kind == "pause":
-            # It serves at once. Readiness comes seconds later, for a node that stood still is watched for a while.
+            # A resumed node serves at once, but reports unready for some seconds after a stall. Do not wait for that.
             await asyncio.to_thread(cluster.leader)
         else:
             await asyncio.to_thread(cluster.wait_ready, [node], BACK_S)
@@ -222,7 +222,7 @@ async def _strike(cluster: Cluster, fault: Fault, rng: random.Random, note: Note
 
 
 def _begin(cluster: Cluster, kind: Kind, node: str, undo: contextlib.ExitStack) -> bool:
-    """Strike, and leave the end to ``undo``. False if the node has not noticed a fault of its disk."""
+    """Inject a fault and add its cleanup to ``undo``. Return False if the node did not notice a disk fault."""
     match kind:
         case "kill" | "members":
             cluster.kill(node)

@@ -1,8 +1,8 @@
 """Owners of short leases, on real nodes: each renews for a while, falls silent, and comes back in time or too late.
 
-What an owner knows is what it saw itself. A lease is safe from the *call* of its last acknowledged renewal on, and its
-TTL has run out at the latest one TTL after the last moment at which a renewal *may* have taken effect: the answer of an
-acknowledged one, the end of the time budget of one whose answer was lost.
+Each owner bounds the expiry of its lease by its own observations. The TTL starts no earlier than when the last
+acknowledged renewal was *sent*. It starts no later than when a renewal *may* last have taken effect: at the response if
+it was acknowledged, or at the request's deadline if the response was lost.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from jepsen_lite.registry import (
 )
 
 SERVICE_OWNERS = 5
-"""Owners of one service. With 40 of them the lives that end within ten seconds would bring the service under protection
-against mass eviction, and the rest would rightly not end (``artemis.leases.protection``)."""
+"""Number of owners per service. With 40, the expiries within ten seconds would trigger the service's protection against
+mass eviction, which keeps the other leases from expiring (``artemis.leases.protection``)."""
 BUDGET_MS = 600
 TIMEOUT_S = 0.8
-"""Of one attempt: above the budget, so that a refusal is heard, and short enough for two attempts within any TTL."""
+"""Timeout of one attempt: above ``BUDGET_MS`` so that a refusal arrives, and below half of the shortest TTL."""
 RETRY_S = 0.05
 
 
@@ -43,15 +43,15 @@ class Habits:
     """How owners behave."""
 
     ttls_ms: tuple[int, ...] = (2000, 3000, 5000)
-    """Each life draws one."""
+    """Each registration picks one of these TTLs at random."""
     beats_per_ttl: float = 4.0
     steadfast: bool = False
-    """They never fall silent, so that no lease may end at all until the run does."""
+    """Whether owners renew without pauses, in which case no lease may expire during the run."""
 
 
 @dataclass(slots=True)
 class Lease:
-    """One life of one owner. Times are seconds of the harness's clock."""
+    """One registration of an owner, until it expires. Times are seconds on the harness's clock."""
 
     name: str
     ttl_s: float
@@ -62,7 +62,7 @@ class Lease:
     renewed_by: float
     """When the last renewal had taken effect at the latest."""
     leaderships: list[int]
-    """How many leaderships were known at the last renewal, and at the end."""
+    """Number of leader terms seen by the last renewal, and by the lease's expiry."""
     seen_at: float = float("-inf")
     """When the last read that showed it was called."""
     gone_at: float | None = None
@@ -74,7 +74,8 @@ class Lease:
     def seen(self, called_at: float, *, is_held: bool = False) -> None:
         if self.gone_at is not None and called_at > self.gone_at:
             self.faults.append(f"seen again {called_at - self.gone_at:.3f} s after it was gone")
-        # A lease that an overloaded member holds is not late (P5). It must still end before the run does.
+        # A lease that an overloaded member deliberately keeps ("holds") past its TTL does not count as late. It must
+        # still expire before the run ends.
         if not is_held:
             self.seen_at = max(self.seen_at, called_at)
 
@@ -114,7 +115,7 @@ class Leases:
     def may_act_until(self, node: str, called_at: float, returned_at: float) -> float:
         """The latest time at which a request of unknown outcome takes effect, outages not counted.
 
-        A stopped node finds the request when it goes on, though its client is long gone, and its budget begins then.
+        A paused node reads the request when it resumes, even if the client is gone. ``BUDGET_MS`` starts only then.
         """
         latest = max(returned_at, called_at + BUDGET_MS / 1000)
         for stopped, since, until in self.pauses:
@@ -147,7 +148,7 @@ class Owner:
                 ttls = float("inf") if self._habits.steadfast else self._rng.uniform(0.5, 3.0)
                 await self._renew_for(lease, ttls * lease.ttl_s)
                 lease.renewing = False
-                # Back in time, or too late: the next attempt tells.
+                # Stay silent for less or more than the TTL. The next renewal shows whether the lease survived.
                 silence = self._rng.choice((self._rng.uniform(0.3, 0.8), self._rng.uniform(1.0, 1.8)))
                 await self._leases.pause(silence * lease.ttl_s)
                 if self._leases.stopping.is_set():
@@ -162,7 +163,7 @@ class Owner:
         self._life += 1
         name, ttl_ms = f"{self.name}-{self._life}", self._rng.choice(self._habits.ttls_ms)
         body = instances_body([instance(self._service, name, ttl_ms=ttl_ms)])
-        # All copies are one request: the lease may have begun with the first of them.
+        # Retries share a request id, so the lease may have started with the first attempt.
         headers = {"x-artemis-request-id": f"lease-{name}"}
         first_called_at = self._leases.clock()
         while not self._leases.stopping.is_set():

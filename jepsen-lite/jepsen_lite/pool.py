@@ -17,7 +17,7 @@ class Pool:
     cluster: Cluster
     timeout_s: float
     handshakes_max: int | None = field(default=None, kw_only=True)
-    """With one node at a time; further requests are not sent. Hundreds would all miss a short time limit."""
+    """Limit on concurrent TLS handshakes per node, since hundreds would all time out. Excess requests are not sent."""
     _idle: dict[str, list[Connection]] = field(default_factory=dict)
     _handshakes: Counter[str] = field(default_factory=Counter)
 

@@ -1,8 +1,8 @@
 """Power cuts of all nodes under load: every acknowledged write is there when the power is back.
 
-One round: writers on all nodes, SIGKILL of all nodes, a copy of each image before anything is synced, the copies
-mounted instead, restart, and a linearizable read of everything from each node. What is lost this way and not by
-SIGKILL alone is what the node told somebody before its fdatasync returned.
+Each round writes to all nodes, kills them with SIGKILL, copies each disk image before anything more is synced, restarts
+the nodes on the copies, and does a linearizable read on each. Unlike SIGKILL alone, this discards the page cache, so it
+reveals writes that a node acknowledged before its fdatasync returned.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from jepsen_lite.process import ClusterError
 SERVICE_ID = "power-cut"
 WRITERS_PER_NODE = 4
 ACKNOWLEDGED = (150, 400)
-"""Least and most acknowledged writes in front of a cut."""
+"""Range for the number of acknowledged writes before each power cut."""
 
 
 class ImageCluster(Cluster):
@@ -50,7 +50,7 @@ class ImageCluster(Cluster):
         return self.directory / node / "data"
 
     def cut(self) -> Canaries:
-        """The power goes and comes back: all nodes dead, on the disks as they were. Raises ``ImageError``."""
+        """Simulate a power cut: kill all nodes and discard their unsynced data. Raises ``ImageError``."""
         canaries = Canaries(self.images)
         canaries.write()
         self.kill(*self.ids)
@@ -88,7 +88,7 @@ def powercut(cluster: ImageCluster, rounds: int, seed: int, say: Callable[[str],
         try:
             cluster.heal()
         except ClusterError as exc:
-            # A disk that only lost what was never synced is one that a node must start from.
+            # A node must be able to start after losing only unsynced data.
             return Verdict("invalid", f"round {number}: not up again after the cut: {exc}")
         wrong = asyncio.run(differences(cluster, writes))
         if wrong:
@@ -98,17 +98,17 @@ def powercut(cluster: ImageCluster, rounds: int, seed: int, say: Callable[[str],
 
 
 async def _load_and_cut(cluster: ImageCluster, writes: Writes, count: int, more_s: float) -> Canaries:
-    """Raises ``TimeoutError`` when the load does not get there."""
+    """Cut the power after ``count`` acknowledged writes. Raises ``TimeoutError`` if they take too long."""
     async with writing(cluster, writes, cluster.ids * WRITERS_PER_NODE):
         await writes.more(count)
-        await asyncio.sleep(more_s)  # the moment of the cut is drawn, not always the one of an acknowledgement
+        await asyncio.sleep(more_s)  # random delay, so that the cut does not always follow an acknowledgement
         canaries = await asyncio.to_thread(cluster.cut)
         writes.stopped = True
     return canaries
 
 
 async def differences(cluster: Cluster, writes: Writes) -> list[str]:
-    """What each node lacks of the acknowledged, and has of what never happened."""
+    """Describe the acknowledged writes that each node lacks, and the refused or never sent writes that it has."""
     found = []
     for node in cluster.ids:
         ids = await read_all(cluster, node, writes.service)

@@ -50,7 +50,7 @@ class NodeProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """Of the last start: None while it runs, minus the signal number when a signal ended it."""
+        """Exit code of the latest process: None while it runs, or the negated signal number if a signal killed it."""
         return None if self._process is None else self._process.poll()
 
     def start(self, reaper: Reaper, *once: str) -> None:
@@ -77,7 +77,7 @@ class NodeProcess:
             self._live().kill()
 
     def reap(self) -> None:
-        """Wait until a process that was struck is gone."""
+        """Wait for the process to exit after ``strike``."""
         if self._process is not None:
             self._process.wait(REAP_S)
         self._forget()

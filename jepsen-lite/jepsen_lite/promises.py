@@ -1,4 +1,4 @@
-"""Was it on disk before it was promised? The verdict on one node's trace, a pure function of its system calls.
+"""Checks, from one node's system call trace, that it syncs its log and vote before it reports ("promises") them.
 
 What a node tells another about its log or its vote must be on its disk when the first byte of it leaves, that is when
 the ``write`` on the socket begins: the ``fdatasync`` that covers it has returned 0 by then.
@@ -44,13 +44,13 @@ class _Record:
 
     index: int | None = None
     last: int | None = None
-    """The last index of the log behind it."""
+    """The last index of the log after this record is applied."""
     vote: tuple[int, str | None] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class _Disk:
-    """What is written, and which part of it is synced. Immutable: a send keeps the one it began with."""
+    """The synced and unsynced journal state. Immutable, so that each send can keep the state from when it began."""
 
     last: int | None = None
     """The last entry on disk. None: the trace has not told yet."""
@@ -78,10 +78,10 @@ class Findings:
 
 
 class Audit:
-    """Feed it a node's calls in order; ``findings`` grows. ``peers``: Raft port -> node id of the others.
+    """Checks a node's system calls in order, and collects ``findings``. ``peers`` maps Raft ports to peer ids.
 
-    ``syncs=False`` treats every sync as if it had failed: an audit that then finds nothing has seen nothing.
-    Raises ``TraceError`` on bytes that are neither records nor frames.
+    ``syncs=False`` ignores every sync, as a negative control: a working audit must then find violations. Raises
+    ``TraceError`` on bytes that are neither records nor frames.
     """
 
     def __init__(self, node: str, peers: Mapping[int, str], *, syncs: bool = True) -> None:
@@ -93,9 +93,9 @@ class Audit:
         self._written_term: int | None = None
         self._base_term: int | None = None
         self._begun: dict[int, tuple[_Disk, int]] = {}
-        """Per thread, of a send: the disk and the number of records written when it began."""
+        """For each thread's current send: the disk state and the number of log records written when it began."""
         self._covered: dict[int, int] = {}
-        """Per thread, of a sync: how many pending records it covers."""
+        """For each thread's current sync: the number of pending records that it covers."""
         self._touched: list[tuple[int, int | None]] = []
         """(lowest index, term) of each record that changed the log, in order."""
         self._claimed: dict[int, int] = {}
@@ -191,13 +191,13 @@ class Audit:
 
     def _judge_index(self, name: str, index: int, term: int, disk: _Disk, written: int) -> None:
         if disk.last is None:
-            return  # no record yet: all that it speaks of may have been on disk before the trace
+            return  # no record traced yet, so the entry may have been synced before the trace began
         self.findings.audited[name] += 1
         if index > disk.last:
             self._broken(f"{name} of entry {index} left when the last entry on disk was {disk.last}")
             return
         if term != self._term_or(term):
-            return  # late news of an earlier term: what is pending now was not part of it
+            return  # a delayed message of an earlier term does not refer to the records pending now
         changed = [record.index for record in disk.pending if record.index is not None]
         changed += [touched for touched, of in self._touched[written:] if of in (None, term)]
         if any(one <= index for one in changed):
@@ -233,7 +233,7 @@ def _records(stream: bytearray) -> Iterable[_Record]:
 
 
 def _frames(stream: bytearray) -> Iterable[object]:
-    """Take the whole frames out of a connection's bytes. A trace that saw it begin starts with the handshake."""
+    """Consume and decode the complete frames in ``stream``, skipping the handshake if the trace includes it."""
     if stream.startswith(_HELLO):
         hello_bytes = len(_HELLO) + 4 + int.from_bytes(stream[10:12], "big")
         if len(stream) < hello_bytes + _PROOF_BYTES:

@@ -7,8 +7,8 @@
 ``cut("n1", "n2")`` holds every byte from n1 to n2: what n1 sends on the connection it dialed, and its answers on the
 connection n2 dialed. ``heal`` lets held bytes through, so old connections deliver late, as TCP does after a partition.
 
-A member that joins has one address for all others, in the log. Its links go through ports for ``ANYONE``, where the
-kernel says which process has dialed.
+A member that joins later has a single address for all peers, stored in the Raft log. Its links therefore use shared
+ports (``ANYONE``), and the proxy asks the kernel which process has dialed.
 
 Weaker than lost packets in two ways: the kernel goes on acknowledging to the sender until buffers are full, and a dial
 into a cut succeeds and then stays silent. Messages between the nodes meet the same fate either way.
@@ -43,7 +43,7 @@ class Proxies:
     """A listening port for each ordered pair of nodes, served by a thread of its own. Callable from any thread."""
 
     def __init__(self, ids: Sequence[str], owner: Callable[[int, int], str | None] = lambda *_: None) -> None:
-        """``owner``: the node that has a connection from one port to another."""
+        """``owner`` returns the node that owns a connection, given the source and destination ports."""
         self._owner = owner
         pairs = list(itertools.permutations(ids, 2))
         self.ports = dict(zip(pairs, free_ports(len(pairs)), strict=True))
@@ -81,7 +81,7 @@ class Proxies:
         return self.ports[pair]
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Hold every byte from ``sender`` to ``receiver``; the other direction stays open. Returns when it holds."""
+        """Block all bytes from ``sender`` to ``receiver``, in that direction only. Returns once in effect."""
         self._on_loop(lambda: self._open[sender, receiver].clear())
 
     def isolate(self, node: str) -> None:
@@ -96,8 +96,10 @@ class Proxies:
             self._round_trip_s[node, other] = self._round_trip_s[other, node] = round_trip_s
 
     def slow(self, node: str, delay_s: float) -> None:
-        """Hold each piece of at most ``CHUNK_BYTES`` between ``node`` and any other so long before the next is read:
-        a node that is slow, or far away, and has little room for what is under way."""
+        """Throttle the links of ``node``: wait ``delay_s`` after each chunk of up to ``CHUNK_BYTES``.
+
+        This models a slow or distant node with a small TCP window.
+        """
         for pair in self.ports:
             if node in pair:
                 self._chunk_pause_s[pair] = delay_s
@@ -206,7 +208,7 @@ class Links(Protocol):
     """The links between the nodes of a cluster, each direction for itself."""
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Nothing from ``sender`` reaches ``receiver`` any more; the other direction stays. Returns when it holds."""
+        """Block all traffic from ``sender`` to ``receiver``, in that direction only. Returns once in effect."""
 
     def isolate(self, node: str) -> None:
         """Cut both directions between ``node`` and every other."""
@@ -229,7 +231,7 @@ class ProxiedCluster(SeverableCluster):
     """A cluster whose nodes reach each other only through ``proxies``."""
 
     def __init__(self, directory: Path, *, size: int = 3, **options: Any) -> None:
-        # Bound before the nodes' own ports are drawn, so that none is drawn twice.
+        # Bind the proxies' ports before the nodes' ports are chosen, so that they cannot collide.
         self.proxies = Proxies([f"n{number}" for number in range(1, size + 1)], self._owner)
         self.links = self.proxies
         super().__init__(directory, size=size, **options)
@@ -249,6 +251,7 @@ class ProxiedCluster(SeverableCluster):
         if found is None:
             return None
         nodes = {f"/proc/{each.pid}/fd": node for node, each in list(self.nodes.items()) if each.state != "dead"}
-        # In a busy harness each system call waits for the interpreter. Hundreds take longer than a dialer waits.
+        # Search in a subprocess. In a busy harness each system call has to reacquire the GIL, and hundreds of calls
+        # would exceed the dialer's timeout.
         search = ["find", *nodes, "-lname", rf"socket:\[{found[1]}\]", "-printf", "%h", "-quit"]
         return nodes.get(subprocess.run(search, capture_output=True, text=True, check=False).stdout)

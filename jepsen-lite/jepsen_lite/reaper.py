@@ -26,7 +26,7 @@ class Reaper:
         self._write(f"+{pid}\n")
 
     def forget(self, pid: int) -> None:
-        """Call it after the process was waited for, or its number may by then belong to another."""
+        """Stop tracking a process once it has been waited for, because its pid may then be reused."""
         self._write(f"-{pid}\n")
 
     def close(self) -> None:

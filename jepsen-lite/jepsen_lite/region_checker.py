@@ -1,4 +1,7 @@
-"""Judges one direction of a link between regions, from what clients of the two clusters saw."""
+"""Judges one direction of a link between regions, from what clients of the two clusters saw.
+
+The exporter is the cluster that owns the services. The importer keeps a copy of them.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ class Observations:
 
 
 def violations(seen: Observations) -> Iterator[str]:
-    """Every way in which the copy has broken a promise."""
+    """Describe each lost, duplicated or reordered change, diverged copy and understated age of the copy."""
     exported, imported = Counter(seen.exported), Counter(seen.imported)
     acknowledged = Counter(each.event for each in seen.acknowledged if each.event.write is not None)
     if lost := (exported | acknowledged) - imported:

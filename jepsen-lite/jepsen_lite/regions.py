@@ -35,7 +35,7 @@ SERVICES = ("orders", "stock", "users")
 """Each has one writer in each region."""
 INSTANCES = 8
 WRITE_PAUSE_S = 0.05
-"""Slow enough for the longest cut to fit into the retained changes, so that no resync may merge any."""
+"""Slow enough that the change history outlasts the longest cut. Otherwise a full resync would merge changes."""
 TTL_MS = 3_600_000
 REQUEST_S = 5.0
 RETRY_S = 0.1
@@ -49,7 +49,7 @@ FAULTS = {
     "isolate both leaders": 3.0,
     "cut the WAN until stale, and kill both leaders": 17.0,
 }
-"""The duration of each fault in seconds. The first two come first, so that the shortest run has them."""
+"""The duration of each fault in seconds. Even the shortest run injects the first two."""
 CALM_S = 3.0
 
 

@@ -1,4 +1,4 @@
-"""What watchers were told, replayed and held against linearizable reads. Pure: no clock, no network.
+"""Replays the changes that watchers received, and compares the result with linearizable reads. No clock or network.
 
 Each change has a revision of its own, so a stream that began with a state at revision r gives the state at *every*
 later revision it was told of. A read at any of those must be equal to it. Beside that a stream must be
@@ -30,7 +30,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """Everything up to ``revision``; no changes: a bookmark."""
+    """A watch message with all changes up to ``revision``. A message without changes is a bookmark."""
 
     revision: int
     changes: tuple[Change, ...]
@@ -39,7 +39,7 @@ class Told:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """The state was read, at the start or because the changes were not kept any more."""
+    """A full read of the state, at the start of a watch or after the changes it needs were compacted."""
 
     revision: int
     state: Mapping[Key, str]
@@ -60,7 +60,7 @@ class Stream:
 
     name: str
     services: frozenset[str] | None = None
-    """None: of all."""
+    """The watched services, or None for all."""
     items: list[Told | Reset] = field(default_factory=list)
 
     @property
@@ -75,9 +75,9 @@ class Stream:
 class Report:
     faults: list[str] = field(default_factory=list)
     compared: int = 0
-    """Reads held against a replayed state."""
+    """Number of reads compared with a replayed state."""
     at_told: int = 0
-    """Those whose revision is one at which a batch ended or a bookmark stood."""
+    """Number of compared reads at exactly the revision of a batch end or a bookmark."""
     changes: int = 0
     bookmarks: int = 0
     resets: int = 0
@@ -101,7 +101,7 @@ def check(streams: Sequence[Stream], reads: Sequence[Read]) -> Report:
 
 
 class _Replay:
-    """One stream against all reads."""
+    """Replays one stream and compares it with all reads."""
 
     def __init__(self, stream: Stream, report: Report) -> None:
         self._stream = stream
@@ -116,7 +116,7 @@ class _Replay:
         for item in self._stream.items:
             if isinstance(item, Reset):
                 self._reset(item)
-                # What was before the new start cannot be told from this stream.
+                # Skip reads from before the reset: this stream cannot reconstruct their state.
                 while waiting and waiting[-1].revision < item.revision:
                     waiting.pop()
             else:
@@ -139,7 +139,7 @@ class _Replay:
         self._report.resets += 1
 
     def _order(self, item: Told, known: Mapping[int, Change]) -> None:
-        """Ordered, unique, complete."""
+        """Check that the message's changes are ordered, unique and complete."""
         revisions = [change.revision for change in item.changes]
         if item.revision < self._revision:
             self._fault(f"{item.node} told revision {item.revision} after {self._revision}")
@@ -178,7 +178,7 @@ class _Replay:
                         self._fault(f"at revision {item.revision} {twin} is not what {instance} is")
 
     def _compare_below(self, revision: int, waiting: list[Read], told_at: set[int]) -> None:
-        """Hold reads of revisions below this one against the state, which is theirs."""
+        """Compare the waiting reads below ``revision`` with the current replayed state."""
         while waiting and waiting[-1].revision < revision:
             read = waiting.pop()
             self._report.compared += 1

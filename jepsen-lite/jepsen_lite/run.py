@@ -26,7 +26,7 @@ from jepsen_lite.workload import Counters, Worker, keep_adding, keep_reading
 WARM_UP_S = 30.0
 SETTLE_S = 30.0
 ELEMENTS_MAX = 100_000
-"""A long run adds more slowly, so that the state fits the quota and the images."""
+"""Limit on a run's adds. Long runs add more slowly, so that the state fits the quota and the disk images."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +42,7 @@ class Settings:
     warm_up_adds: int = 50
     limits: Limits = field(default_factory=Limits)
     faults: Sequence[tuple[nemesis.Kind, nemesis.Target]] = ()
-    """Each kind must strike. Without any: kills and pauses, as many as there is time for."""
+    """Faults that must each be injected at least once. If empty, kills and pauses are injected as time allows."""
 
 
 def run(cluster: Cluster, settings: Settings, history: Path, say: Callable[[str], None] = print) -> Verdict:
@@ -100,10 +100,9 @@ class _Run:
                 tasks.create_task(keep_reading(worker, nodes, self._counters, settings.read_pause_s, rng))
 
     def _round(self, at: int) -> list[str]:
-        """The nodes of the ``at``-th client of a kind: the first ones stay with one node each, the rest visit all.
+        """Return the nodes for adder or reader number ``at``. Each node gets one pinned client; the rest use all nodes.
 
-        If all of them visited all, they would soon all wait for the node that is stopped, and nobody would see what
-        the others do meanwhile.
+        Without pinning, all clients would soon block on a paused node, and none would observe the other nodes.
         """
         return [self._nodes[at]] if at < len(self._nodes) else self._nodes
 
@@ -121,11 +120,11 @@ class _Run:
         kinds, note = settings.faults or nemesis.PROCESS_FAULTS, nemesis.recorded_in(self._recorder)
         plan = nemesis.plan(settings.seed, settings.seconds, kinds, pairs=len(self._nodes) >= 5)
         if not_healed := await nemesis.unleash(self._cluster, plan, note, settings.seed, settings.seconds):
-            # Judged all the same: what was acknowledged so far must be readable from the others.
+            # The history is still checked: acknowledged writes must be readable from the remaining nodes.
             note("trouble", None, {"error": f"not healed: {not_healed}"})
 
     async def _read_back(self) -> None:
-        """Wait for each node to catch up, then read it. One that does not is read all the same: the reads show it."""
+        """Wait for each node to catch up, then take the final reads, also from nodes that still lag."""
         reader = self._workers[-1]
         for node in self._nodes:
             deadline = time.monotonic() + SETTLE_S
@@ -138,7 +137,7 @@ class _Run:
             await self._read_sets(reader, node)
 
     async def _read_sets(self, reader: Worker, node: str) -> None:
-        """A read is tried again: on a busy machine, one of thousands meets an election."""
+        """Read every set from ``node``, with retries: on a busy machine, a read occasionally hits an election."""
         levels: tuple[Consistency, ...] = ("linearizable", "stale")
         for key, level in itertools.product(range(self._counters.key + 1), levels):
             deadline = time.monotonic() + SETTLE_S

@@ -1,11 +1,11 @@
-"""Strangers on the Raft ports while the cluster works: what they send costs nothing and changes nothing.
+"""Checks that unauthenticated peers ("strangers") on the Raft ports do not disturb a cluster under load.
 
-The cluster has a shared secret. Strangers know everything but it: they have recorded real handshakes and the frames
-behind them. They send garbage, wrong lengths, recordings whole, altered and byte by byte, and open connections and say
-nothing, more of them than a node lets prove themselves at a time.
+Strangers lack the cluster's shared secret, but have recordings of real handshakes and frames. They send garbage, wrong
+lengths and the recordings (whole, altered or byte by byte), and open more idle connections than a node allows pending
+handshakes.
 
-What must hold meanwhile: writes go on without a gap, no term and no leader changes, memory stays, a member that is
-killed comes back and is let in, and the nodes log nothing but counted refusals.
+Meanwhile writes must continue, the term and the leader must not change, memory must stay bounded, a killed member must
+be able to reconnect, and the nodes must count the refusals and log no errors.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ ELEMENTS = 50
 WRITER_PAUSE_S = 0.02
 WARM_UP_WRITES = 200
 HALF_OPEN = 150
-"""Connections per node that say nothing. More than a node lets prove themselves at a time."""
+"""Number of idle connections per node. It exceeds a node's limit on pending handshakes."""
 ELECTION_MS = 4000
-"""A machine that stands still for a second or two must not be taken for the strangers' work."""
+"""A long election timeout, so that a machine stall of a second or two is not blamed on the attack."""
 GAP_S = 3.5
-"""Longest time without an acknowledgement: shorter than an election, and than the attack, which would stop all."""
+"""Longest allowed gap between acknowledged writes. It is shorter than an election, and than the attack."""
 LOOK_S = 0.02
 RSS_GROWTH_BYTES = 16 * 1024 * 1024
-"""The writes' own share of a minute included: log, change ring, caches."""
+"""Allowed memory growth per node, including what a minute of writes adds to the log, change history and caches."""
 READY_S = 30.0
 PAUSE_S = 0.02
 ANSWER_S = 5.0
@@ -60,7 +60,7 @@ class SecretCluster(ProxiedCluster):
 
 @dataclass(slots=True)
 class Seen:
-    """What the attack and its watch have found."""
+    """The measurements and violations of one attack."""
 
     attempts: Counter[str] = field(default_factory=Counter)
     faults: list[str] = field(default_factory=list)
@@ -125,7 +125,7 @@ class _Attack:
             await writes.more(WARM_UP_WRITES)
 
     async def _member_comes_back(self, victim: str) -> None:
-        """Its peers lose their links to it and it to them; all of them have to get through the crowd."""
+        """Kill and restart ``victim``, so that it and its peers have to reconnect during the attack."""
         await asyncio.to_thread(self._cluster.kill, victim)
         await asyncio.sleep(self._seconds / 6)
         started = time.monotonic()
@@ -163,14 +163,14 @@ class _Attack:
             looked_at = now
             await asyncio.sleep(LOOK_S)
             now = time.monotonic()
-            since += max(0.0, now - looked_at - 2 * LOOK_S)  # this process stood still, and its writers with it
+            since += max(0.0, now - looked_at - 2 * LOOK_S)  # do not count stalls of the harness itself
             if self._writes.acknowledged_count > last:
                 last, since = self._writes.acknowledged_count, now
             self._seen.longest_gap_s = max(self._seen.longest_gap_s, now - since)
 
     @contextlib.asynccontextmanager
     async def _crowd(self) -> AsyncIterator[None]:
-        """All strangers at all nodes."""
+        """Run all kinds of strangers against every node while the context is open."""
         crowd = []
         for node, address in self._cluster.addresses.items():
             tapes = [
@@ -192,7 +192,7 @@ class _Attack:
 
 
 class _Stranger:
-    """One of the crowd. ``tapes``: what real dialers sent to this node, each a handshake and frames."""
+    """One unauthenticated peer. ``tapes`` are recordings of the handshakes and frames that members sent to the node."""
 
     def __init__(self, port: int, tapes: Sequence[bytes], rng: random.Random) -> None:
         self.tapes = tapes
@@ -230,14 +230,14 @@ async def _garbage(stranger: _Stranger, reader: asyncio.StreamReader, writer: as
 
 
 async def _lengths(stranger: _Stranger, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """A hello of 64 KiB, a frame of 4 GiB, and one of 8 MiB that is really sent."""
+    """Announce a hello of 64 KiB or a frame of 4 GiB or 8 MiB, and send up to 1 MiB of filler."""
     begins = (MAGIC + b"\x00\x01\xff\xff", b"\xff\xff\xff\xff", b"\x00\x80\x00\x00")
     writer.write(stranger.rng.choice(begins) + b"x" * stranger.rng.choice([0, 1000, 1 << 20]))
     await _until_closed(reader)
 
 
 async def _replay(stranger: _Stranger, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """All at once, or the proof only after the challenge, as the real dialer did."""
+    """Replay a recording, either at once or with a wait for the node's challenge after the hello."""
     tape = stranger.tape()
     hello_bytes = 12 + int.from_bytes(tape[10:12], "big")
     if stranger.rng.random() < 0.7:

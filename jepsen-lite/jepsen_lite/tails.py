@@ -1,8 +1,8 @@
-"""How early and how late leases end: the arithmetic, for any clock. The simulator uses it too.
+"""Computes how early or late leases expire, on any clock. The simulator uses it too.
 
-Early is measured from the call of the last acknowledged renewal, late from the last moment at which a renewal may have
-taken effect, less the time in which nobody could renew. A canary, which renews all the time through every node, tells
-that time: the gaps between its acknowledgements.
+``early`` is measured from when the last acknowledged renewal was sent. ``late`` is measured from the last moment at
+which a renewal may have taken effect, minus outages. Outages are the gaps between the acknowledgements of a canary, a
+client that renews continuously through every node.
 """
 
 from __future__ import annotations

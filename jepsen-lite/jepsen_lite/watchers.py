@@ -1,4 +1,4 @@
-"""Clients that watch, one node after the other, and write down what they are told."""
+"""Watch clients that switch between nodes and record the changes that they receive."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from jepsen_lite.replay import Change, Key, Read, Reset, Stream, Told
 SERVICES_PATH = "/artemis/api/discovery/services.json"
 WATCH = "/artemis/api/watch"
 TIMEOUT_S = 2.5
-"""Of one request; a stopped node costs its watcher so much."""
+"""Timeout of one request, and so the time that a watcher loses on a paused node."""
 POLL_WAITS_MS = (0, 200, 1500)
 STAY_S = (0.2, 3.0)
 """How long a WebSocket stays with one node."""
@@ -29,7 +29,7 @@ STAY_S = (0.2, 3.0)
 
 @dataclass(slots=True)
 class Journal:
-    """What happened beside the streams."""
+    """The reads, counters and errors of a run. The received changes are in each watcher's ``Stream``."""
 
     reads: list[Read] = field(default_factory=list)
     hops: int = 0
@@ -41,7 +41,7 @@ class Journal:
     protocol: list[str] = field(default_factory=list)
     """Answers that a watch must not give."""
     behind: list[str] = field(default_factory=list)
-    """Watchers that did not reach the end."""
+    """Messages about watchers that did not reach the final revision."""
 
 
 async def read_all(pool: Pool, node: str) -> Read | None:
@@ -104,7 +104,7 @@ class Watcher:
             self._stream.items.append(Told(revision, found, self._node))
 
     async def _read_here(self) -> None:
-        """Now and then, right after a batch: a read that may meet its revision."""
+        """Sometimes read right after a batch of changes, to try to get a read at exactly the batch's revision."""
         if self._rng.random() < 0.3:
             read = await read_all(self._pool, self._rng.choice(self._nodes))
             if read is not None:

@@ -1,13 +1,13 @@
-"""Did the run prove anything? Checks of the harness (``distrust``) and of the run's weight (``thin``).
+"""Sanity checks of a run: was the history recorded correctly (``distrust``), and did enough happen (``thin``)?
 
 A harness that records the wrong outcome, loses completions or strikes no node makes every run pass. Each of those is
 told from the history alone:
 
 - outcomes are derived again from the recorded evidence;
 - the clock is compared with the seconds the run was asked to take;
-- a node that was killed or stopped must not have answered anything asked and answered within that time;
-- a node that was cut off must not have acknowledged such an add;
-- a distant node must not have acknowledged one in less than its round trip.
+- a node that was killed or stopped must not have answered a request sent and completed during the fault;
+- a node that was cut off must not have acknowledged an add sent and completed during the fault;
+- a node with delayed links must not have acknowledged an add in less than the injected round trip.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ class Limits:
 
     ok_adds: int = 50
     ok_reads: int = 20
-    """Linearizable, before the final ones."""
+    """Minimum number of successful linearizable reads, not counting the final reads."""
     leader_changes: int = 1
     faults: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A time during which a node had a fault. ``end`` is None when the history ends before."""
+    """An interval during which a node had a fault. ``end`` is None if the fault outlasts the history."""
 
     kind: str
     node: str
@@ -44,7 +44,7 @@ class Fault:
     begin: int
     end: int | None
     round_trip_ms: int = 0
-    """Of a slow link."""
+    """The injected round-trip time, for latency faults."""
 
 
 def faults_of(events: Sequence[Event]) -> list[Fault]:
@@ -133,7 +133,7 @@ def _idle_faults(events: Sequence[Event], operations: Sequence[Operation]) -> It
     calls = [operation.invoke.time for operation in operations]
     for fault in faults_of(events):
         if ENDS[fault.kind] == "repair":
-            continue  # it may pass requests on; the fault is noted only after the node has reported it
+            continue  # disk fault: the node may still forward requests, and has itself confirmed the fault
         if fault.kind == "slow-link":
             continue  # a quorum may not need that link
         first = bisect.bisect_right(calls, fault.begin)

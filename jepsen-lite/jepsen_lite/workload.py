@@ -31,7 +31,7 @@ from jepsen_lite.registry import (
 
 SERVICE_ID = "jepsen-set-{}"
 SET_ELEMENTS = 200
-"""Then the next service is filled. With a single one, the history would grow with the square of the time."""
+"""Number of elements per set (service). With a single set, the history would grow quadratically with time."""
 TTL_MS = 24 * 3600 * 1000
 """No element ends by itself during a run: this workload is about writes, not leases."""
 TIMEOUT_S = 3.0
@@ -62,7 +62,7 @@ class Counters:
 
 
 class Worker:
-    """One logical client with at most one open operation. Its process number changes after every ``info``."""
+    """One logical client with at most one open operation. It takes a new process number after an unknown outcome."""
 
     def __init__(
         self,
@@ -210,18 +210,18 @@ async def keep_adding(
 async def keep_reading(
     worker: Worker, nodes: Sequence[str], counters: Counters, pause_s: float, rng: random.Random
 ) -> None:
-    """Read all nodes in turn until told to stop: linearizably, and every third time whatever the node has."""
+    """Read from all nodes in turn until stopped. About a third of the reads are stale, the rest linearizable."""
     levels: tuple[Consistency, ...] = ("linearizable", "linearizable", "stale")
     while not counters.stopping:
         for node in rng.sample(nodes, len(nodes)):
-            # Now and then the set before: a node that lags may lack the last elements of that one only.
+            # Sometimes read the previous set, because a lagging node may lack only that set's last elements.
             key = max(0, counters.key - (rng.random() < 0.2))
             await worker.read(node, key, rng.choice(levels))
             await asyncio.sleep(pause_s * rng.uniform(0.5, 1.5))
 
 
 def _known_leader(answer: Answer | None) -> str | None:
-    """The leader the node is in contact with; a node without one may still name the last."""
+    """Return the leader that the node is in contact with. The leader header alone may name a former leader."""
     if answer is None or answer.headers.get("x-artemis-known-leader") != "true":
         return None
     return answer.headers.get("x-artemis-leader")

@@ -105,7 +105,7 @@ def _complete(root: Path, path: Path, text: str) -> str:
         return f"---\norphan: true\nnosearch: true\n---\n{text}"
     if path.name == "README.md":
         return f"{text}\n" + fenced(":hidden:\n:glob:\n\n*", "{toctree}")
-    if path.name not in ("performance.md", "sizing.md"):  # their numbers are figures
+    if path.name not in ("performance.md", "sizing.md"):  # their numbers are not HTTP statuses
         text = SECTION.sub(lambda section: _index_statuses(section, path.name == "troubleshooting.md"), text)
     if path.name == "settings.md":
         return SETTING_ROW.sub(lambda found: _index_code(found[0]), text)

@@ -1,7 +1,7 @@
-"""The definition of linearizability, tried out: every order of every selection. For at most about eight operations.
+"""Brute-force linearizability check that tries every order of operations. For at most about eight operations.
 
-It shares nothing with the searches, not even their models: the three functions at the end say in plain values what an
-operation does. What this module and a search agree on is right, or wrong twice in the same way.
+It serves as an oracle for the optimized search, and so shares no logic or models with it: ``register`` and
+``instance_set`` define the operations again, on plain values.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from jepsen_lite.linearizability.operations import Op
 
 ILLEGAL: Final = object()
-"""Instead of a state: the operation cannot have answered what it answered."""
+"""Returned in place of a state if the operation's recorded result is impossible."""
 
 Definition = Callable[[Hashable, Op], object]
 """(state, operation) -> state after it, or ``ILLEGAL``. Without regard to the answer when ``ret`` is None."""
@@ -35,7 +35,7 @@ def linearizable(ops: Sequence[Op], initial: Hashable, definition: Definition) -
 
 
 def explains(ops: Sequence[Op], order: Sequence[int], initial: Hashable, definition: Definition) -> bool:
-    """Whether this order (positions in ``ops``) is one: complete, legal, and never against real time."""
+    """Whether ``order`` (positions in ``ops``) is a linearization: complete, legal and consistent with real time."""
     determinate = {at for at, op in enumerate(ops) if op.ret is not None}
     if len(set(order)) != len(order) or not determinate <= set(order):
         return False

@@ -7,14 +7,14 @@ an order of all operations on all keys; what is left to do is to check it:
 - **lost**: an acknowledged write is not in the log. **done-after-all**: one that failed for certain is.
 - **wrong-answer**: replayed through the specification, a write answers something else than what its client was told.
 - **out-of-order**: of two operations, one of which ended before the other began, the second has the earlier place.
-- **stale-read**, **from-the-future**: the same for a read, which lacks or has what it must or cannot.
+- **stale-read**, **from-the-future**: a read misses a completed operation, or sees a write not yet invoked.
 - **wrong-content**: a read shows something else than the state of its revision. **torn**: its revision lies inside an
   entry, so it shows a part of what had to appear together.
 - **below-minimum**: a session read is older than what its client asked for.
 
-If nothing of this is found, then writes in log order, with each read behind the last write of its revision, are a
-linearization of the whole history; indeterminate writes that are not in the log did not happen. The logs are trusted to
-be what the nodes applied, so the searches, which trust nothing, are run as well.
+Without these anomalies, the writes in log order, with each read after the last write of its revision, are a
+linearization of the whole history. Indeterminate writes that are not in the log did not happen. This check trusts the
+nodes' logs, so the search in ``dfs``, which uses only what clients observed, is run as well.
 
 Intervals are closed: what begins when something else ends is concurrent with it.
 """
@@ -42,7 +42,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
-    """One entry of a node's applied log. An empty payload is an entry of the consensus itself."""
+    """One entry of a node's applied log. Raft's internal entries have an empty payload."""
 
     index: int
     term: int
@@ -56,7 +56,7 @@ class Write(NamedTuple):
     command: Command
     request: RequestId | None
     outcome: Outcome | int | None
-    """The answer, or the revision in it when no more was kept; None if it failed for certain or is indeterminate."""
+    """The response, or only its revision. None if the write definitely failed or is indeterminate."""
     call: float
     ret: float | None
     """None: indeterminate."""
@@ -93,7 +93,7 @@ class Anomaly(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """``unknown``: the logs do not reach back to the beginning, or have a gap."""
+    """Result of the check. The verdict is ``unknown`` if the logs lack their first entries or have a gap."""
 
     verdict: Verdict
     anomalies: tuple[Anomaly, ...] = ()
@@ -110,7 +110,7 @@ def check(
     requests_max: int = 100_000,
     request_window_ms: int = 600_000,
 ) -> Certificate:
-    """Judge a history by the nodes' applied logs, in any order each; ``first_index`` is where a new cluster begins."""
+    """Check a history against the nodes' applied logs, which may be unsorted. A new log starts at ``first_index``."""
     log, anomalies = _merged(logs)
     missing = _first_missing(log, first_index)
     if anomalies or missing is not None:
@@ -153,7 +153,7 @@ def _first_missing(log: Sequence[Applied], first_index: int) -> int | None:
 
 
 class _Place(msgspec.Struct, frozen=True, gc=False):
-    """Where a write came about: the number of writes executed before it, and the revisions before and after."""
+    """Position of a write in the log: the number of writes executed before it, and the revisions before and after."""
 
     order: int
     before: int
@@ -161,7 +161,7 @@ class _Place(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Replay:
-    """The log through the specification, with the reads looked at when their revision is there."""
+    """Replays the log through the specification, and checks each read when the replay reaches its revision."""
 
     def __init__(self, writes: Sequence[Write], reads: Sequence[Read], spec: Specification) -> None:
         self.spec = spec
@@ -172,7 +172,7 @@ class _Replay:
         self._unnamed: dict[bytes, list[tuple[Outcome, _Place]]] = {
             _encode(write.command): [] for write in writes if write.request is None
         }
-        """Without a request id a write is known by what it asks for."""
+        """Executions of the writes that have no request id, keyed by their encoded command."""
         self._waiting = sorted(reads, key=lambda read: read.revision, reverse=True)
         self._look()
 
@@ -205,7 +205,7 @@ class _Replay:
                 executed.append((done.outcome, place))
 
     def _look(self) -> None:
-        """Compare every read of a revision reached by now with the state; a lower one was passed inside the entry."""
+        """Check the reads up to the current revision. A read of a lower revision saw a partly applied entry."""
         waiting, revision = self._waiting, self.spec.revision
         contents: dict[str, frozenset[str]] = {}
         while waiting and waiting[-1].revision <= revision:
@@ -266,10 +266,10 @@ def _is_told(write: Write, outcome: Outcome) -> bool:
 
 
 def _real_time(placed: Iterable[tuple[Write, _Place]], reads: Iterable[Read]) -> Iterator[Anomaly]:
-    """What ended before something else began comes before it.
+    """Check real-time order: an operation that completed before another was invoked must be ordered first.
 
-    A write comes after every ended write in the log, and the state it found is not older than any ended read. A read is
-    not older than any ended read or write.
+    A write must follow all completed writes in the log. No write or read may see a revision older than that of a
+    completed operation.
     """
     operations: list[Write | Read] = []
     places: list[_Place] = []
@@ -305,7 +305,7 @@ def _real_time(placed: Iterable[tuple[Write, _Place]], reads: Iterable[Read]) ->
 
 
 def _end(operation: Write | Read) -> float:
-    """When it was known to have happened."""
+    """Return the time at which the operation was acknowledged, or infinity if it never was."""
     known = operation.ret is not None and (isinstance(operation, Read) or operation.outcome is not None)
     return operation.ret if known and operation.ret is not None else float("inf")
 

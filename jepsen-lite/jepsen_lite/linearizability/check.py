@@ -21,7 +21,7 @@ FIRST_ROUND_STEPS = 5_000
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """``invalid`` if one key is, else ``unknown`` if one key is: an undecided key is no pass."""
+    """Result for all keys: ``invalid`` if any key is invalid, otherwise ``unknown`` if any key is undecided."""
 
     verdict: Verdict
     decisions: Mapping[str, Decision] = field(default_factory=dict)

@@ -5,12 +5,15 @@ before the first return of an operation that is not ordered yet. Six things keep
 
 1. A step that ``keeps`` the state is ordered as soon as it is legal. Moving it to the front of any order changes
    nothing for the others. This would be wrong for a step that merely does not change the state *here*.
-2. Operations are numbered by call. What is ordered is then the first missing number and a short mask of later ones.
+2. Operations are numbered by call. The ordered set is stored as the first missing number and a mask of later ones.
 3. Indeterminate operations with equal ``f`` and ``arg`` are used earliest call first: they have no return, so the
    earliest one is always at least as good. They are tried last, and not where they change nothing.
 4. A configuration that failed with some indeterminate operations used fails with more of them used.
-5. What nobody noticed was taken out beforehand, and times were narrowed (``Model.simplify``).
-6. A pending step that is ``hopeless`` ends its configuration: it has to be ordered some time.
+5. Unobserved indeterminate operations are dropped beforehand, and intervals are narrowed (``Model.simplify``).
+6. A pending step that is ``hopeless`` fails its configuration, because every determinate step must be ordered.
+
+An operation is indeterminate if its outcome is unknown (``ret`` is None). A step ``keeps`` the state if it is
+read-only, and is ``hopeless`` if no later state can make it legal.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class _Frame(Generic[S]):
     def __init__(self, state: S, used: int, first: int, later: int) -> None:
         self.state = state
         self.used = used
-        """Indeterminate operations, one bit each."""
+        """Bit mask of the indeterminate operations that have been ordered."""
         self.first = first
         """Number of the first determinate operation that is not ordered."""
         self.later = later
@@ -152,7 +155,7 @@ class Search(Generic[S]):
                 hopeless = True
                 break
             entry = following[entry]
-        # A mask without its lowest ones, so that equal sets have equal names.
+        # Shift out the trailing one bits, so that equal sets of operations have the same memo key.
         ones = ((frame.later + 1) & ~frame.later).bit_length() - 1
         frame.first += ones
         frame.later >>= ones
@@ -162,10 +165,10 @@ class Search(Generic[S]):
         return not (hopeless or self._is_known(frame))
 
     def _is_known(self, frame: _Frame[S]) -> bool:
-        """Whether a configuration at least as good was entered before. If not, this one is noted.
+        """Whether an equal or better configuration was entered before. If not, memoize this configuration.
 
-        On entry and not on failure: the one noted is either still on the stack or has failed, and as long as it is on
-        the stack everything that can be reached from here is tried from there.
+        Memoizing on entry instead of on failure is safe: a memoized configuration has either failed or is still on the
+        stack, where it will explore everything that ``frame`` could reach.
         """
         name = (frame.first, frame.later, frame.state)
         if not self._groups:
@@ -232,7 +235,7 @@ class Search(Generic[S]):
 
     def _take(self, frame: _Frame[S], number: int) -> None:
         following, previous = self._next, self._previous
-        # The return first: a call directly before its return must end up pointing behind both.
+        # Unlink the return first, so that a call directly before its return ends up pointing past both entries.
         for entry in (self._return[number], self._call[number]):
             before, after = previous[entry], following[entry]
             following[before], previous[after] = after, before

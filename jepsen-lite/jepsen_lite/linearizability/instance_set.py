@@ -47,7 +47,7 @@ class InstanceSet:
         return Compiled(mask.of(self.initial), [builder.step(self, op) for op in ops])
 
     def _adders(self, ops: Iterable[Op]) -> Counter[Hashable]:
-        """How many operations can have put each element there; the beginning counts as one."""
+        """Count the operations that may have added each element. The initial state counts as one operation."""
         adders = Counter(self.initial)
         for op in ops:
             if op.f == "add":
@@ -79,7 +79,7 @@ class _Masks:
         return self._last_mask
 
     def _of(self, elements: Elements) -> int:
-        # Through bytes: setting n bits of one growing integer, one after another, copies it n times.
+        # Use a bytearray, because setting n bits of an integer one by one would copy the integer n times.
         found = bytearray(len(self._bits) // 8 + 1)
         bits = self._bits
         for element in elements:
@@ -92,14 +92,14 @@ class _Masks:
 class _Builder:
     mask: _Masks
     shift: int
-    """From the bit "is there" of an element to its bit "is gone for good"; 0 when nothing is ever removed."""
+    """Offset from an element's "present" bit to its "permanently removed" bit. 0 if nothing is ever removed."""
     added_once: int
     never_removed: int
 
     def step(self, model: InstanceSet, op: Op) -> Step[int]:
         told = op.ret is not None and op.out is not None
         if told and op.f != "read" and not elements_of(op.out) <= elements_of(op.arg):
-            return Step(lambda s: None, keeps=True)  # it tells of elements it was not asked for
+            return Step(lambda s: None, keeps=True)  # the result has elements that were not requested
         match op.f:
             case "read" if op.ret is None:
                 return Step(lambda s: s, keeps=True)
@@ -118,7 +118,8 @@ class _Builder:
                 raise unknown_operation(model, op)
 
     def _read(self, seen: int) -> Step[int]:
-        # An element too many that nobody removes, or a missing one that cannot come back.
+        # The read can never become legal if the state has an extra element that is never removed, or lacks an element
+        # that cannot be added again.
         bad = self.never_removed & ~seen
         if not self.shift:
             return Step(lambda s: s if s == seen else None, keeps=True, hopeless=lambda s: s & bad != 0)
@@ -144,7 +145,7 @@ def _named(op: Op) -> Elements:
 
 
 def _seen(ops: Sequence[Op]) -> Elements:
-    """Every element that somebody saw there."""
+    """Return the elements that some operation's result shows to have been present."""
     seen: set[Hashable] = set()
     for op in ops:
         if op.ret is None or op.out is None:
@@ -155,17 +156,19 @@ def _seen(ops: Sequence[Op]) -> Elements:
 
 
 def _noticed(op: Op, seen: set[Hashable]) -> bool:
-    """An indeterminate operation that may matter. What nobody saw there may as well never have been added."""
+    """Whether an indeterminate operation can affect the verdict. An add whose elements were never observed cannot."""
     return op.f == "remove" or (op.f == "add" and not seen.isdisjoint(elements_of(op.arg)))
 
 
 class _Times:
-    """What the answers of others say about when an operation took effect.
+    """Narrows the interval in which an operation took effect, using the results of other operations.
 
-    For an element that one operation alone adds: the addition came before every read that has it, an effective removal
-    after every one. So an indeterminate addition that was seen is determinate, and removals need not be tried early.
-    Nor need additions: this one came after every read that lacks the element and ended before anybody removed it.
-    Without that rule a search tries all subsets of concurrent additions before it meets the read that has none of them.
+    If only one operation adds an element, the add precedes every read that contains the element, and an effective
+    removal follows all these reads. So an indeterminate add that was observed becomes determinate, and the search need
+    not try the removal earlier.
+
+    The add also follows every read that lacks the element and completed before any removal began. Without this rule,
+    the search would try all subsets of concurrent adds before it reached a read that contains none of them.
     """
 
     def __init__(self, ops: Sequence[Op], adders: Counter[Hashable]) -> None:
@@ -228,7 +231,7 @@ class _Times:
         if self._adders[element] != 1:
             return float("-inf")
         removed = self._first_removal.get(element, float("inf"))
-        # What is called after somebody saw the element has it, or the history is refuted without this rule.
+        # Reads invoked after the element was first observed must contain it. The search checks those anyway.
         until = min(removed, self._first_seen.get(element, float("inf")))
         for at in range(bisect_right(self._read_calls, until) - 1, -1, -1):
             call, ret, seen = self._reads[at]
@@ -239,7 +242,7 @@ class _Times:
     def _removal(self, op: Op) -> Op:
         asked = elements_of(op.arg)
         if op.ret is None:
-            # One of several elements may have been gone before: that says nothing about the others.
+            # With several elements, some may have been absent already, so no removal is known to be effective.
             effective = asked if len(asked) == 1 else NONE
         else:
             effective = asked & elements_of(op.out) if op.out is not None else NONE
@@ -248,7 +251,7 @@ class _Times:
         if op.ret is None or last_read <= op.ret:
             op = op._replace(call=max(op.call, last_read))
         if op.ret is None and len(once) == 1:
-            # Whoever removed it: it was gone by then, and removing it again changes nothing.
+            # The element was gone when a read first missed it. Applying this removal later would change nothing.
             return _by(op, self._missed(once[0]))
         return op
 
@@ -261,7 +264,7 @@ class _Times:
 
 
 def _by(op: Op, deadline: float | None) -> Op:
-    """The operation as one that took effect by ``deadline``. One that cannot have is left to the search to refuse."""
+    """Return ``op`` with its return time capped at ``deadline``. An impossible deadline is left to the search."""
     if deadline is None or deadline < op.call:
         return op
     if op.ret is None:

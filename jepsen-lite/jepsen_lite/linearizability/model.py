@@ -21,13 +21,13 @@ class Step(Generic[S]):
     """One operation with its argument and its answer built in. States are never None."""
 
     apply: Callable[[S], S | None]
-    """The state after it, or None where it cannot have given this answer. An operation of unknown result never
-    answers None."""
+    """Returns the next state, or None if the recorded result is impossible in the given state. Never returns None for
+    an operation whose result is unknown."""
     keeps: bool = False
-    """It can never change the state where it is legal: a read, a failed compare-and-set. Not: a write of the value that
-    happens to be there, which may be needed later to undo another write."""
+    """Whether the step is read-only in every state, like a read or a failed compare-and-set. A write of the current
+    value does not qualify: it may be needed later to overwrite another write."""
     hopeless: Callable[[S], bool] | None = None
-    """For a step that ``keeps``: True where it is illegal and, whatever is done from there, will never be legal."""
+    """For a read-only step: whether it is illegal in the given state and in every state reachable from there."""
 
 
 class Compiled(NamedTuple, Generic[S]):
@@ -50,7 +50,7 @@ class Problem(Generic[S]):
 
     ops: list[Op]
     positions: list[int]
-    """Of each operation in the history as it was given."""
+    """Index of each operation in the original history."""
     initial: S
     steps: list[Step[S]]
 

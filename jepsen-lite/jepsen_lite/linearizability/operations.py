@@ -14,7 +14,7 @@ Verdict = Literal["valid", "invalid", "unknown"]
 
 
 class Op(NamedTuple):
-    """One operation of one client. Which ``f``, ``arg`` and ``out`` there are is the model's business."""
+    """One operation of one client. The model defines the values of ``f`` (its name), ``arg`` and ``out``."""
 
     process: int | str
     f: str

@@ -47,7 +47,7 @@ class Register:
                 raise unknown_operation(self, op)
 
     def _with_deadlines(self, pairs: Sequence[tuple[int, Op]]) -> Iterator[tuple[int, Op]]:
-        """If one operation only can have produced a value, it came before everybody who saw the value."""
+        """Narrow return times: the only writer of a value took effect before any operation that saw it returned."""
         producers: dict[Hashable, int] = {}
         for _, op in pairs:
             if (made := _made(op)) is not None:
@@ -124,11 +124,10 @@ def _seen(op: Op) -> Hashable:
 
 
 def _observed(pairs: Sequence[tuple[int, Op]]) -> list[tuple[int, Op]]:
-    """Without indeterminate operations that nobody can have noticed.
+    """Drop the indeterminate operations whose effect no other operation can have observed.
 
-    Taking such an operation out of an order leaves the state it would have found for a while longer. That is safe if
-    what it put there was not needed by anybody, and if nobody needed the absence of what it replaced: an unseen
-    ``write(2)`` may be the reason why ``cas(1, 3)`` failed.
+    Dropping an operation leaves the previous value in place for longer. That is safe if no result depends on the new
+    value, or on the previous value being gone: an unread ``write(2)`` may be the reason why ``cas(1, 3)`` failed.
     """
     seen: set[Hashable] = set()
     presence = absence = difference = False

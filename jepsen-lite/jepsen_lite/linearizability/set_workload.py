@@ -1,4 +1,4 @@
-"""The unique-element workload of jepsen-lite before the search, and against the revisions its answers name."""
+"""Checks a history of unique adds to a set: by linearizability search, and against the revisions in the responses."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def search(operations: Sequence[Operation], steps_max: int = STEPS_MAX) -> Repor
 
 
 def misplaced(operations: Sequence[Operation]) -> Iterator[str]:
-    """Where a read, of any kind, and the revision of an acknowledged add contradict each other.
+    """Describe each read, at any consistency level, that contradicts the revision of an acknowledged add.
 
-    An add is one change and its answer names the revision of that change, so each has its own, and a read of revision r
-    has exactly those with a revision up to r. Elements that were never acknowledged are left to the search.
+    Each add returns a unique revision, and a read at revision r must contain exactly the elements added up to r.
+    Elements that were never acknowledged are left to ``search``.
     """
     revisions: dict[str, int] = {}
     taken: dict[int, str] = {}

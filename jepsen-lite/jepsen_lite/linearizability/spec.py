@@ -3,6 +3,9 @@
 It shares value types with the registry and no code: one row per instance, and every operation looks at all of them. The
 registry is compared with it entry by entry (``tests/property/test_registry_model.py``), and a recorded log is replayed
 through it (``certificate``).
+
+Protection resembles Eureka's self-preservation: when too many leases expire together, they are "held", which means that
+their instances stay registered for a while.
 """
 
 from __future__ import annotations
@@ -33,20 +36,20 @@ from artemis.outcomes import (
 from artemis.part import Command
 
 STAMP_ERROR_MS = 200
-"""Added to every lease: a stamp may be older than the moment its entry was ordered, by at most this."""
+"""Added to every lease, because an entry's timestamp may precede its append to the log by up to this much."""
 LOOK_MS = 1_000
-"""How often protection may end."""
+"""Interval between checks of whether protection can end."""
 
 
 class Done(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a proposal. ``executed``: it came about now; not refused, and not remembered from a first copy."""
+    """The result of a proposal. ``executed`` is False if it was rejected before execution or deduplicated."""
 
     outcome: Outcome
     executed: bool
 
 
 class Row(msgspec.Struct, gc=False):
-    """An instance with its lease, which is also the epoch of its registration."""
+    """An instance with its lease. The lease id is also the epoch of the registration."""
 
     key: InstanceKey
     instance: Instance
@@ -77,7 +80,8 @@ class Specification:
         self.changes: list[InstanceChange] = []
         self.settings = ProtectionSettings()
         self.protected: dict[str | None, tuple[int, int | None]] = {}
-        """By service, None being everything: since when, and since when it has been calm."""
+        """By protected service (None: the whole registry): when protection began, and since when the number of held
+        leases has been below the threshold."""
         self._requests_max = requests_max
         self._request_window_ms = request_window_ms
         self._evictions_max = evictions_max
@@ -94,14 +98,14 @@ class Specification:
     # one entry
 
     def apply(self, entry: Entry) -> list[Outcome | None]:
-        """The outcome of each proposal, None for a copy of one that was there before."""
+        """Apply an entry and return the outcome of each proposal, or None for a duplicate proposal."""
         self.advance(entry)
         done = [self.propose(proposal) for proposal in entry.proposals]
         self.expire()
         return [None if each is None else each.outcome for each in done]
 
     def advance(self, entry: Entry) -> None:
-        """The first part of an entry: its clock, by which remembered requests are forgotten, and its format."""
+        """Begin an entry: advance the clock and the log format, and drop old request ids."""
         self.clock_ms = max(self.clock_ms, entry.clock_ms)
         self._grace_ms = entry.grace_ms
         self._log_format = max(self._log_format, entry.format)
@@ -109,7 +113,7 @@ class Specification:
         self._answered = {name: each for name, each in self._answered.items() if each[1] >= oldest_ms}
 
     def propose(self, proposal: Proposal) -> Done | None:
-        """Each proposal of the entry in turn."""
+        """Apply one proposal of the current entry. Return None for a duplicate."""
         number = (proposal.incarnation, proposal.seq)
         last = self._sessions.get(proposal.origin)
         if last is not None and proposal.incarnation < last[0]:
@@ -132,7 +136,7 @@ class Specification:
         return Done(outcome, executed=True)
 
     def expire(self) -> None:
-        """The last part of an entry: whoever's lease is over, goes or is held."""
+        """Finish an entry: remove or hold each instance whose lease has expired."""
         self._look()
         rows = self._rows.values()
         expired_ms = max(0, self.clock_ms - self._grace_ms)
@@ -156,7 +160,7 @@ class Specification:
     # reads
 
     def instance_ids(self, service_id: str) -> frozenset[str]:
-        """As they were registered; of all regions."""
+        """Return the service's instance ids from all regions, in their original letter case."""
         wanted = service_id.lower()
         return frozenset([row.instance.instance_id for row in self._rows.values() if row.key.service_id == wanted])
 
@@ -164,7 +168,7 @@ class Specification:
         return self._rows.get(key)
 
     def rows(self) -> list[Row]:
-        """Everything, in the order in which the instances came."""
+        """Return all rows in registration order."""
         return list(self._rows.values())
 
     # protection
@@ -185,7 +189,7 @@ class Specification:
         return count >= self.settings.leases_min and count * 100 > of * self.settings.share_percent
 
     def _judge(self, due: list[str]) -> None:
-        """Protect what would lose too many. ``due``: the service of each lease that is over."""
+        """Start protection where too many leases expire. ``due`` lists the service of each expired lease."""
         if not self.settings.enabled or not due:
             return
         self._forget()
@@ -270,7 +274,7 @@ class Specification:
         lease_ids, created, refused = [], [], []
         for position, item in enumerate(command.items):
             key = _key(item.instance)
-            # One by one: an item may name what an earlier one has put there.
+            # Check each item separately, because an earlier item may have registered the same key.
             conflict = self._conflict(command.conditions, position, key)
             if conflict is not None:
                 refused.append(conflict)
@@ -292,7 +296,7 @@ class Specification:
         return Registered(self.revision, tuple(lease_ids), tuple(created), tuple(refused))
 
     def _broken_quota(self, command: Register, before: dict[InstanceKey, Row]) -> RefusalReason | None:
-        """Nothing may be above its limit and larger than it was ``before``."""
+        """Return the refusal reason if a size or count exceeds its quota and has grown compared with ``before``."""
         for item in command.items:
             former = before.get(_key(item.instance))
             if len(encode_instance(item.instance)) > max(self._quota.instance_bytes, former.size if former else 0):
@@ -336,7 +340,7 @@ class Specification:
         return Unregistered(self.revision, tuple(existed), tuple(refused))
 
     def _conflict(self, conditions: Sequence[Condition], position: int, key: InstanceKey) -> Conflict | None:
-        """What speaks against the command at this position."""
+        """Return the conflict if the condition on the command's item at ``position`` fails."""
         row = self.find(key)
         found = Conflict(position, row.revision if row else 0, row.lease_id if row else 0)
         for condition in reversed(conditions):
