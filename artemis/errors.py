@@ -13,17 +13,30 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
+ReasonCode = Literal[
+    "older-member", "unknown-route", "unknown-field", "unknown-parameter", "tls-required", "tls-failure"
+]
+"""A cause that an error's code or HTTP status does not identify.
+
+Nodes send it in ``x-artemis-reason``, except for ``tls-failure``, which the client detects itself.
+"""
+
 
 class ArtemisError(Exception):
     """Base class of all errors of this package. Only subclasses are raised."""
 
     definite: bool = True
     """True if the operation did not happen and never will."""
+    reason_code: ReasonCode | None = None
+    """The cause as a stable identifier, such as ``unknown-route``. Most errors have none."""
 
-    def __init__(self, message: str) -> None:
+    def __init__(self, message: str, *, reason_code: ReasonCode | None = None) -> None:
         if type(self) is ArtemisError:
             raise TypeError("raise one of the subclasses of ArtemisError")
         super().__init__(message)
+        self.reason_code = reason_code
 
     @property
     def message(self) -> str:
@@ -58,8 +71,8 @@ class Unavailable(ArtemisError):
     ``definite`` is False if the write has left the node that accepted it.
     """
 
-    def __init__(self, message: str, *, definite: bool) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, definite: bool, reason_code: ReasonCode | None = None) -> None:
+        super().__init__(message, reason_code=reason_code)
         self.definite = definite
 
 

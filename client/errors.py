@@ -16,19 +16,11 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from dataclasses import dataclass
 
-import httpx
-
-from artemis.errors import ArtemisError, Unavailable
-
-_TLS_ERROR = re.compile(r"\[SSL: (?P<code>\w+)\] (?P<explanation>.*?)(?: \(_ssl\.c:\d+\))?$")
-_CERTIFICATE_ALERT = re.compile(r"ALERT_(?:\w*CERTIFICATE|UNKNOWN_CA)")
-_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "UNKNOWN_PROTOCOL")
-"""What the versions of OpenSSL make of an HTTP response to their handshake."""
-_PASS_CA = "pass the cluster's CA with --cacert, or verify= in Python"
+from artemis.client.legacy_messages import without_state_age
+from artemis.errors import ArtemisError, ReasonCode, Unavailable
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -45,6 +37,8 @@ class Attempt:
     """False if no connection was established."""
     status: int | None = None
     """The HTTP status of a response that asked for another attempt, or else None."""
+    reason_code: ReasonCode | None = None
+    """The cause as a stable identifier, such as ``older-member`` or ``tls-failure``. Most attempts have none."""
 
     def __str__(self) -> str:
         return f"{self.node} after {self.took_s:.2f} s: {self.reason}" + ("" if self.definite else " (outcome unknown)")
@@ -72,55 +66,9 @@ class ClusterUnavailable(Unavailable):
         self.add_note("\n".join([f"Stopped because {stopped_by}. Attempts:", *map(str, attempts)]))
 
 
-def describe_failure(exc: Exception, url: str, *, is_first_contact: bool = True) -> str:
-    """Describe why a request got no response. A mistake in the use of TLS is named together with its remedy.
-
-    The commands show this text too, so it names both their option and the client's argument.
-    ``is_first_contact``: no node has responded to the caller yet, so its URLs may be wrong.
-    """
-    text = str(exc)
-    # The transports pass on only the text of an ``ssl.SSLError``: "[SSL: CODE] explanation (_ssl.c:1006)".
-    if found := _TLS_ERROR.search(text):
-        return _describe_tls_error(found["code"], found["explanation"].rstrip("."))
-    if isinstance(exc, httpx.ConnectError) and "refused" in text.lower():
-        return "refused"
-    reason = f"{type(exc).__name__}: {text}" if text else type(exc).__name__
-    if not is_first_contact:
-        return reason
-    # Nodes before 0.4.0, and many proxies, close a connection in the wrong protocol without a word.
-    if url.startswith("http:") and isinstance(exc, httpx.ReadError | httpx.WriteError | httpx.RemoteProtocolError):
-        return f"{reason.rstrip('.')}; if the node uses TLS, use https:// and {_PASS_CA}"
-    return reason
-
-
-def is_rejected_certificate(exc: Exception) -> bool:
-    """Whether the node ended the handshake because of the client's certificate, and so has not read the request.
-
-    With TLS 1.3, a client learns that only after it has sent its request.
-    """
-    found = _TLS_ERROR.search(str(exc))
-    return found is not None and _CERTIFICATE_ALERT.search(found["code"]) is not None
-
-
-def _describe_tls_error(code: str, explanation: str) -> str:
-    if code == "CERTIFICATE_VERIFY_FAILED":
-        if "mismatch" in explanation:
-            return f"TLS: {explanation}; use a host that the node's certificate names"
-        if "expired" in explanation or "not yet valid" in explanation:
-            return f"TLS: {explanation}; renew the node's certificate, or correct this machine's clock"
-        return f"TLS: {explanation}; {_PASS_CA}"
-    if code in _NOT_TLS:
-        return "TLS: the node does not use TLS on this port; use http://"
-    if code.endswith("CERTIFICATE_REQUIRED"):
-        return "TLS: the node requires a client certificate; pass one with --cert and --key, or cert= in Python"
-    if _CERTIFICATE_ALERT.search(code):
-        return f"TLS: the node rejects the client certificate of --cert, or cert= in Python ({explanation})"
-    return f"TLS: {explanation}"
-
-
 def _reached_a_node(attempts: tuple[Attempt, ...]) -> bool:
     """Whether any node accepted a connection, even if the TLS handshake then failed."""
-    return any(attempt.reached or attempt.reason.startswith("TLS:") for attempt in attempts)
+    return any(attempt.reached or attempt.reason_code == "tls-failure" for attempt in attempts)
 
 
 def _summary(attempts: tuple[Attempt, ...], took_s: float) -> str:
@@ -128,8 +76,7 @@ def _summary(attempts: tuple[Attempt, ...], took_s: float) -> str:
     if not attempts:
         return ""
     nodes = {attempt.node for attempt in attempts}
-    # Strip the age, which differs each time and would make one reason look like many.
-    reasons = Counter(re.sub(r"; state is up to \d+ ms old", "", attempt.reason) for attempt in attempts).most_common(3)
+    reasons = Counter(without_state_age(attempt.reason) for attempt in attempts).most_common(3)
     why = reasons[0][0] if len(reasons) == 1 else ", ".join(f"{count} x {reason}" for reason, count in reasons)
     who = f"none of {len(nodes)} nodes" if len(nodes) > 1 else attempts[0].node
     if _reached_a_node(attempts):
@@ -154,6 +101,8 @@ class Refused(ArtemisError):
         super().__init__(f"{code}: {message}" if message else code)
         self.code = code
         """The error code of the HTTP API, or ``http-`` and the status."""
+        self.detail = message
+        """The message without the code."""
 
 
 class ServiceDenied(Refused):

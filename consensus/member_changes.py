@@ -26,7 +26,7 @@ from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import Timing
 from artemis.consensus.status import MemberList, MemberStatus
 from artemis.consensus.timer import Timer
-from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.errors import ArtemisError, InvalidInput, ReasonCode, Unavailable
 
 ChangeCallback = Callable[[ArtemisError | None], None]
 """Called once, with None when the change is committed or with an error. Must not raise."""
@@ -54,6 +54,7 @@ class _PendingChange:
     """True once the request was given to a leader. From then on it may take effect even if the caller gets an error."""
     reason: str = "no leader could be reached in time"
     """Why the change has not happened yet. Becomes the error message at the deadline."""
+    reason_code: ReasonCode | None = None
 
 
 @dataclass(eq=False, repr=False)
@@ -129,6 +130,7 @@ class MemberChanges:
                 request.reason = (
                     "not all members are known to support this: one is unreachable or runs an older version"
                 )
+                request.reason_code = "older-member"
             elif core.role == "leader":
                 request.sent = True
                 self.on_reply(self.handle_request(number, request.change))
@@ -142,7 +144,7 @@ class MemberChanges:
         for number, request in list(self._pending.items()):
             if request.deadline.has_passed(now):
                 del self._pending[number]
-                request.done(Unavailable(request.reason, definite=not request.sent))
+                request.done(Unavailable(request.reason, definite=not request.sent, reason_code=request.reason_code))
 
     def _request_promotion(self, wait_ms: int) -> None:
         """Request promotion to voter once this learner has kept up for ``wait_ms``."""
@@ -165,6 +167,7 @@ class MemberChanges:
             return
         if reply.result == "later":
             request.reason = reply.reason
+            request.reason_code = None
             return
         del self._pending[reply.number]
         request.done(None if reply.result == "done" else InvalidInput(reply.field, reply.reason))

@@ -133,7 +133,9 @@ class PendingProposals:
         registry = self._state.registry
         if registry.log_format < command.required_format():
             raise Unavailable(
-                "not all members are known to support this: one is unreachable or runs an older version", definite=True
+                "not all members are known to support this: one is unreachable or runs an older version",
+                definite=True,
+                reason_code="older-member",
             )
         if len(self._pending) >= self._limits.pending_proposals or self._pending_bytes >= self._limits.pending_bytes:
             raise Unavailable("too many writes are waiting on this node", definite=True)

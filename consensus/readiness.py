@@ -168,6 +168,7 @@ class Readiness:
         core, digests = self.core, self.digests
         estimate = self.response_times.estimate()
         slowness = estimate.members[core.node_id]
+        bootstrap_warnings = tuple(self._bootstrap_warnings())
         return NodeStatus(
             **asdict(self._describe_serving()),
             role=core.role,
@@ -182,7 +183,8 @@ class Readiness:
             verified_index=digests.verified_index,
             differing=tuple(sorted(digests.differing)),
             lease_clock_age_ms=int((self.clock() - self.state.clock_moved_at) * 1000),
-            warnings=tuple(self._warnings()),
+            warnings=(*bootstrap_warnings, *self._foreign_member_warnings()),
+            bootstrap_warnings=bootstrap_warnings,
             joined=self._joined,
             unreached=() if self._joined else self._unreached(),
             sync_ms=slowness.sync_ms,
@@ -228,12 +230,14 @@ class Readiness:
         has_started = self._caught_up or self.core.leader_id is not None
         return None if has_started or not self.bootstrap.done else self._outnumbered()
 
-    def _warnings(self) -> Iterator[str]:
+    def _bootstrap_warnings(self) -> Iterator[str]:
         for node_id in self.bootstrap.identities.lone_bootstrappers():
             yield (
                 f"{node_id} would bootstrap a new, empty cluster if it lost its data, because its peers setting names"
                 " only itself: restart it with bootstrap = false (--no-bootstrap)"
             )
+
+    def _foreign_member_warnings(self) -> Iterator[str]:
         for node_id in self._foreign_members():
             yield f"the node at the address of {node_id} belongs to another cluster, and is rejected"
 

@@ -134,6 +134,8 @@ class NodeStatus(ServingStatus, frozen=True):
     """Members whose state has diverged from that of a quorum."""
     warnings: tuple[str, ...] = ()
     """Problems that need an operator but do not keep this node from serving."""
+    bootstrap_warnings: tuple[str, ...] = ()
+    """The ``warnings`` about members that would bootstrap a new cluster if they lost their data."""
     joined: bool = True
     """True once the node has been healthy and connected in both directions with every running voter. Stays true."""
     unreached: tuple[str, ...] = ()

@@ -7,7 +7,6 @@ Results go to stdout and everything else to stderr. Tables have an upper-case he
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 
@@ -35,8 +34,9 @@ _CODES = {
     EXIT_UNKNOWN: "unknown-outcome",
 }
 _FORBIDDEN = ("http-401", "http-403", "no-permission")
-_FROM_OLDER_NODE = re.compile(r"not found; the API is under|^body: object contains unknown field|^'\w+': is unknown")
-"""How released nodes refuse a route, a field or a parameter that they lack. They have no error code for that."""
+_UNKNOWN_TO_NODE = ("unknown-route", "unknown-field", "unknown-parameter")
+_SELF_EXPLANATORY = ("http-401", "http-403", "http-409", "below-minimum")
+"""The node explains these refusals itself. Other HTTP statuses may come from a proxy, and say little without a code."""
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000))
 
 
@@ -63,11 +63,18 @@ def to_command_error(error: ArtemisError) -> CommandError:
     else:
         exit_code = EXIT_NO if code else EXIT_UNAVAILABLE
     advice = ". Pass a token with --token-file or ARTEMIS_TOKEN." if code == "http-401" else ""
-    # The node explains these refusals itself. Other HTTP statuses may come from a proxy, and say little without a code.
-    message = re.sub(r"^(http-40[139]|request|below-minimum): (?=.)", "", error.message)
-    if _FROM_OLDER_NODE.search(message):
+    if error.reason_code in _UNKNOWN_TO_NODE:
         advice = ". The node may run an older version than this command; see artemis status."
-    return CommandError(message + advice, exit_code, code if exit_code == EXIT_NO else None)
+    return CommandError(_message_of(error) + advice, exit_code, code if exit_code == EXIT_NO else None)
+
+
+def _message_of(error: ArtemisError) -> str:
+    """The message of an error, without a leading code or field name that tells the user nothing."""
+    if isinstance(error, InvalidInput) and error.field == "request":
+        return error.rule or error.message
+    if getattr(error, "code", None) in _SELF_EXPLANATORY:
+        return getattr(error, "detail", "") or error.message
+    return error.message
 
 
 def error_line(program: str, error: CommandError, *, as_json: bool) -> str:

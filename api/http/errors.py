@@ -6,6 +6,8 @@ Every error message names the invalid part of the request and the values that ar
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from http import HTTPStatus
 from urllib.parse import quote
 
@@ -13,12 +15,18 @@ import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.service.errors import ReadDenied
+from artemis.api.service.text import shown
+from artemis.errors import ArtemisError, InvalidInput, ReasonCode
 
 PHRASES = {413: "Payload Too Large", 422: "Unprocessable Entity"}
 """Reason phrases that differ between Python versions."""
 DENIED_SERVICE = "x-artemis-denied-service"
 DENIED_CHARACTERS_MAX = 2_048
 """Proxies reject a response whose headers exceed 4 KiB."""
+REASON = "x-artemis-reason"
+INVALID_FIELD = "x-artemis-invalid-field"
+_HEADER_SAFE_FIELD = re.compile(r"[!-~]{1,200}")
+"""A field name may contain a user's text, such as a metadata key. Other names appear only in the message."""
 
 
 class ValidationError(HTTPException):
@@ -28,14 +36,36 @@ class ValidationError(HTTPException):
         super().__init__(HTTPStatus.BAD_REQUEST, message)
 
 
-def bad_request(message: str) -> HTTPException:
+def bad_request(message: str, reason_code: ReasonCode | None = None) -> HTTPException:
     """HTTP 400. ``message`` starts with the name of the invalid part."""
-    return HTTPException(HTTPStatus.BAD_REQUEST, message)
+    return HTTPException(HTTPStatus.BAD_REQUEST, message, None if reason_code is None else {REASON: reason_code})
+
+
+def invalid_field(field: str, rule: str) -> HTTPException:
+    """HTTP 400 that also names ``field`` in a header, for clients that retry with another value."""
+    error = InvalidInput(field, rule)
+    return HTTPException(HTTPStatus.BAD_REQUEST, error.message, cause_headers(error))
+
+
+def unknown_parameter(name: str, known: Iterable[str]) -> HTTPException:
+    """HTTP 400 for a query parameter that the route does not have."""
+    return bad_request(f"{shown(name)}: is unknown; the parameters are {', '.join(known)}", "unknown-parameter")
 
 
 def not_found(path: str) -> HTTPException:
     """HTTP 404 for a path without a route."""
-    return HTTPException(HTTPStatus.NOT_FOUND, f"{path}: not found; the API is under /artemis/api/ and /api/")
+    message = f"{path}: not found; the API is under /artemis/api/ and /api/"
+    return HTTPException(HTTPStatus.NOT_FOUND, message, {REASON: "unknown-route"})
+
+
+def cause_headers(error: ArtemisError) -> dict[str, str]:
+    """The headers that state the cause of ``error``, so that clients need not parse its message."""
+    headers: dict[str, str] = {}
+    if error.reason_code is not None:
+        headers[REASON] = error.reason_code
+    if isinstance(error, InvalidInput) and _HEADER_SAFE_FIELD.fullmatch(error.field):
+        headers[INVALID_FIELD] = error.field
+    return headers
 
 
 def denied_service_header(error: Exception) -> dict[str, str]:

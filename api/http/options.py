@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from artemis.api.config.settings import CONSISTENCIES, Consistency, HttpSettings
 from artemis.api.http.auth import PRINCIPAL
-from artemis.api.http.errors import bad_request
+from artemis.api.http.errors import bad_request, invalid_field, unknown_parameter
 from artemis.api.http.requests import (
     CONSISTENCY,
     IF_MATCH,
@@ -179,7 +179,7 @@ def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> d
     for sent, value in query:
         name = known.get(sent.lower().replace("-", "").replace("_", ""))
         if name is None:
-            raise bad_request(f"{shown(sent)}: is unknown; the parameters are {', '.join(known.values())}")
+            raise unknown_parameter(sent, known.values())
         if name in given and name != "services":
             raise bad_request(f"{name}: must be given only once")
         given[name] = f"{given[name]},{value}" if name in given else value
@@ -191,7 +191,7 @@ def read_number(given: Mapping[str, str], name: str, default: int, allowed: rang
     text = given.get(name)
     value = default if text is None else whole_number(text)
     if value is None or (text is not None and value not in allowed):
-        raise bad_request(f"{name}: must be {allowed[0]} to {allowed[-1]}{unit}, not {shown(text)}")
+        raise invalid_field(name, f"must be {allowed[0]} to {allowed[-1]}{unit}, not {shown(text)}")
     return value
 
 
@@ -222,7 +222,7 @@ def _integer(given: dict[bytes, str], name: bytes, least: int, most: int) -> int
     value = whole_number(text.strip())
     if value is not None and least <= value <= most:
         return value
-    raise bad_request(f"{name.decode()}: must be an integer from {least} to {most}, not {shown(text)}")
+    raise invalid_field(name.decode(), f"must be an integer from {least} to {most}, not {shown(text)}")
 
 
 def _boolean(given: dict[bytes, str], name: bytes) -> bool:

@@ -56,9 +56,10 @@ _CONSISTENCY_LINES: dict[Consistency | None, bytes] = {
 }
 
 
-def write_failed(status_code: int, message: str, *, definite: bool) -> HTTPException:
+def write_failed(status_code: int, message: str, *, definite: bool, headers: Mapping[str, str] = {}) -> HTTPException:
     """An HTTP error for a write, with the header that says whether the write may still be applied."""
-    return HTTPException(status_code, message, {OUTCOME.decode(): "not-applied" if definite else "unknown"})
+    outcome = "not-applied" if definite else "unknown"
+    return HTTPException(status_code, message, {OUTCOME.decode(): outcome, **headers})
 
 
 def header_lines(headers: Sequence[tuple[bytes, bytes]]) -> bytes:

@@ -28,6 +28,7 @@ from artemis.api.load.queue import Client
 from artemis.api.server.extensions import SOCKET
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.access.principal import Principal
+from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.errors import ArtemisError
 
@@ -81,7 +82,8 @@ class ApiSocket(WebSocket):
 
     def revoke(self, denial: ArtemisError) -> None:
         """Close the socket because its client has lost its permission."""
-        reason = denial.message.partition(". ")[0]  # only the first sentence: a close reason has at most 123 bytes
+        # A close reason has at most 123 bytes, which leaves no room for advice.
+        reason = denial.summary if isinstance(denial, Unauthenticated) else denial.message
         self.connection.fail(WS_1008_POLICY_VIOLATION, reason)
 
     async def receive_message(self) -> Message:

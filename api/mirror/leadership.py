@@ -20,31 +20,30 @@ TTL_S_MIN, TTL_S_MAX = 2.0, 10.0
 ALONE_RETRY_S = 30.0
 RELEASE_S = 2.0
 """How long a stopping process tries to hand over its lock, which otherwise expires."""
-_OLDER_MEMBER = "runs an older version"
-"""A node that has locks says this while another member is older than 0.4.0. Its error code is that of any outage."""
 _NO_LOCKS = ("http-401", "http-403", "http-404", "no-permission")
 
 Work = Callable[[], Coroutine[Any, Any, object]]
 
 
 class Fence(NamedTuple):
-    """One tenure of a lock."""
+    """The name of a held lock and its fencing token, which guard a write."""
 
     lock: str
     token: int
 
 
 def is_lock_unsupported(error: ArtemisError) -> bool:
-    """Whether the token or the cluster's version allows no lock. A full quota or an outage only delays one."""
+    """Whether the token or the cluster's version rules out locks. A full quota or an outage is only temporary."""
     if isinstance(error, Refused):
         return error.code in _NO_LOCKS
-    if isinstance(error, ClusterUnavailable) and any(attempt.status == 404 for attempt in error.attempts):
-        return True  # a node without the routes of locks
-    return isinstance(error, InvalidInput) or _OLDER_MEMBER in str(error)
+    if isinstance(error, ClusterUnavailable):
+        # A node before 0.4.0 has no routes for locks, and a newer node refuses locks while it has such a peer.
+        return any(attempt.status == 404 or attempt.reason_code == "older-member" for attempt in error.attempts)
+    return isinstance(error, InvalidInput)
 
 
 class Leadership:
-    """The campaign of one replica."""
+    """Competes for the lock on behalf of one replica, and runs the replica's work while it holds the lock."""
 
     def __init__(self, client: AsyncArtemisClient, lock_name: str, status: BaseStatus, lease_ttl_s: float) -> None:
         """``lease_ttl_s`` is the TTL of the program's instances, which must outlast a takeover."""
@@ -67,7 +66,7 @@ class Leadership:
         return None if self._lock is None else Fence(self._name, self._lock.token)
 
     async def run(self, work: Work) -> None:
-        """Run ``work`` whenever this replica may write, until cancelled. Each time, it must start from nothing."""
+        """Run ``work`` whenever this replica may write, until cancelled. Each run must rebuild its own state."""
         backoff = Backoff(max_s=2.0)
         async with asyncio.TaskGroup() as tasks:
             while True:

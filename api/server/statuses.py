@@ -12,6 +12,7 @@ _TLS_REQUIRED_BODY = (
 )
 TLS_REQUIRED = (
     b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: application/json\r\n"
+    b"x-artemis-reason: tls-required\r\n"
     b"x-artemis-outcome: not-applied\r\ncontent-length: %d\r\n\r\n%b" % (len(_TLS_REQUIRED_BODY), _TLS_REQUIRED_BODY)
 )
 """The response to plain HTTP on a TLS port. With 400, a client that has one wrong URL would not try its other nodes."""

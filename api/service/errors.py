@@ -1,6 +1,6 @@
 """Errors of the service layer, in addition to those in ``artemis.errors``. All are definite: nothing was changed.
 
-Those that clients must tell apart have a ``code``, which protocols pass on.
+Errors that clients must tell apart have a ``code``, which protocols pass on.
 """
 
 from __future__ import annotations
@@ -12,6 +12,11 @@ from artemis.errors import ArtemisError
 
 class Unauthenticated(ArtemisError):
     """The operation requires a token, and the caller has no valid one."""
+
+    def __init__(self, summary: str, *, advice: str = "") -> None:
+        super().__init__(f"{summary}. {advice}" if advice else summary)
+        self.summary = summary
+        """The message without ``advice``."""
 
 
 class RenewalDue(Unauthenticated):

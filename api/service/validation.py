@@ -114,9 +114,16 @@ class ItemFailure(NamedTuple):
 
     item: WriteItem
     reason: FailureReason
-    message: str
+    detail: str
     conflict: Conflict | None = None
     """The current revision and epoch, if a condition failed."""
+    invalid_field: tuple[str, str] | None = None
+    """For an invalid TTL or check: the field, relative to the instance, and the rule that it breaks."""
+
+    @property
+    def message(self) -> str:
+        """``detail``, with the prefix that the Java server gives to the message about an invalid instance."""
+        return f"Exception: {self.detail}" if self.reason == "invalid" else self.detail
 
 
 class WritePolicy(Struct, frozen=True, kw_only=True):
@@ -268,8 +275,7 @@ class WriteValidator:
         most = self._settings.ttl_ms_max
         if ttl_ms is not None and (policy.clamp_ttl or least <= ttl_ms <= most):
             return min(max(ttl_ms, least), most)
-        message = f"instance.{field}: must be {least} to {most} milliseconds, not {shown(requested)}"
-        return ItemFailure(spec, "invalid-ttl", message)
+        return _invalid_ttl(spec, field, f"must be {least} to {most} milliseconds, not {shown(requested)}")
 
     def checked_registration(
         self, spec: InstanceSpec, policy: WritePolicy, principal: Principal | None, extras: Extras
@@ -283,17 +289,15 @@ class WriteValidator:
             ttl_ms = 0  # in a protocol with its own TTL, the metadata entry is ordinary data
         else:
             field = f"metadata.{TTL_METADATA}" if spec.lease_ttl_ms is None else policy.ttl_field
-            return ItemFailure(spec, "invalid-ttl", f"instance.{field}: cannot be combined with permanent")
+            return _invalid_ttl(spec, field, "cannot be combined with permanent")
         if (count := len(spec.checks or ())) > INSTANCE_CHECKS_MAX:  # before any is converted: there may be very many
-            return ItemFailure(
-                spec, "invalid-check", f"checks: an instance may have {INSTANCE_CHECKS_MAX} checks, not {count}"
-            )
+            return _invalid_check(spec, "checks", f"an instance may have {INSTANCE_CHECKS_MAX} checks, not {count}")
         instance = spec.to_instance()
         definitions = [*(check.to_definition() for check in spec.checks or ()), *extras.checks]
         try:
             checks = self.checks.validated(definitions, instance, clamp_ttl=policy.clamp_ttl)
         except InvalidInput as exc:
-            return ItemFailure(spec, "invalid-check", exc.message)
+            return _invalid_check(spec, exc.field, exc.rule)
         if spec.permanent and not checks and (denial := self.unchecked_denial(principal, instance, policy)):
             return ItemFailure(spec, "forbidden", denial)
         return CheckedRegistration(instance, ttl_ms, checks, extras.native, extras.keep_listed)
@@ -314,16 +318,24 @@ class WriteValidator:
         return placement.region_mismatch(item.region_id) or placement.zone_mismatch(item.zone_id)
 
 
+def _invalid_ttl(spec: InstanceSpec, field: str, rule: str) -> ItemFailure:
+    return ItemFailure(spec, "invalid-ttl", f"instance.{field}: {rule}", invalid_field=(field, rule))
+
+
+def _invalid_check(spec: InstanceSpec, field: str, rule: str) -> ItemFailure:
+    return ItemFailure(spec, "invalid-check", f"{field}: {rule}", invalid_field=(field, rule))
+
+
 def _invalid_field(spec: InstanceSpec, policy: WritePolicy) -> str | None:
     """The messages are those of the Java server. ``is_blank`` is inlined because this runs for every heartbeat."""
     if not spec.service_id or spec.service_id.isspace():
-        return "Exception: instance.serviceId is blank"
+        return "instance.serviceId is blank"
     if not spec.instance_id or spec.instance_id.isspace():
-        return "Exception: instance.instanceId is blank"
+        return "instance.instanceId is blank"
     if policy.check_port and not 0 <= spec.port <= PORT_MAX:
-        return f"Exception: instance.port must be 0 to {PORT_MAX}, not {spec.port}"
+        return f"instance.port must be 0 to {PORT_MAX}, not {spec.port}"
     if policy.require_url and (not spec.url or spec.url.isspace()):
-        return "Exception: instance.url is blank"
+        return "instance.url is blank"
     return None
 
 

@@ -17,7 +17,7 @@ from msgspec import Raw, Struct, msgpack
 
 from artemis.api.config.table import ConfigError
 from artemis.api.jobs.frames import frame, read_frame
-from artemis.errors import InvalidInput, Unavailable
+from artemis.errors import InvalidInput, ReasonCode, Unavailable
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ READ_BUFFER_BYTES = 1024 * 1024
 RECHECK_SECONDS = 0.1
 """How often a call that has outlasted its timeout checks whether the timeout is still being extended."""
 
-_ErrorKind = Literal["definite", "indefinite", "input", "config"]
+_ErrorKind = Literal["unavailable", "input", "config"]
 
 
 class _Call(Struct, array_like=True, tag=0, gc=False):
@@ -212,18 +212,21 @@ class Channel:
 
     def _describe(self, error: BaseException) -> tuple[tuple[object, ...], _ErrorKind]:
         if isinstance(error, Unavailable):
-            return error.args, "definite" if error.definite else "indefinite"
+            return (error.message, error.definite, error.reason_code), "unavailable"
         if isinstance(error, InvalidInput):
             return (error.field, error.rule), "input"
         if isinstance(error, ConfigError):
             return (str(error),), "config"
         logger.error("a call from %s failed", self._peer, exc_info=error)
-        return ("internal error; see the log of the node",), "indefinite"
+        return ("internal error; see the log of the node", False, None), "unavailable"
+
+
+def _unavailable(message: str, definite: bool, reason_code: ReasonCode | None) -> Unavailable:
+    return Unavailable(message, definite=definite, reason_code=reason_code)
 
 
 _ERRORS: dict[_ErrorKind, Callable[..., Exception]] = {
-    "definite": partial(Unavailable, definite=True),
-    "indefinite": partial(Unavailable, definite=False),
+    "unavailable": _unavailable,
     "input": InvalidInput,
     "config": ConfigError,
 }

@@ -17,6 +17,8 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
+from artemis.errors import ReasonCode
+
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
@@ -76,6 +78,7 @@ class TransportFailure(msgspec.Struct, frozen=True):
 
     reason: str
     definite: bool
+    reason_code: ReasonCode | None = None
 
 
 AttemptResult = HttpResponse | TransportFailure

@@ -47,7 +47,7 @@ from artemis.client.connection.responses import (
 from artemis.client.connection.tokens import REFUSAL_CODES, AccessToken
 from artemis.client.errors import Attempt, ClusterUnavailable, Refused
 from artemis.client.results import Provenance
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError, InvalidInput, ReasonCode
 
 logger = logging.getLogger("artemis.client")
 
@@ -246,7 +246,7 @@ class Call(Generic[T_co]):
             case HttpResponse():
                 return self._on_response(event, now)
             case TransportFailure():
-                return self._on_failure(event.reason, event.definite, now, reached=not event.definite)
+                return self._on_failure(event, event.definite, now, reached=not event.definite)
         if not self._has_started:
             self._has_started = True
             self.started_at = now
@@ -358,9 +358,7 @@ class Call(Generic[T_co]):
                 return self._send(now)
             case Retryable():
                 self._session.retry_after.note(self._node, self._operation.path, response.headers, now, self._rng)
-                return self._on_failure(
-                    result.reason, is_not_applied(response), now, reached=True, status=response.status
-                )
+                return self._on_failure(result, is_not_applied(response), now, reached=True, status=response.status)
 
     def _replace_token(self, refusal: HttpResponse) -> bool:
         """Change to another token, usually the one that the file has now. Return False if there is none."""
@@ -410,13 +408,28 @@ class Call(Generic[T_co]):
         return error
 
     def _record_attempt(
-        self, reason: str, definite: bool, now: float, *, reached: bool, status: int | None = None
+        self,
+        reason: str,
+        definite: bool,
+        now: float,
+        *,
+        reached: bool,
+        status: int | None = None,
+        reason_code: ReasonCode | None = None,
     ) -> None:
         """Record a failed attempt. Raises the HTTP 401 error once no node is left that might accept the token."""
         took_s = max(0.0, now - self.attempt_started_at)
         definite = definite or not self._operation.changes
         self._attempts.append(
-            Attempt(node=self._node, reason=reason, definite=definite, took_s=took_s, reached=reached, status=status)
+            Attempt(
+                node=self._node,
+                reason=reason,
+                definite=definite,
+                took_s=took_s,
+                reached=reached,
+                status=status,
+                reason_code=reason_code,
+            )
         )
         logger.debug("%s at %s: %s", self._operation.path, self._node, reason)
         unreachable = {attempt.node for attempt in self._attempts if not attempt.reached}
@@ -424,11 +437,19 @@ class Call(Generic[T_co]):
             raise self._with_definite(next(iter(self._token_rejections.values())))
 
     def _on_failure(
-        self, reason: str, definite: bool, now: float, *, reached: bool, status: int | None = None
+        self,
+        failure: Retryable | TransportFailure,
+        definite: bool,
+        now: float,
+        *,
+        reached: bool,
+        status: int | None = None,
     ) -> Action[T_co]:
         self._nodes.failed(self._node, now)
         self._session.timeouts.failed(self._base_timeouts, now - self.attempt_started_at, reached=reached)
-        self._record_attempt(reason, definite, now, reached=reached, status=status)
+        self._record_attempt(
+            failure.reason, definite, now, reached=reached, status=status, reason_code=failure.reason_code
+        )
         failures = len(self._attempts) - len(self._token_rejections)
         if failures >= self._policy.attempts_max:
             self._give_up(f"all {self._policy.attempts_max} attempts have failed", now)

@@ -20,7 +20,7 @@ from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.resolver import Resolver
 from artemis.client.connection.streams import AsyncLineStream, BlockingLineStream, LineStream, is_stream
 from artemis.client.connection.sync_http import KEEP_ALIVE_S, InterruptibleSockets, SyncTransport
-from artemis.client.errors import describe_failure, is_rejected_certificate
+from artemis.client.connection.transport_errors import classify_failure
 from artemis.client.runtime.base import Runtime
 from artemis.client.runtime.event_loop import EventLoopRuntime
 from artemis.client.runtime.greenlets import socket_patcher
@@ -34,8 +34,6 @@ IDLE_MAX = 20
 """Maximum number of idle httpx clients in the pool."""
 THREADS_MAX = 64
 """Under gevent, the number of OS threads for which idle clients are kept."""
-# No connection means that no byte was sent. After any other failure the node may have read the request.
-_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
 
 
 class _BorrowedTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
@@ -120,8 +118,12 @@ class HttpPool(ABC, Generic[HttpT]):
             if isinstance(exc, TimeoutError):
                 return TransportFailure("no complete response in time", definite=False)
             is_reusable = not send.may_stream  # a stream that has failed has closed the client
-            reason = describe_failure(exc, send.node, is_first_contact=not self._has_had_response)
-            return TransportFailure(reason, definite=isinstance(exc, _NOT_SENT_ERRORS) or is_rejected_certificate(exc))
+            return classify_failure(
+                exc,
+                send.node,
+                is_first_contact=not self._has_had_response,
+                has_custom_transport=self._options.transport is not None,
+            )
         finally:
             if not is_reusable:
                 await self._close_http(http)

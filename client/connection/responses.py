@@ -6,11 +6,12 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar, get_args
 from urllib.parse import unquote
 
 import msgspec
 
+from artemis.client import legacy_messages
 from artemis.client.connection import wire
 from artemis.client.connection.actions import HttpResponse
 from artemis.client.connection.wire import BaseResponse, RegistryResponse, WireFailedInstance, from_wire
@@ -26,7 +27,7 @@ from artemis.client.results import (
     WatchChanges,
     WatchedChange,
 )
-from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
+from artemis.errors import ArtemisError, InvalidInput, ReasonCode, RequestIdReused
 from artemis.model import InstanceKey, canonical, key_of
 
 T = TypeVar("T")
@@ -41,10 +42,7 @@ RETRYABLE_HTTP = frozenset({408, 425, 429})
 AGE_UNKNOWN_MS = 9_007_199_254_740
 """2**53 microseconds: the age that nodes report when they cannot prove one."""
 
-# "lab/zone1/svc1/i1: Exception: instance.url is blank", and the older "argument instance.url is null or whitespace"
-_FIELD_RULE = re.compile(r"(?:^|[:\s])(instance\.\w+):? (.+)$", re.DOTALL)
-# Nodes prefix the reason with this text, misspelled as Java and Rust clients expect it.
-_NOT_UP = re.compile(r"^Serivce \w+ is not in up state\. Current status: \{.*?\} ")
+_REASON_CODES: dict[str, ReasonCode] = {code: code for code in get_args(ReasonCode)}
 _PLAIN_ROUTES = re.compile(r"/api/(?:sessions|locks|primaries|keys)(?:/|$)")
 _WARNING = re.compile(r'299 artemis "((?:[^"\\]|\\.){0,1000})"')
 
@@ -72,6 +70,7 @@ class Retryable:
     """The request failed on this node, but may succeed on another."""
 
     reason: str
+    reason_code: ReasonCode | None = None
 
 
 ParseResult = Accepted[T] | ArtemisError | Retryable
@@ -131,10 +130,10 @@ class FailedInstance:
             present = self.present or InstanceVersion(0, 0)
             return ConditionFailed(self.code, self.message, revision=present.revision, epoch=present.epoch)
         # Like the Java server, whose clients expect it, nodes report an invalid field as internal-service-error.
-        # Only the message tells that from a real internal error.
-        found = _FIELD_RULE.search(self.message)
-        if found and self.code in ("internal-service-error", "bad-request"):
-            return InvalidInput(found[1], found[2])
+        # Only the message distinguishes it from a real internal error.
+        invalid = legacy_messages.invalid_instance_field(self.message)
+        if invalid is not None and self.code in ("internal-service-error", "bad-request"):
+            return invalid
         if self.code == "bad-request":
             return InvalidInput("instance", self.message)
         return Refused(self.code, self.message)
@@ -161,7 +160,7 @@ def make_parser(
             if status.status == "fail" and not (empty_on_not_found and code == "data-not-found"):
                 if denied := raw.headers.get(DENIED_SERVICE):
                     return ServiceDenied(code, status.message or "", service_id=unquote(denied))
-                return _classify_error_code(code, status.message or "")
+                return _classify_error_code(raw, code, status.message or "")
             provenance = parse_provenance(raw, node)
             if status.status == "partial_fail":
                 # A node may have rejected it without appending it to the log, so its revision may be old.
@@ -187,7 +186,7 @@ def make_plain_parser(response_type: type[T]) -> Parser[T]:
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
             return _classify_http_status(raw) or Retryable(f"unreadable response: {exc}")
         if error.code is not None and raw.status in (404, 409, 410):
-            return _classify_error_code(error.code, error.message)
+            return _classify_error_code(raw, error.code, error.message)
         if raw.status == 404:  # during a rolling upgrade, another node may know the route
             return Retryable(
                 "locks and keys require version 0.4.0 or later, versions of keys 0.6.0, and their restore or the dry "
@@ -263,16 +262,16 @@ def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
         return None
     text = _error_message(raw.body)
     if raw.status >= 500 or raw.status in RETRYABLE_HTTP:
-        return Retryable(f"HTTP {raw.status} {text}".rstrip())
+        return Retryable(f"HTTP {raw.status} {text}".rstrip(), _reason_code(raw, text))
     if raw.status in (400, 422):
-        return _invalid_input(text or "not understood (HTTP 400)")
+        return _invalid_input(raw, text or "not understood (HTTP 400)")
     if denied := raw.headers.get(DENIED_SERVICE):
         return ServiceDenied(f"http-{raw.status}", text, service_id=unquote(denied))
     if raw.status == 409:
         with suppress(msgspec.DecodeError, UnicodeDecodeError):  # then it is another kind of conflict
             body = msgspec.json.decode(raw.body, type=_BelowMinimumBody)
             return BelowMinimum(body.code, text, remaining=body.remaining)
-    return Refused(f"http-{raw.status}", text)
+    return _refused(raw, f"http-{raw.status}", text)
 
 
 def _error_message(body: bytes) -> str:
@@ -284,21 +283,38 @@ def _error_message(body: bytes) -> str:
     return message or body[:300].decode("utf-8", "replace").strip()
 
 
-def _invalid_input(text: str) -> InvalidInput:
-    """Split a validation message. Nodes put the field first: ``body: a JSON object is required``."""
-    field, colon, rule = text.partition(": ")
-    return InvalidInput(field, rule) if colon and " " not in field else InvalidInput("request", text)
+def _reason_code(raw: HttpResponse, message: str) -> ReasonCode | None:
+    """Return the reason code of an error response. A code that only later versions know counts as none."""
+    stated = raw.headers.get("x-artemis-reason")
+    if stated is None:
+        return legacy_messages.reason_code_of(message)
+    return _REASON_CODES.get(stated)
 
 
-def _classify_error_code(code: str, message: str) -> Retryable | ArtemisError:
+def _invalid_input(raw: HttpResponse, message: str) -> InvalidInput:
+    if field := raw.headers.get("x-artemis-invalid-field"):
+        error = InvalidInput(field, message.removeprefix(f"{field}: "))
+    else:
+        error = legacy_messages.invalid_input(message)
+    error.reason_code = _reason_code(raw, message)
+    return error
+
+
+def _refused(raw: HttpResponse, code: str, message: str) -> Refused:
+    error = Refused(code, message)
+    error.reason_code = _reason_code(raw, message)
+    return error
+
+
+def _classify_error_code(raw: HttpResponse, code: str, message: str) -> Retryable | ArtemisError:
     if code in RETRYABLE_CODES:
-        message = _NOT_UP.sub("", message)
-        return Retryable(f"{code}: {message}" if message else code)
+        message = legacy_messages.without_java_status(message)
+        return Retryable(f"{code}: {message}" if message else code, _reason_code(raw, message))
     if code == "request-id-reused":
         return RequestIdReused(message)
     if code == "bad-request":
-        return _invalid_input(message)
-    return Refused(code, message)
+        return _invalid_input(raw, message)
+    return _refused(raw, code, message)
 
 
 def _failed_key(failed: WireFailedInstance) -> InstanceKey | None:

@@ -91,6 +91,8 @@ class FileSet:
 
     def locate(self, path: str, message: str) -> FileError:
         """Map an error that the cluster has reported for a path in the request to its file and line."""
+        from artemis.client.legacy_messages import without_check_host
+
         element, _, field = path.partition(".")
         source = self.sources.get(element)
         if source is None:
@@ -98,7 +100,7 @@ class FileSet:
         if field in source.variables and field.endswith("].url"):
             with contextlib.suppress(ValueError):  # the cluster quotes no part of a malformed URL
                 if host := urlsplit(self._environment.get(source.variables[field], "")).hostname:
-                    message = re.sub(f"^{re.escape(host)} ", "its host ", message, flags=re.I)
+                    message = without_check_host(message, host)
         return source.error(field, message)
 
     def _parse(self, file: Path, data: bytes) -> None:

@@ -59,8 +59,8 @@ def cluster_error(exc: ArtemisError) -> CommandError:
     if error.code == "http-413":
         return CommandError(f"the set is too large for one request ({error.message}); split it", EXIT_USAGE)
     # While a member is older than 0.4.0, nodes refuse with the code of any invalid request.
-    if error.exit_code == EXIT_USAGE and "requires version" in error.message:
-        return CommandError(error.message.removeprefix("bad-request: "), EXIT_UNAVAILABLE)
+    if error.exit_code == EXIT_USAGE and exc.reason_code == "older-member":
+        return CommandError(error.message, EXIT_UNAVAILABLE)
     return CommandError(error.message, EXIT_UNAVAILABLE, error.code) if error.exit_code == EXIT_NO else error
 
 

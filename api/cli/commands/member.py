@@ -80,10 +80,15 @@ def _add(node_id: str, address: str, flags: Sequence[str] = ()) -> None:
 
 
 def _bootstrap_warnings() -> list[str]:
+    from artemis.client import legacy_messages
+
     try:
-        return [warning for warning in read("status/report")["warnings"] if "--no-bootstrap" in warning]
+        report = read("status/report")
     except ArtemisError:
         return []  # the member is added, so the command has not failed
+    if "bootstrap_warnings" in report:
+        return list(report["bootstrap_warnings"])
+    return legacy_messages.bootstrap_warnings(report["warnings"])
 
 
 @member.command()

@@ -233,7 +233,7 @@ def _download(file: str, consistency: str) -> dict[str, object]:
     """Save the backup from the first member that provides one, and return its description."""
     import httpx
 
-    from artemis.client.errors import describe_failure
+    from artemis.client.connection.transport_errors import classify_failure
     from artemis.errors import DataDamaged
 
     failures: list[str] = []
@@ -254,7 +254,7 @@ def _download(file: str, consistency: str) -> dict[str, object]:
                     exit_code = EXIT_FORBIDDEN
         except (httpx.HTTPError, httpx.InvalidURL, DataDamaged, ValueError, KeyError) as exc:
             is_transport = isinstance(exc, httpx.TransportError) and not has_begun
-            failures.append(f"{url}: {describe_failure(exc, url) if is_transport else exc}")
+            failures.append(f"{url}: {classify_failure(exc, url).reason if is_transport else exc}")
             if has_begun and stdout is not None:  # another member's backup would be appended to this one
                 failures.append("the output is incomplete, so discard it")
                 break

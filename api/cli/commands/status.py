@@ -154,7 +154,9 @@ def no_report_error(errors: Mapping[str, ArtemisError]) -> CommandError:
 
 def is_tls_failure(error: ArtemisError) -> bool:
     """Whether a node is there, but it and this command do not agree on TLS."""
-    return _reason(error).startswith("TLS:") or "requires TLS" in _reason(error)
+    attempts = getattr(error, "attempts", ())
+    reason_code = attempts[0].reason_code if attempts else error.reason_code
+    return reason_code in ("tls-failure", "tls-required")
 
 
 def _take_foreign(reports: dict[str, Report], cluster_id: str | None) -> set[str]:

@@ -107,13 +107,15 @@ def _pull_out_when_possible(what: Row, params: Row, for_s: float | None, wait_s:
 
 
 def _pull_out_once(what: Row, params: Row, for_s: float | None) -> Row:
+    from artemis.client.legacy_messages import lacks_pull_out_duration
+
     change = partial(change_traffic, "pull-out", params=params, done="pulled out", name=_name(params))
     if for_s is None:
         return change(what)
     try:
         return change({**what, "duration_ms": round(for_s * 1000)})
     except InvalidInput as exc:
-        if "unknown field `duration_ms`" not in exc.message:  # nodes before 0.3.0 take only a time
+        if not lacks_pull_out_duration(exc):
             raise
         return change({**what, "until": int((time.time() + for_s) * 1000)})
 

@@ -187,6 +187,9 @@ class Report(Struct, kw_only=True):
     ready: bool
     reasons: Annotated[Sequence[str], Meta(description="Why the node is not ready.")]
     warnings: list[str]
+    bootstrap_warnings: Annotated[
+        Sequence[str], Meta(description="The warnings about members that need `--no-bootstrap`.")
+    ] = ()
     findings: list[HealthFinding]
     healthy_peers: Annotated[
         list[str], Meta(description="The other members that the node reaches, and whose state is correct and current.")

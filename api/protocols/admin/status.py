@@ -63,13 +63,15 @@ class NodeRoutes:
         else:
             state, findings = await layer.reports.status_within(scope)
         status = self._deps.node.status()
+        warnings = warning_texts(findings, status.node_id)
         report = Report(
             node_id=status.node_id,
             cluster_id=status.cluster_id or None,
             version=VERSION,
             ready=is_ready(status, self._deps.settings.request_timeout_ms),
             reasons=status.reasons,
-            warnings=warning_texts(findings, status.node_id),
+            warnings=warnings,
+            bootstrap_warnings=[warning for warning in warnings if warning in status.bootstrap_warnings],
             findings=findings,
             healthy_peers=healthy_peers(status),
             role=status.role,

@@ -15,6 +15,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.dialects.parsing import DialectRequest, select_dialect
 from artemis.api.service.text import camel
+from artemis.errors import ReasonCode
 
 Fields = dict[str, object]
 """A JSON object with camelCase keys. They are converted to snake_case on encoding if the client uses that spelling."""
@@ -44,12 +45,14 @@ def decode_body(content: bytes, schema: type[S]) -> S:
     except msgspec.ValidationError as exc:
         problem, _, path = str(exc).partition(" - at `$")
         where = path.strip("`.")
+        reason_code: ReasonCode | None = None
         if "unknown field" in problem:
+            reason_code = None if where else "unknown-field"
             # Each call of msgspec.structs.fields would leave a reference cycle.
             inner = get_type_hints(schema, include_extras=True).get(where.partition("[")[0])
             names = (_struct_in(inner) or schema).__struct_encode_fields__
             problem += f"; the fields are {', '.join(names)}"
-        raise bad_request(f"{where or 'body'}: {problem[0].lower()}{problem[1:]}") from exc
+        raise bad_request(f"{where or 'body'}: {problem[0].lower()}{problem[1:]}", reason_code) from exc
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise bad_request(f"body: must be a JSON object ({exc})") from exc
 

@@ -12,7 +12,7 @@ from artemis.api.config.settings import Consistency
 from artemis.api.http.auth import denial_error
 from artemis.api.http.compression import GZIP_HEADERS
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import denied_service_header, error_body
+from artemis.api.http.errors import cause_headers, denied_service_header, error_body
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import ResponseBody
 from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Headers, Refusal, write_failed
@@ -130,8 +130,8 @@ def status_response(deps: Dependencies, request: ApiRequest, exc: Refusal | Arte
     refusal, node = refusal_for(deps, exc), deps.node
     status_code = HTTPStatus.SERVICE_UNAVAILABLE if isinstance(exc, Unavailable) else HTTPStatus.BAD_REQUEST
     body = error_body(HTTPException(status_code, refusal.message), request.scope["path"], deps.layer.clock.now_ms())
-    outcome = NOT_APPLIED if exc.definite else UNKNOWN
-    return ApiResponse(body, refusal.code, node.status(), CatalogReads(node).revision, None, outcome, status_code)
+    headers = refusal.headers + (NOT_APPLIED if exc.definite else UNKNOWN)
+    return ApiResponse(body, refusal.code, node.status(), CatalogReads(node).revision, None, headers, status_code)
 
 
 def http_error(exc: ArtemisError) -> HTTPException:
@@ -141,19 +141,20 @@ def http_error(exc: ArtemisError) -> HTTPException:
         HTTPStatus.SERVICE_UNAVAILABLE if unavailable else _STATUS_CODES.get(type(exc), HTTPStatus.BAD_REQUEST)
     )
     text = exc.message if exc.definite else f"{exc.message}; the change may still happen"
-    return write_failed(status_code, text, definite=exc.definite)
+    return write_failed(status_code, text, definite=exc.definite, headers=cause_headers(exc))
 
 
 def refusal_for(deps: Dependencies, exc: ArtemisError, plane: Plane | None = None) -> Refusal:
     """The code and message for an error. With a ``plane``, the message starts as Java clients expect."""
+    headers = [(name.encode(), value.encode()) for name, value in cause_headers(exc).items()]
     if not isinstance(exc, Unavailable):
-        return Refusal(_CODES.get(type(exc), "bad-request"), exc.message)
+        return Refusal(_CODES.get(type(exc), "bad-request"), exc.message, headers=headers)
     message = "; ".join((exc.message, *deps.node.status().reasons))
     if plane is not None:
         message = f"{_not_up(deps, plane)} {message}"
     if not exc.definite:
         message += "; the outcome is unknown: the write may have happened or may still happen"
-    return Refusal("service-unavailable", message, definite=exc.definite)
+    return Refusal("service-unavailable", message, definite=exc.definite, headers=headers)
 
 
 def _not_up(deps: Dependencies, plane: Plane) -> str:

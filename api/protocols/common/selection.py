@@ -21,7 +21,7 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.http.cache import EncodedServices, ServiceEncoder, Wanted
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
+from artemis.api.http.errors import bad_request, unknown_parameter
 from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.lists import LineBatch
@@ -100,7 +100,7 @@ def read_selection(deps: Dependencies, query: Sequence[tuple[str, str]], default
         if name in _PARAMETERS:
             given[name] += [value] if name in ("metadata", "rule") else value.split(",")
         elif option_named(name) is None:
-            raise bad_request(f"{shown(name)}: is unknown; the parameters are {', '.join(_PARAMETERS)}")
+            raise unknown_parameter(name, _PARAMETERS)
     for name, values in given.items():
         if not all(map(str.strip, values)):
             raise bad_request(f"{name}: must not be empty")

@@ -11,10 +11,10 @@ import msgspec
 
 from artemis.api.config.settings import Consistency
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
+from artemis.api.http.errors import bad_request, invalid_field, unknown_parameter
 from artemis.api.http.options import call_context, option_named
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Headers, Refusal
+from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Refusal
 from artemis.api.http.streaming import Piece, collect
 from artemis.api.protocols.common.bodies import decode_body
 from artemis.api.protocols.common.long_poll import client_gone
@@ -89,7 +89,7 @@ class Codec:
         """A wait that ends early if the client disconnects. If ``wait_ms`` is None, ``WATCH_WAIT_MS`` applies."""
         most = self._deps.settings.watch_wait_ms_max
         if wait_ms is not None and wait_ms > most:
-            raise bad_request(f"wait_ms: must be 0 to {most}, not {wait_ms}")
+            raise invalid_field("wait_ms", f"must be 0 to {most}, not {wait_ms}")
         return Wait(min(WATCH_WAIT_MS, most) if wait_ms is None else wait_ms, lambda: client_gone(request))
 
     # Responses
@@ -121,9 +121,9 @@ class Codec:
         refusal, code = refusal_for(self._deps, exc), getattr(exc, "code", None)
         now_ms = self._deps.layer.clock.now_ms()
         fault = CoordinationFault(now_ms, int(status), status.phrase, refusal.message, request.scope["path"], code)
-        headers: Headers = []
+        headers = [*refusal.headers]
         if operation.writes:
-            headers = NOT_APPLIED if exc.definite else UNKNOWN
+            headers += NOT_APPLIED if exc.definite else UNKNOWN
         node_status = self._deps.node.serving_status()
         return ApiResponse(
             _encoder.encode(fault), code or refusal.code, node_status, self.revision, None, headers, status
@@ -167,7 +167,7 @@ def _parse_query(request: ApiRequest, schema: type[S]) -> S:
         if name in schema.__struct_fields__:
             given[name] = value
         elif option_named(name) is None:
-            raise bad_request(f"{shown(name)}: is unknown; the parameters are {', '.join(schema.__struct_fields__)}")
+            raise unknown_parameter(name, schema.__struct_fields__)
     try:
         return msgspec.convert(given, schema, strict=False)
     except msgspec.ValidationError as exc:

@@ -122,7 +122,7 @@ class Snake(Dialect):
         names = self._names
         fields: dict[str, object] = {
             names.error_code: "bad-request" if failure.reason == "invalid" else FAILURE_CODES[failure.reason],
-            names.error_message: failure.message.removeprefix("Exception: "),
+            names.error_message: failure.detail,
         }
         if failure.conflict is not None:
             fields[names.current_revision] = failure.conflict.revision

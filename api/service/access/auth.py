@@ -122,7 +122,7 @@ class Authorizer:
             self._log_denial(credentials.address, "token", exc.message, refused=enforced)
             if enforced and isinstance(exc, Unauthenticated) and not is_jwt(credentials.secret or b""):
                 raise Unauthenticated(
-                    f"{exc.message}. This requires {_requirement(permission)}. {OWN_TOKEN_HINT}"
+                    exc.message, advice=f"This requires {_requirement(permission)}. {OWN_TOKEN_HINT}"
                 ) from None
             if enforced:
                 raise
@@ -137,7 +137,7 @@ class Authorizer:
         if not enforced:
             return principal
         if principal.is_anonymous:
-            raise Unauthenticated(f"{message}. {OWN_TOKEN_HINT}")
+            raise Unauthenticated(message, advice=OWN_TOKEN_HINT)
         raise PermissionDenied(message)
 
     def identify(self, credentials: ClientCredentials) -> Principal:

@@ -185,8 +185,7 @@ class ObjectPlanner:
             spec, _POLICY, self._principal, Extras()
         )
         if isinstance(checked, ItemFailure):
-            message = checked.message.removeprefix("instance.")
-            raise PermissionDenied(message) if checked.reason == "forbidden" else Rejected(message)
+            raise _error_of(checked)
         self._planned.setdefault(ref.service_id, {})[ref.instance_key] = instance
         warnings += [warning.text for warning in value_warnings(instance)]
 
@@ -199,7 +198,9 @@ class ObjectPlanner:
         if record is not None and not fields:
             return Comparison(warnings=warnings, credentials=filled.credentials)
         if record is not None and (protocol := foreign_protocol(record)):
-            raise Rejected(f"instance_id: it was registered through the API of {protocol}; deregister it there first")
+            raise InvalidInput(
+                "instance_id", f"it was registered through the API of {protocol}; deregister it there first"
+            )
         return Comparison(RegisterChecked((checked,)), fields, warnings, filled.credentials)
 
     async def _rule(self, rule: Rule, ref: ObjectRef) -> Comparison:
@@ -214,7 +215,7 @@ class ObjectPlanner:
         ]
         if rolled_back and not any(group.weight for group in rule.groups):
             if stored is None:
-                raise Rejected("groups: every group with a weight was rolled back; bring one back first")
+                raise InvalidInput("groups", "every group with a weight was rolled back; bring one back first")
             return Comparison(warnings=warnings)
         weights = new_weights(rule, stored, sizes, self._home_region)
         if weights is None:
@@ -298,6 +299,14 @@ class ObjectPlanner:
         if entry is not None and not is_own:
             warnings.append("it is a copy that the bridge has made; from now on it no longer follows Consul")
         return Comparison(WriteKeys((PutKey(definition.key, value, definition.flags),)), fields, warnings)
+
+
+def _error_of(failure: ItemFailure) -> InvalidInput | PermissionDenied | Rejected:
+    if failure.invalid_field is not None:
+        return InvalidInput(*failure.invalid_field)
+    if failure.reason == "forbidden":
+        return PermissionDenied(failure.message)
+    return Rejected(failure.message)
 
 
 def _group_of(instance: Instance) -> GroupKey:

@@ -11,7 +11,6 @@ inherits it when the owner drops it. An object's *origin* records which of its f
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
@@ -61,8 +60,6 @@ _OVERHEAD_BYTES = 1_024
 """An upper bound on the encoded size of a transaction without its operations."""
 _OBSOLETE_ORIGINS_MAX = 100
 """Most origins of deleted objects that one apply removes."""
-_FIELD = re.compile(r"([a-z_0-9]+(?:\[\d+\])?(?:\.[^\s:]+)*): (.*)", re.S)
-"""An error message that begins with the name of a field."""
 
 
 class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -278,7 +275,7 @@ class _Plan:
             return
         transaction = Transaction((), (comparison.step,))
         if self._registry.refusal(transaction) == "instance-size":
-            raise Rejected(error_for(Refused(0, "instance-size"), transaction, self._registry).message)
+            raise error_for(Refused(0, "instance-size"), transaction, self._registry)
         if len(msgspec.msgpack.encode(transaction)) > TRANSACTION_BYTES_MAX * 3 // 4:
             raise Rejected("is too large for one write")
 
@@ -432,7 +429,9 @@ class ApplyService:
         # Planning a large set can take longer than the timeout, so each later step gets all the time that is left now.
         call.deadline = call.deadline.remaining(node)
         if node.registry.log_format < SetOwner.since_format:
-            raise Rejected("apply requires version 0.4.0 on every member; finish the upgrade first")
+            raise Rejected(
+                "apply requires version 0.4.0 on every member; finish the upgrade first", reason_code="older-member"
+            )
         key = None if request.dry_run else idempotency_key(call.request_id, ("apply", msgspec.json.encode(request)))
         return await update(node, call, lambda: self._attempt(call, request, by, key))
 
@@ -497,10 +496,8 @@ def _topic(ref: ObjectRef) -> tuple[str, str]:
 
 
 def _problem(path: str, error: ArtemisError) -> Problem:
-    forbidden = isinstance(error, PermissionDenied)
-    if isinstance(error, InvalidInput) and error.field != "instance":
-        return Problem(f"{path}.{error.field}", error.rule)
-    match = _FIELD.fullmatch(error.message)
-    if match is None:
-        return Problem(path, error.message, forbidden)
-    return Problem(path if match[1] == "instance" else f"{path}.{match[1]}", match[2], forbidden)
+    if not isinstance(error, InvalidInput):
+        return Problem(path, error.message, isinstance(error, PermissionDenied))
+    if error.field == "instance":  # the definition as a whole
+        return Problem(path, error.rule)
+    return Problem(f"{path}.{error.field}", error.rule)

@@ -24,7 +24,7 @@ async def check_minimum(node: ReplicatedRegistry, call: CallContext, command: Ma
     if registry.log_format < command.since_format:
         if node.serving_status().format_cap < command.since_format:
             raise Rejected("min_available: is not available under upgrade_hold; finalize the upgrade first")
-        raise Rejected("min_available: requires version 0.7.0 on every member")
+        raise Rejected("min_available: requires version 0.7.0 on every member", reason_code="older-member")
 
     check = MinimumCheck(registry.management, registry, command.target, command.min_available)
     slicer = Slicer(MEDIUM_BATCH_SIZE)

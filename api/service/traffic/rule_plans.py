@@ -18,6 +18,7 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import Availability
 from artemis.api.service.traffic.shares import group_of
+from artemis.errors import InvalidInput
 from artemis.management.model import GroupKey, LinkChange, LogRow, RouteRule
 from artemis.management.routes import WEIGHT_MAX, fixed_weight
 from artemis.management.zone_shares import round_weights
@@ -79,19 +80,19 @@ class Planner:
         return exact or [key for key in keys if key.name.strip() == name.strip()]
 
     def for_groups(self, wanted: Sequence[GroupWeight]) -> Weights:
-        """The weights for an explicit list. Raises ``Rejected`` if it is ambiguous or incomplete."""
+        """The weights for an explicit list. Raises ``InvalidInput`` if it is ambiguous or incomplete."""
         if not any(each.weight for each in wanted):
-            raise Rejected("groups: at least one weight must be above 0")
+            raise InvalidInput("groups", "at least one weight must be above 0")
         exact: dict[GroupKey, float] = {}
         for each in wanted:
             for key, weight in self._divide(each.group_id, each.weight, each.zone_id).items():
                 if key in exact:
-                    raise Rejected(f"groups: {shown(each.group_id)} is named twice")
+                    raise InvalidInput("groups", f"{shown(each.group_id)} is named twice")
                 exact[key] = weight
         if missing := [key for key, weight in self.current.items() if weight and key not in exact]:
             # Otherwise "next=50" would silently mean 100%.
             name, zone = shown(missing[0].name), shown(missing[0].zone_id)
-            raise Rejected(f"groups: {name} in zone {zone} has a weight now; give it a new one, or 0")
+            raise InvalidInput("groups", f"{name} in zone {zone} has a weight now; give it a new one, or 0")
         if self._by_name:
             exact = self._as_canary_weights(exact)
         return _whole_numbers(exact)

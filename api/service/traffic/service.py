@@ -137,7 +137,10 @@ class TrafficService:
         if out:
             self._reject_failover_target(target.canonical)  # also in a dry run
         if target.is_whole_zone and registry.log_format < formats.WIDE_TARGETS:
-            raise Rejected("zone: a zone of all services needs version 0.3.0 on every member; name a service")
+            raise Rejected(
+                "zone: a zone of all services needs version 0.3.0 on every member; name a service",
+                reason_code="older-member",
+            )
         if target.kind == "server" and registry.log_format >= formats.WIDE_TARGETS:
             # An earlier pull-out may be stored under another spelling of an IPv6 address.
             stored = ":" not in target.name or registry.management.operations_on(target.canonical)

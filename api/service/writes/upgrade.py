@@ -90,7 +90,11 @@ async def step_by_step(
         return Aborted(registry.revision, position)
     # Refuse now what the node would refuse only after the earlier steps have been applied.
     if any(step.required_format() > registry.log_format for step in transaction.steps):
-        raise Unavailable("not all members are known to support this: one runs an older version", definite=True)
+        raise Unavailable(
+            "not all members are known to support this: one runs an older version",
+            definite=True,
+            reason_code="older-member",
+        )
 
     untested = {each.key: each for each in transaction.conditions if isinstance(each, InstanceIs)}
     outcomes: list[StepOutcome] = []

@@ -27,6 +27,7 @@ async def connected(**functions):
     [
         (Unavailable("no leader", definite=True), None),
         (Unavailable("no quorum", definite=False), None),
+        (Unavailable("not supported", definite=True, reason_code="older-member"), None),
         (InvalidInput("field", "rule"), None),
         (KeyError("a bug"), Unavailable("internal error; see the log of the node", definite=False)),
     ],
@@ -45,6 +46,7 @@ def test_an_error_keeps_its_type_and_outcome(error, expected):
 
     raised, expected = asyncio.run(run()), expected or error
     assert (type(raised), raised.message, raised.definite) == (type(expected), expected.message, expected.definite)
+    assert raised.reason_code == expected.reason_code
 
 
 def test_a_peer_that_does_not_read_costs_bounded_memory(monkeypatch):
