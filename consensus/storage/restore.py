@@ -80,7 +80,8 @@ def read_survivor(
             raise DataDamaged(f"entries {index + 1} to {journal.first_index - 1} are missing")
         # A log that does not match the snapshot is stale: the process died after installing the snapshot.
         is_contiguous = not index or journal.term_at(index) == header.term
-        log = journal[:] if is_contiguous else []
+        # The explicit end matters: the journal truncates an open-ended slice to SLICE_ENTRIES_MAX entries.
+        log = journal[: len(journal)] if is_contiguous else []
         entries = ((at, data[1:]) for data, at, _term in log if at > index and data[:1] == REGULAR and len(data) > 1)
         for at, payload in entries:
             if at == before:
