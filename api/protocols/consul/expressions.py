@@ -1,14 +1,13 @@
 """Compiles Consul's filter expressions, such as ``"blue" in Service.Tags and Service.Port != 80``, to predicates.
 
-The first compilation builds the parser, which is slow, so callers compile in a thread. The predicates are
-coroutines: one row may have thousands of checks, and a regular expression may take long.
+Importing this module builds a parser, which is slow, so the import and each compilation run in a thread. The
+predicates are coroutines: one row may have thousands of checks, and a regular expression may take long.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from functools import cache
 from typing import Any
 
 import re2
@@ -26,7 +25,8 @@ COMPARISONS_MAX = 64
 
 _STRING = r'"[^"]*"|`[^`]*`'
 _NAME = r"[a-zA-Z][a-zA-Z0-9_]*"
-_GRAMMAR = rf"""
+_PARSER = Lark(
+    rf"""
     ?any: all ("or" all)*
     ?all: term ("and" term)*
     ?term: "not" term -> negation
@@ -47,7 +47,10 @@ _GRAMMAR = rf"""
     NUMBER: /-?(0|[1-9][0-9]*)(\.[0-9]+)?(?![^\s)])/
     STRING: /{_STRING}/
     %ignore /[ \t\r\n]+/
-    """
+    """,
+    start="any",
+    parser="lalr",
+)
 _SEGMENT = re.compile(f"{_NAME}|{_STRING}")
 _ESCAPE = re.compile(r"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[0-3][0-7]{2}|[abfnrtv\\]|)")
 _INTEGER = re.compile(r"[-+]?(?:0[xX][0-9a-fA-F]{1,16}|(0[0-7]{0,21})|[1-9][0-9]{0,18})")
@@ -57,18 +60,12 @@ class InvalidExpression(ValueError):
     """The message says what is wrong with the expression."""
 
 
-@cache
-def _parser() -> Lark:
-    """Build the parser on first use, so that only nodes that receive a filter spend time and memory on it."""
-    return Lark(_GRAMMAR, start="any", parser="lalr")
-
-
 def compile_expression(text: str, schema: Schema) -> Expression:
     """Return the test that ``text`` describes for results with ``schema``. Raises ``InvalidExpression``."""
     if len(text) > CHARACTERS_MAX:
         raise InvalidExpression(f"must have at most {CHARACTERS_MAX} characters")
     try:
-        tree = _parser().parse(text)
+        tree = _PARSER.parse(text)
     except UnexpectedInput as exc:
         at_end = isinstance(token := getattr(exc, "token", None), Token) and token.type == "$END"
         place = "the end" if at_end else shown(text[exc.pos_in_stream :])

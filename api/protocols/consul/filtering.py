@@ -10,7 +10,6 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.consul.evaluation import PATTERN_BYTES_MAX, Evaluation, Expression, SharedThread
-from artemis.api.protocols.consul.expressions import InvalidExpression, compile_expression
 from artemis.api.protocols.consul.selectors import Schema
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.work import hold
@@ -74,6 +73,9 @@ def _compiled_bytes(key: tuple[str, int], _expression: Expression) -> int:
 
 
 def _compile(text: str, schema: Schema) -> Expression:
+    # Imported on first use, so that a node that gets no filters does not load lark and RE2.
+    from artemis.api.protocols.consul.expressions import InvalidExpression, compile_expression
+
     try:
         return compile_expression(text, schema)
     except InvalidExpression as exc:
