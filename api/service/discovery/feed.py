@@ -271,7 +271,7 @@ class ChangeFeed:
 
     def _add_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Let ``subscription``, which has seen everything, wait for changes of ``services``."""
-        topics: Iterable[Topic] | None = services
+        topics: Iterable[ChangeTopic] | None = services
         if topics is None:
             topics = subscription.source_topics
         for topic in topics:
@@ -281,7 +281,7 @@ class ChangeFeed:
 
     def _remove_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """End the wait of ``subscription`` for changes of ``services``."""
-        topics: Iterable[Topic] | None = services
+        topics: Iterable[ChangeTopic] | None = services
         if topics is None:
             topics = subscription.source_topics
         for topic in topics:
