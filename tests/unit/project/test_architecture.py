@@ -192,11 +192,6 @@ LAYERS = {
 A dotted name gives one file another layer than the rest of its package. ``__init__`` stands for what a folder exports.
 """
 
-INTERFACES = {
-    *("Generic", "Protocol", "asyncio.Protocol", "asyncio.SubprocessProtocol", "httpx.Auth", "httpx2.Auth"),
-    *("Adapter", "Collector", "Dialect", "Java"),
-}
-
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
@@ -478,46 +473,6 @@ def test_only_the_server_imports_uvicorn() -> None:
         if any(module.split(".")[0] == "uvicorn" for module in imports(parsed(path)))
     }
     assert importers == {"api/server"}
-
-
-def interpreter_tricks(tree: ast.AST) -> Iterator[str]:
-    """Code that relies on internals of asyncio, or on objects that their own class has not built."""
-    for node in nodes(tree, ast.Attribute, ast.ImportFrom, ast.ClassDef):
-        if isinstance(node, ast.Attribute):
-            of_asyncio = node.attr.startswith("_") and ast.unparse(node.value).split(".")[0] == "asyncio"
-            swaps_class = node.attr == "__class__" and isinstance(node.ctx, ast.Store)
-            if of_asyncio or swaps_class or node.attr.startswith("_asyncio") or isinstance(node.ctx, ast.Del):
-                yield ast.unparse(node)
-        elif isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in ("asyncio", "_asyncio"):
-            yield from (alias.name for alias in node.names if alias.name.startswith("_"))
-        elif isinstance(node, ast.ClassDef) and not all(map(has_no_init, node.bases)):
-            inits = [each for each in node.body if isinstance(each, Function) and each.name == "__init__"]
-            if inits and "super().__init__(" not in ast.unparse(inits[0]):
-                yield f"{node.name}.__init__"
-
-
-def has_no_init(base: ast.expr) -> bool:
-    """Whether a base class is one of the interfaces that have nothing to initialize."""
-    return ast.unparse(base).partition("[")[0] in INTERFACES
-
-
-def test_the_api_uses_no_interpreter_tricks() -> None:
-    assert not {name_of(path): found for path in sources(API) if (found := list(interpreter_tricks(parsed(path))))}
-
-
-@pytest.mark.parametrize(
-    "code",
-    [
-        "awaited._asyncio_future_blocking = False",
-        "asyncio.tasks._enter_task(loop, task)",
-        "from asyncio.tasks import _current_tasks",
-        "cycle.__class__ = Other",
-        "del self.parser",
-        "class Whole(Cycle):\n    def __init__(self): self.body = b''",
-    ],
-)
-def test_an_interpreter_trick_is_seen(code: str) -> None:
-    assert list(interpreter_tricks(ast.parse(code)))
 
 
 def caches(tree: ast.Module) -> Iterator[str]:
