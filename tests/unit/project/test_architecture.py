@@ -79,8 +79,9 @@ ABOVE_ALL = {
     "client/testing.py": "a registry and its client in one process; needs the extra testing",
     "client/kubernetes/launcher.py": "the entry point in scripts that earlier releases installed",
 }
+"""Files that may import everything, and why."""
 USERS_OF_THE_TEST_REGISTRY = {"client/adapters/process_registry.py", "client/pytest_plugin.py"}
-"""Files that may import everything, and why. Nothing in the product imports them."""
+"""The only files with an import statement for a file of ``ABOVE_ALL`` or of this set."""
 
 LAYERS = {
     DOMAIN: (
@@ -473,6 +474,38 @@ def test_only_the_server_imports_uvicorn() -> None:
         if any(module.split(".")[0] == "uvicorn" for module in imports(parsed(path)))
     }
     assert importers == {"api/server"}
+
+
+def dense_conditionals(tree: ast.AST) -> list[int]:
+    """The lines with a conditional expression that contains another one, or that a loop iterates over."""
+    nested = [node for node in nodes(tree, ast.IfExp) if len(nodes(node, ast.IfExp)) > 1]
+    loops = nodes(tree, ast.For, ast.AsyncFor, ast.comprehension)
+    iterated = [loop.iter for loop in loops if isinstance(loop.iter, ast.IfExp)]
+    return sorted({node.lineno for node in (*nested, *iterated)})
+
+
+def test_no_conditional_expression_is_nested_or_iterated_over() -> None:
+    wrong = {name_of(path): found for path in sources(*PRODUCT) if (found := dense_conditionals(parsed(path)))}
+    assert not wrong, "write these as if statements"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "a if b else c if d else e",
+        "f(a if b else c) if d else e",
+        "for x in xs if c else (): ...",
+        "async for x in xs if c else ys: ...",
+        "[x for x in (xs if c else ())]",
+    ],
+)
+def test_a_dense_conditional_is_seen(code: str) -> None:
+    assert dense_conditionals(ast.parse(code)) == [1]
+
+
+@pytest.mark.parametrize("code", ["f(a if b else c, d if e else g)", "[a if b else c for x in xs if x]"])
+def test_a_simple_conditional_is_not_dense(code: str) -> None:
+    assert not dense_conditionals(ast.parse(code))
 
 
 def caches(tree: ast.Module) -> Iterator[str]:
