@@ -1,7 +1,7 @@
 """ASGI lifespans that keep the application registered for as long as its server serves.
 
 Under uvicorn, also as a worker of Gunicorn, they drain the server before it stops, and refuse calls that were meant for
-another service. Under any other server they only register; ``artemis run`` can drain those.
+another service. Under any other server they only register; ``artemis run`` can drain such servers.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def lifespan(
     ttl_ms: int | None = None,
     checks: Sequence[Check] = (),
 ) -> Lifespan:
-    """Create a ``lifespan`` that registers one instance for each worker process. ``register`` has one for the server.
+    """Create a ``lifespan`` that registers one instance per worker process. ``register`` registers one per server.
 
     - ``port``: the port this process listens on, if it differs from that of ``instance.url``.
     - ``drain_s``: how long the application keeps serving after SIGTERM has unregistered it. A second SIGTERM cuts this
@@ -82,7 +82,7 @@ def lifespan(
 
     Each worker process registers its own instance, with ``-<pid>`` appended to ``instance_id``. A pull-out of
     ``instance`` covers all of them, also after a restart. A worker that Gunicorn or uvicorn replaces stays listed until
-    its successor is, for one TTL at most. The application starts even if the registry is unreachable.
+    its successor has registered, for one TTL at most. The application starts even if the registry is unreachable.
 
     ``client`` is closed at shutdown, and opened again if the application starts again. Raises ``InvalidInput``.
     """

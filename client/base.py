@@ -1,4 +1,4 @@
-"""The constructor of both clients, and their operations that are not coroutines."""
+"""The constructor of the blocking and the asyncio client, and their operations that are not coroutines."""
 
 from __future__ import annotations
 
@@ -167,17 +167,17 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         self._parts = self._new_parts()
 
     def _reopen_if_closed(self) -> None:
-        """Begin anew with the same arguments. The handles from before stay closed."""
+        """Reopen a closed client with the same arguments. Its earlier registrations, locks and views stay closed."""
         if self._parts.runtime.is_closed:
             self._open()
 
     def _for_call(self) -> ClientParts:
-        """Return the parts for an operation. Raises ``ClientClosed``."""
+        """Return the client's components, for use by one operation. Raises ``ClientClosed``."""
         self._parts.runtime.check_usable()
         return self._parts
 
     def _for_handle(self) -> ClientParts:
-        """Like ``_for_call``, for an operation whose result needs the client even if the application drops it."""
+        """Like ``_for_call``, but keeps the client from being garbage-collected while the returned handle needs it."""
         parts = self._for_call()
         parts.runtime.owner = self
         return parts
@@ -202,7 +202,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
 
         - ``ttl_ms``: how long the lock outlasts a holder that has died or is cut off.
         - ``timeout_s``: how long to wait before ``with`` raises ``LockTimeout``. 0 only tries, and None has no limit.
-        - ``limit``: the number of holders, for a semaphore. All contenders must name the same.
+        - ``limit``: the number of holders, for a semaphore. All contenders must pass the same limit.
         - ``value``, ``owner``: shown to those who list the lock. The default owner is ``host:pid``.
 
         Raises ``InvalidInput``.
@@ -229,5 +229,5 @@ def end_leases(client: AnyClient) -> None:
 
 
 def access_token_of(client: AnyClient) -> AccessToken:
-    """Return the token of a client, for the commands that are built on it."""
+    """Return the token of a client, for the CLI commands that use the client."""
     return client._parts.factory.token

@@ -1,6 +1,6 @@
 """Registers a Gunicorn server: Django, Flask, or any other application, with any worker class.
 
-The master process owns the registration. It outlives reloads and the workers, so they do not affect it.
+The master process owns the registration. Reloads and restarts of workers therefore do not interrupt it.
 """
 
 from __future__ import annotations

@@ -22,21 +22,21 @@ else:
 _HAS_ABSTRACT_SOCKETS = _IS_UNIX and sys.platform == "linux"
 
 HOLDERS_MAX = 256
-"""Further holders of one claim are visible only through its lock file."""
+"""The number of abstract sockets per claim. Holders beyond that are visible only through the lock file."""
 
 _held: set[Claim] = set()
 
 
 class Claim:
-    """A statement about ``subject`` that any number of processes can make, and that each can look up.
+    """A shared lock named by ``subject``. Any number of processes can hold it, and each can test for other holders.
 
     On Linux, each holder binds one of the subject's abstract sockets. Like a port, they are visible in the whole
     network namespace, whatever the user and the temporary directory. Other systems have only a shared lock on a
-    temporary file. Linux takes that lock too, because it is all that a process of version 0.5.0 knows.
+    temporary file. Linux takes that lock too, because processes of version 0.5.0 check only the file.
     """
 
     def __init__(self, subject: object, *, file_subject: object = None) -> None:
-        """``file_subject`` names the lock file, which is never deleted. Without one, the claim works only on Linux."""
+        """``file_subject`` names the lock file, which is never deleted. If None, the claim works only on Linux."""
         self._file_subject = file_subject
         self._name = f"\0artemis-{_digest(subject)}-"
         self._slot: int | None = None
@@ -101,7 +101,7 @@ class Claim:
             return None
 
     def _is_locked_by_other(self) -> bool:
-        # Closing any descriptor of a file drops the process's lock on it, so a holder uses the one that it has.
+        # Closing any descriptor of a file drops the process's lock on it, so a holder reuses its descriptor.
         file = self._open_file() if self._file is None else self._file
         if file is None:
             return False

@@ -1,7 +1,10 @@
 """The part of the Gunicorn adapter that runs in the master process, which owns the registration.
 
-Gunicorn's server hooks reach the workers. It has none for the master's loop or for "about to stop", so those wrap
-methods of the arbiter. All work happens in its loop: under gevent, a thread would be a greenlet that workers inherit.
+The adapter reaches the workers through Gunicorn's server hooks. There is no hook for the master's loop or for "about to
+stop", so it wraps methods of the arbiter, Gunicorn's master object. All work happens in the arbiter's loop: under
+gevent, a thread would be a greenlet that workers inherit.
+
+An instance is *listed* while it is registered. A ``Claim`` is a shared lock by which local processes detect each other.
 """
 
 from __future__ import annotations
@@ -45,12 +48,12 @@ ARBITER_INTERNALS = (
     *("LISTENERS", "WORKERS", "master_pid", "reexec_pid", "num_workers", "worker_class", "log"),
     *("cfg.set", "cfg.address"),
 )
-"""What ``_Master`` needs of the arbiter. Its patches depend on each other, so it applies all or none."""
+"""What ``_Master`` needs of the arbiter. The patches depend on each other, so all or none are applied."""
 
 
 @dataclass(frozen=True)
 class Hook:
-    """The arguments of ``register``. Gunicorn creates another one at each reload, and calls only the first."""
+    """The ``when_ready`` hook that ``register`` returns. Each reload creates a new hook, which is never called."""
 
     service_id: str
     fields: Mapping[str, Any]
@@ -210,18 +213,18 @@ class _Master:
         self._client = client
         self._cfg: Any = None
         self._links: dict[Any, WorkerLink] = {}
-        """By Gunicorn's object for the worker."""
+        """The state shared with each worker, keyed by Gunicorn's worker object."""
         self._exit_requests: list[int] = []
         self._registration: Registration | None = None
         self._inherits_listing = arbiter.master_pid != 0
-        """After SIGUSR2, the old master may leave the instance listed for this one."""
+        """After SIGUSR2, the old master may leave the instance listed, and this master then has to remove it."""
         self._terminated_at: float | None = None
         self._drained_at: float | None = None
         """When the drain ends. None until it has begun."""
         self._configure(hook, _listening_address(arbiter, hook.fields["port"]))
         self._claim = Claim.to_serve(self._instance)
         self._takeover = _socket_claim(arbiter, self._address)
-        """Held by each master that has begun to serve on this socket, under whatever name."""
+        """Held by each master that has begun to serve on this socket, whichever instance it registers."""
         self._spawn_worker = arbiter.spawn_worker
         self._kill_worker = arbiter.kill_worker
         self._manage_workers = arbiter.manage_workers
@@ -229,7 +232,7 @@ class _Master:
         self._stop = arbiter.stop
 
     def _configure(self, hook: Hook, address: Address) -> None:
-        """Decide what to register as soon as a worker serves. Raises ``InvalidInput``, and then changes nothing."""
+        """Set the instance to register once a worker serves. Raises ``InvalidInput`` before it changes any state."""
         instance = hook.instance(self._client, address, is_tls=_uses_tls(self._arbiter.cfg))
         self._instance = with_target(instance, [address, *(each.getsockname() for each in self._arbiter.LISTENERS)])
         self._hook = hook
@@ -249,7 +252,7 @@ class _Master:
         self._arbiter.stop = self.stop
 
     def spawn_worker(self, *arguments: Any, **options: Any) -> object:
-        """Run before each worker starts, which is the first thing after a reload has read the configuration."""
+        """Start a worker. Reloads are detected here, as Gunicorn spawns workers right after it rereads its settings."""
         cfg = self._arbiter.cfg
         if cfg is not self._cfg:
             if self._cfg is not None and self._terminated_at is None:
@@ -305,7 +308,7 @@ class _Master:
 
     def kill_worker(self, pid: int, number: int, *arguments: Any, **options: Any) -> None:
         link = self._links.get(self._arbiter.WORKERS.get(pid))
-        if link is not None and number != signal.SIGUSR1:  # that one only reopens the logs
+        if link is not None and number != signal.SIGUSR1:  # SIGUSR1 only reopens the logs
             link.is_dismissed.set()
         self._kill_worker(pid, number, *arguments, **options)
 
@@ -327,7 +330,8 @@ class _Master:
     def _grant_exit_requests(self) -> None:
         """Terminate the workers that got a SIGTERM from outside.
 
-        Each waits for one iteration, in which the master handles its own SIGTERM if all processes got one.
+        Each request is delayed by one loop iteration. If all processes were signalled, the master handles its own
+        SIGTERM meanwhile, and keeps the workers for the drain.
         """
         # Copied first, because older Gunicorn versions remove workers in a signal handler.
         links = {pid: self._links.get(worker) for pid, worker in self._arbiter.WORKERS.copy().items()}
@@ -401,9 +405,9 @@ class _Master:
         self._claim.release()
         try:
             if registration is not None:
-                # This leaves an instance listed that another process has recently renewed, as that may still run.
+                # The instance stays listed if another process has recently renewed it, and so may still serve.
                 registration.unregister()
-            # An old master without a claim is one of version 0.5.0, and may still serve.
+            # An old master that holds no claim runs client version 0.5.0, and may still serve.
             has_predecessor = self._arbiter.master_pid != 0 and self._arbiter.master_pid == os.getppid()
             if self._takeover.has_other_holder() or not has_predecessor:
                 run_sync(remove_if_last(request, instance, self._claim))
@@ -411,11 +415,11 @@ class _Master:
             logger.warning("%r could not be unregistered, and will expire: %s", instance.instance_id, exc)
 
     def _successor_is_starting(self) -> bool:
-        """Whether SIGUSR2 has started a new master, which has this one's socket but does not serve yet."""
+        """Whether SIGUSR2 has started a new master, which shares the listening socket but does not serve yet."""
         return self._arbiter.reexec_pid != 0 and not self._takeover.has_other_holder()
 
     def _leave(self) -> None:
-        """Unregister, unless calls only have to wait for a new master. The instance then stays listed for one TTL."""
+        """Unregister. If a new master is starting, only stop renewing, so the instance stays listed for one TTL."""
         registration = self._registration
         if not self._successor_is_starting():
             self._unregister()
@@ -428,7 +432,7 @@ class _Master:
         self._claim.release()
         options = self._hook.options
         try:
-            # A shared registration takes the place of the former one, and ending it only stops its heartbeats.
+            # Replace the registration with a shared one, whose ``unregister`` only stops the heartbeats.
             shared = self._client.register(registration.instance, options.ttl_ms, checks=options.checks, shared=True)
             shared.unregister()
         except ArtemisError as exc:

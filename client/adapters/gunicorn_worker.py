@@ -1,7 +1,7 @@
 """The part of the Gunicorn adapter that runs in a worker.
 
 - A worker tells its master when it serves. A probe of the port could be answered by the workers of another master.
-- It refuses misdirected calls.
+- It refuses calls that were meant for another service, which had this address before.
 - It passes a SIGTERM from outside on to its master. systemd signals all processes at once, and a worker that exited
   then could not serve the drain. Outside a drain, the master terminates the worker within a second.
 """
@@ -30,7 +30,7 @@ _KINDS: dict[str, WorkerKind] = {
     "ASGIWorker": "asgi",
     "UvicornWorker": "uvicorn",
 }
-"""By the name of a base class, because importing the classes would load gevent or uvicorn."""
+"""The kind of worker for each base class. Keyed by name, because importing the classes would load gevent or uvicorn."""
 
 _NO_DRAIN = "a SIGTERM to all processes stops the workers before the drain"
 
@@ -121,7 +121,7 @@ class WorkerLink:
         worker.notify = heartbeat
 
     def _prepare_application(self) -> bool:
-        """Return whether the application can serve. Without --reload, an error ends the server instead."""
+        """Return whether the application can serve. Without --reload, an import error is raised instead."""
         try:
             prepare_django(self.instance)
         except Exception:
@@ -151,7 +151,7 @@ class WorkerLink:
 
 
 def prepare_django(instance: Instance, *, imports_views: bool = True) -> None:
-    """Let Django accept calls by name, and import its views, which would otherwise fail only at the first request."""
+    """Add the instance's host to ``ALLOWED_HOSTS``, and import the URLconf so that its errors show at startup."""
     django_conf = sys.modules.get("django.conf")
     if django_conf is None or not django_conf.settings.configured:
         return
@@ -160,7 +160,7 @@ def prepare_django(instance: Instance, *, imports_views: bool = True) -> None:
     host = urlsplit(instance.url or "").hostname or ""
     allowed = list(settings.ALLOWED_HOSTS)
     if settings.DEBUG and not allowed:
-        allowed = [".localhost", "127.0.0.1", "[::1]"]  # what Django makes of an empty list then
+        allowed = [".localhost", "127.0.0.1", "[::1]"]  # Django's default for an empty list under DEBUG
     settings.ALLOWED_HOSTS = list(dict.fromkeys([*allowed, f"[{host}]" if ":" in host else host]))
     if imports_views and isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
         import_module(urls)

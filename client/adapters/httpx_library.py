@@ -21,7 +21,7 @@ _TARGET_HEADER = TARGET_HEADER.encode()
 
 
 class _InstanceUrl:
-    """Mixin for a URL that is parsed only on demand, which would add 5 % to a call.
+    """Mixin for a URL that is parsed only on demand, because parsing would add 5 % to the time of a call.
 
     httpx's own transports read just the four parts that this class has as plain attributes.
     """
@@ -40,7 +40,7 @@ class _InstanceUrl:
         self._endpoint = endpoint
 
     def __getattr__(self, name: str) -> object:
-        """Parse the URL when a method of the base class first misses its state."""
+        """Parse the URL when a method of the base class first reads an attribute that is not yet set."""
         if not name.startswith("__"):
             text = f"{self._endpoint.scheme}://{self._endpoint.authority}{self.raw_path.decode()}"
             self.plain_type.__init__(self, text)  # type: ignore[arg-type]
@@ -73,7 +73,7 @@ class _InstanceHeaders:
 
 
 class _Body:
-    """Mixin for the body of a response, which tells its call how it has ended."""
+    """Mixin for the body of a response, which reports completion, failure or early closing to the ``ServiceCall``."""
 
     transport_error: type[Exception]
 
@@ -131,7 +131,7 @@ class HttpxLibrary:
         self.async_body = type("AsyncResponseStream", (_AsyncBody, module.AsyncByteStream), members)
 
     def check_transport(self, transport: object) -> None:
-        """Raise ``TypeError`` if an application's transport belongs to the other package."""
+        """Raise ``TypeError`` if the transport is from httpx and its client from httpx2, or the reverse."""
         packages = _packages_of(type(transport))
         name = self.module.__name__
         if packages and name not in packages:
@@ -145,7 +145,7 @@ class HttpxLibrary:
     def rewrite_request(self, request: httpx.Request, call: ServiceCall, *, is_inspected: bool) -> httpx.Request:
         """Return a copy of ``request`` for the call's endpoint, with its share of the connect timeout.
 
-        ``is_inspected``: it goes to a transport of the application, which may use its ``content``.
+        ``is_inspected``: the copy goes to a transport of the application, which may use its ``content``.
         """
         url = request.url
         endpoint = call.endpoint
@@ -164,7 +164,7 @@ class HttpxLibrary:
         headers = request.headers.raw
         for position, (name, value) in enumerate(headers):
             if name.lower() == b"host":
-                # Replace it only if httpx has derived it from the URL. The first test is a faster shortcut.
+                # Replace Host only if httpx has derived it from the URL. The first test is a faster shortcut.
                 if value == url.raw_host or value == url.netloc:
                     headers[position] = (name, endpoint.authority.encode())
                 break

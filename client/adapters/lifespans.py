@@ -35,7 +35,8 @@ class ApplicationRun:
         self._gets_signals = threading.current_thread() is threading.main_thread()
         self._draining: asyncio.Task[None] | None = None
         self._first_signals = 1 if self._supervisor is None else 2
-        """How many signals one request to stop can cause. A supervisor repeats one that was sent to all processes."""
+        """How many signals one request to stop can cause. If all processes are signalled, a worker gets a second
+        signal from its supervisor, the parent process."""
         self._is_stop = False
         """The whole server stops, as opposed to one worker that is replaced."""
 
@@ -56,7 +57,7 @@ class ApplicationRun:
         if server is None and self._gets_signals and not has_warned_about(UVICORN_SERVER):
             text = "%r is not drained when it stops, because its server is not uvicorn; use `artemis run` instead"
             logger.warning(text, self._listing.instance.instance_id)
-        if server is not None:  # its sockets were unknown until now
+        if server is not None:  # whether a proxy is in front depends on the server's sockets, known only now
             addresses = self._listeners() or []
             self._listing.instance = await asyncio.to_thread(with_target, self._listing.instance, addresses)
 
@@ -116,12 +117,12 @@ class ApplicationRun:
         """Unregister, and give callers time to notice. A worker that is being replaced leaves the address listed."""
         supervisor = self._supervisor
         if supervisor is not None:
-            supervisor.note_started()  # even if it has not registered yet, nobody should wait for this worker
+            supervisor.note_started()  # even if it has not registered yet, no sibling should wait for this worker
             deadline = time.monotonic() + max(self._drain_s, SUPERVISOR_REACTION_S)
             was_dismissed = supervisor.has_dismissed_worker()
             await asyncio.sleep(POLL_S)
             if was_dismissed and len(server.signals) == 1:
-                self._first_signals = 1  # that one was the supervisor's, so any other is a second request
+                self._first_signals = 1  # the only signal came from the supervisor, so another is a second request
             while supervisor.replaces_worker():
                 if time.monotonic() > deadline:
                     return

@@ -22,11 +22,11 @@ from artemis.worker_ids import WORKER_OF
 logger = logging.getLogger("artemis.client")
 
 EXITED = "artemis.exited"
-"""Metadata key of a worker's instance that stays listed until its successor is."""
+"""Metadata key that marks the instance of an exited worker, which stays listed until a successor has registered."""
 REGISTRATION_WAIT_S = 1.0
 """How long a process waits for a first registration that is in flight."""
 HANDOVER_S = 3.0
-"""How long a worker that is replaced tries to mark its instance."""
+"""How long a worker that is replaced tries to mark its instance as ``EXITED``."""
 CLEANUP_INTERVAL_S = 1.0
 
 
@@ -44,7 +44,7 @@ class Listing:
         """True from ``register`` until an attempt to unregister has run to its end."""
 
     async def register(self, supervisor: Supervisor | None) -> None:
-        """List the address. During an outage, that happens in the background."""
+        """List the address. If the registry is unreachable, the client keeps trying in the background."""
         try:
             self.registration = await self._client.register(
                 self.instance, self._options.ttl_ms, checks=self._options.checks, shared=self.is_shared, wait=False
@@ -92,8 +92,8 @@ class SharedListing(Listing):
     async def _remove(self) -> None:
         try:
             if self.registration is not None:
-                await self.registration.wait(REGISTRATION_WAIT_S)  # it must not arrive after the removal
-                await self.registration.unregister()  # for a shared one, this only stops the heartbeats
+                await self.registration.wait(REGISTRATION_WAIT_S)  # or it could be applied after the removal
+                await self.registration.unregister()  # for a shared registration, this only stops the heartbeats
         finally:
             self._claim.release()
         await remove_if_last(self._client.request, self.instance, self._claim)
@@ -106,8 +106,8 @@ class WorkerListing(Listing):
     """The instance of one worker, with its process id in the instance id.
 
     A worker that is replaced leaves its instance listed, marked as exited. Marked instances are removed as soon as
-    another worker at their address is listed, and otherwise expire. Each worker writes first and then looks for the
-    others, so of a leaving and a starting one, at least one sees both.
+    another worker at their address is listed, and otherwise expire. Each worker writes its own instance before it
+    reads the others. So if one worker exits while another starts, at least one of the two sees both writes.
     """
 
     _may_have_predecessors = False
@@ -130,13 +130,13 @@ class WorkerListing(Listing):
             await self._remove_exited_workers(is_stop=True)
 
     async def hand_over(self) -> None:
-        """Leave the instance of a replaced worker listed, unless another worker at its address is."""
+        """Leave the instance of a replaced worker listed, unless another worker is listed at the same address."""
         if self.registration is None or self.registration.state != "active":
             return
         marked = self.instance.replace(metadata={**(self.instance.metadata or {}), EXITED: "true"})
         try:
             async with asyncio.timeout(HANDOVER_S):
-                # A shared registration takes the place of the former one, and is never unregistered.
+                # Replace the registration with a shared one, which closing the client does not unregister.
                 await self._client.register(marked, self._options.ttl_ms, checks=self._options.checks, shared=True)
                 await self._remove_exited_workers()
         except (ArtemisError, TimeoutError) as exc:

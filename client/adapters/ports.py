@@ -35,9 +35,9 @@ class Port:
     def __init__(
         self, instance: Instance, hosts: Sequence[str], number: int | None, *, may_be_nat: bool = False
     ) -> None:
-        """``hosts`` are the addresses at which to look for the port. Without any, it is assumed to be open.
+        """``hosts`` are the addresses at which to look for the port. If empty, the port is assumed to be open.
 
-        ``may_be_nat``: a port that has never been open counts as one that is forwarded only for other machines.
+        ``may_be_nat``: if the port has never been seen open, assume that NAT forwards it for other machines only.
         """
         url = urlsplit(instance.url or "")
         number = number or url.port or (443 if url.scheme == "https" else 80)
@@ -56,14 +56,14 @@ class Port:
         return any(isinstance(address, tuple) and address[1] == self._number for address in listeners)
 
     def claim(self) -> None:
-        """Tell other servers that the port is this one's own, and no proxy of theirs."""
+        """Tell other local servers that this server listens on the port, so they do not take it for their proxy."""
         self._ownership.hold()
 
     def release(self) -> None:
         self._ownership.release()
 
     def is_open(self) -> bool:
-        """Whether the port accepts connections. A timeout may be overload, so it repeats the previous result."""
+        """Whether the port accepts connections. After a timeout, which may be overload, return the last result."""
         is_refused = False
         is_uncertain = False
         for host in self._hosts:
@@ -131,7 +131,8 @@ def listening_sockets() -> Iterator[tuple[int, Address]]:
         with suppress(OSError):  # closed meanwhile
             if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 continue
-            # SOCK_NONBLOCK only describes the object. Without it, a default timeout would change the socket's mode.
+            # With ``fileno``, SOCK_NONBLOCK affects only the Python object. Without the flag, a timeout from
+            # ``socket.setdefaulttimeout`` would switch the server's own socket to non-blocking mode.
             kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
             with socket.socket(type=kind, fileno=os.dup(descriptor)) as found:
                 if found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):

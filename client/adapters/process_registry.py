@@ -1,4 +1,4 @@
-"""The in-memory registry that ``from_env()`` uses with ``ARTEMIS_SERVERS=memory://``. A process has one.
+"""The in-memory registry that ``from_env()`` uses with ``ARTEMIS_SERVERS=memory://``. There is one per process.
 
 Applications create their clients and views at import, so those outlive each test. The registry therefore stays the
 same object when it is emptied. It also updates the views of its clients before a write returns, so that a test need
@@ -46,7 +46,7 @@ class ProcessRegistry(MemoryRegistry):
     def reset(self) -> None:
         with self._lock:
             for client in self._clients:
-                end_leases(client)  # or its heartbeats would register them again, in a later test
+                end_leases(client)  # or its heartbeats would register its instances again in a later test
         super().reset()
 
     def in_this_process(self) -> MemoryRegistry:
@@ -56,7 +56,7 @@ class ProcessRegistry(MemoryRegistry):
         with self._lock:
             if not self.available or self.revision == self._published_revision:
                 return
-            self._published_revision = self.revision  # first, because the reads below lead here again
+            self._published_revision = self.revision  # first, because the reads below re-enter this method
             clients = list(self._clients)
             with self.client() as reader:
                 for client in clients:

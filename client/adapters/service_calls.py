@@ -97,15 +97,16 @@ class Endpoint:
     base_url: str
     """The URL that a request's path is appended to."""
     address: str
-    """What the outlier detection knows the instance by."""
+    """The instance's key in the outlier detection."""
     target: str | None
     """The value of ``TARGET_HEADER``, if the instance has published one."""
 
 
 class ServiceRouter:
-    """Begins the calls of one adapter, with its arguments for ``ServiceView.pick``. Wrong ones raise ``InvalidInput``.
+    """Creates the ``ServiceCall`` for each request of one adapter, and holds the options for ``ServiceView.pick``.
 
-    It keeps the view of each service, up to ``PARSED_MAX``, because ``follow`` costs more than the rest of a call.
+    The constructor raises ``InvalidInput`` for invalid options.
+    The views of up to ``PARSED_MAX`` services are cached, because ``follow`` costs more than the rest of a call.
     """
 
     def __init__(
@@ -146,7 +147,7 @@ class ServiceRouter:
         return ServiceCall(service, self, scheme)
 
     def forget_views(self) -> None:
-        """Have each service followed again. In a new event loop, only that waits for its current instances."""
+        """Drop the cached views. In a new event loop, only another ``follow`` waits for up-to-date instances."""
         self._views = {}
 
 
@@ -160,7 +161,7 @@ def check_client(client: object, expected: type[ArtemisClient | AsyncArtemisClie
 @lru_cache(maxsize=PARSED_MAX)
 def service_id_of(scheme: str, host: str, port: int | None) -> str | None:
     """Return the service that a URL with these parts names, or None if the URL is to be called directly."""
-    # httpx drops the default port from its URLs, so that port cannot count in any library.
+    # httpx drops the default port from its URLs, so for consistency all adapters ignore an explicit default port.
     if port not in (None, _DEFAULT_PORTS.get(scheme)):
         return None
     with suppress(ValueError):
@@ -204,7 +205,7 @@ class ServiceCall:
     """One request to a service, through all its attempts. ``endpoint`` is where the current attempt goes.
 
     The constructor picks the first instance. It raises ``NoInstance`` or ``ClientClosed``. An adapter ends each attempt
-    with ``retry``, ``completed``, ``interrupted`` or ``abandoned``. Only the first of these counts.
+    with ``retry``, ``completed``, ``interrupted`` or ``abandoned``. Only the first such call has an effect.
     """
 
     endpoint: Endpoint
@@ -270,15 +271,16 @@ class ServiceCall:
         return max(0.001, self.remaining_connect_s() / 2)
 
     def accept_response(self, status: int, headers: Mapping[str, str]) -> bool:
-        """Record the head of a response. Return False if it is the refusal of another service."""
+        """Record the head of a response. Return False if another service at the address has refused the call."""
         if status == MISDIRECTED and self.endpoint.target and headers.get(MISDIRECTED_HEADER) == self.endpoint.target:
             return False
         if status in self._options.error_statuses:
             self._end_with_error(ERROR_STATUS_SCORE)
         elif self._is_trial and (health := self._health):
-            # The caller may never finish the body, so no further trial follows this one.
+            # A trial is a single call that tests an address after its ejection. The caller may never finish the body,
+            # so a good status is enough to stop further trials.
             health.trial_s = 0.0
-            if health.score < EJECTION_SCORE:  # otherwise bodies may be what fails, so other calls still wait briefly
+            if health.score < EJECTION_SCORE:  # a higher score may stem from failing bodies, so the trial goes on
                 self._is_trial = False
                 self._service.failures.end_trial(health, is_conclusive=True)
         self._response_headers = headers

@@ -17,7 +17,7 @@ from artemis.errors import InvalidInput
 from artemis.model import Instance
 
 DRAIN_S = 3.0
-"""The default of ``artemis run --drain``."""
+"""How long a server keeps serving after it has unregistered, by default. The same as for ``artemis run --drain``."""
 TTL_MS_MIN = 1_000
 """The shortest TTL that nodes accept by default. A lower value was most likely meant as seconds."""
 POLL_S = 0.05
@@ -48,7 +48,7 @@ def server_options(drain_s: float, ttl_ms: int | None, checks: Sequence[Check]) 
 
 async def remove_instances(request: Request, instances: Sequence[Instance], **condition: int) -> None:
     """Unregister instances that the client does not own, unless ``condition`` fails. Raises ``ArtemisError``."""
-    # The route of applications, which needs no more permission than registering does.
+    # This route needs only the permission to register, which the application already has.
     body = {"instances": [{**instance.to_dict(), **condition} for instance in instances]}
     reply = await request("/api/registry/unregister.json", body=body)
     for failed in reply.content.get("failed_instances") or ():
@@ -57,12 +57,16 @@ async def remove_instances(request: Request, instances: Sequence[Instance], **co
 
 
 async def remove_if_last(request: Request, instance: Instance, claim: Claim) -> None:
-    """Unregister ``instance``, unless it has moved or another process holds ``claim``. Raises ``ArtemisError``."""
+    """Unregister ``instance``, unless its URL has changed or another local process holds ``claim`` to serve it.
+
+    Raises ``ArtemisError``.
+    """
     if claim.has_other_holder():
         return
     reply = await request("/api/instances", {"service": instance.service_id, "instance": instance.instance_id})
     for row in reply.content["instances"]:
-        # A process claims before it registers. So a newcomer is either seen now, or makes the condition fail.
+        # A process takes the claim before it registers. So a new process is either seen as a holder here, or
+        # registers after the read above, which makes ``expected_epoch`` fail.
         if row.get("url") == instance.url and not claim.has_other_holder():
             await remove_instances(request, [instance], expected_epoch=row["lease_epoch"])
 
@@ -70,7 +74,7 @@ async def remove_if_last(request: Request, instance: Instance, claim: Claim) -> 
 class AcceptProbe:
     """Tells when a worker accepts connections. The port itself is open before any worker has loaded the application.
 
-    It connects and shuts down its side. A worker that accepts the connection finds it empty, and closes it.
+    The probe connects and half-closes the connection. A worker that accepts it reads EOF, and closes it.
     """
 
     def __init__(self, address: Address) -> None:

@@ -22,7 +22,7 @@ UVICORN_OVERLAPS_WORKERS = (0, 51)
 
 
 class Supervisor:
-    """The parent process of this worker, which keeps the port open between two workers."""
+    """The parent process of this worker, which keeps the port open while a worker is replaced."""
 
     def __init__(self, *, is_gunicorn: bool, overlaps_workers: bool = False) -> None:
         self._is_gunicorn = is_gunicorn
@@ -37,17 +37,17 @@ class Supervisor:
         """Return the parent if it is Gunicorn or uvicorn. Other servers stop their workers without a signal."""
         if "gunicorn.arbiter" in sys.modules and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
             return cls(is_gunicorn=True)
-        if is_called_by("gunicorn.workers"):  # a release without that module or that variable
+        if is_called_by("gunicorn.workers"):  # in case a release drops ``gunicorn.arbiter`` or the variable
             return cls(is_gunicorn=True)
         if server is not None and multiprocessing.parent_process() is not None:
             return cls(is_gunicorn=False, overlaps_workers=server.version >= UVICORN_OVERLAPS_WORKERS)
         return None
 
     def _shared_sockets(self) -> set[str]:
-        """Return the names of the sockets that this worker has from its parent. Empty if the parent's are hidden."""
+        """Return the names of the sockets shared with the parent. Empty if ``/proc`` cannot be read."""
         try:
             own = sockets_of(os.getpid())
-            if self._is_gunicorn:  # a reload may close any other socket, such as that of the log
+            if self._is_gunicorn:  # only listeners count, because a reload may close other sockets, such as syslog
                 own = {descriptor: own.get(descriptor, "") for descriptor, _ in listening_sockets()}
             return set(own.values()).intersection(sockets_of(self._pid).values())
         except OSError:
@@ -58,9 +58,9 @@ class Supervisor:
         self._started.hold()
 
     def has_dismissed_worker(self) -> bool | None:
-        """Whether the parent has closed a socket that it shared with this worker. None if that is hidden.
+        """Whether the parent has closed a socket that it shared with this worker. None if ``/proc`` cannot tell.
 
-        Gunicorn closes its listeners when it stops, and uvicorn the health check of each worker that it terminates.
+        Gunicorn closes its listeners when it stops. uvicorn closes the health-check socket of a worker it terminates.
         """
         if os.getppid() != self._pid:
             return True

@@ -24,7 +24,7 @@ TARGET_KEY = "artemis-target"
 """The metadata key. It has no dot, so that it is also valid in Consul."""
 TARGET_HEADER = "x-artemis-target"
 MISDIRECTED_HEADER = "x-artemis-misdirected"
-"""Repeats the refused target, which tells the response from a 421 of the application."""
+"""Response header that echoes the refused target, so that callers can tell a refusal from the application's own 421."""
 MISDIRECTED = 421
 TARGET_LENGTH_MAX = 4096
 DISCARDED_BYTES_MAX = 64 * 1024 * 1024
@@ -39,11 +39,14 @@ _Receive = Callable[[], Awaitable[_Message]]
 _Send = Callable[[_Message], Awaitable[None]]
 
 _served: dict[str, set[str]] = {}
-"""The services of this process by address. Each adapter adds one, and all their guards accept all of them."""
+"""The services of this process by address. Each adapter adds its service, and every guard accepts them all."""
 
 
 def with_target(instance: Instance, listeners: Sequence[Address]) -> Instance:
-    """Return ``instance`` with its target in the metadata. If a proxy has its address, stop checking that instead."""
+    """Return ``instance`` with its target in the metadata.
+
+    If its URL leads to a proxy, return it unchanged, and stop checking the targets of calls to that address.
+    """
     if not owns_url(instance, listeners):
         _served.pop(_target_of(instance)[1], None)
         return instance

@@ -39,8 +39,8 @@ class UvicornServer:
     def __init__(self, server: Any) -> None:
         self._server = server
         self._on_tick: Any = None  # uvicorn's own method, once ``_tick`` has replaced it
-        self._conditions: list[Callable[[], bool]] = []  # one for each adapter, until the server may exit
-        self._handler: Any = None  # of SIGTERM: uvicorn's or the application's
+        self._conditions: list[Callable[[], bool]] = []  # each adapter's ``may_exit``; cleared when the exit begins
+        self._handler: Any = None  # the original SIGTERM handler: uvicorn's or the application's
         self._postponed_signals: list[int] = []
 
     @classmethod
@@ -81,7 +81,7 @@ class UvicornServer:
         return [each.getsockname() for listener in self._server.servers for each in listener.sockets or ()]
 
     def guard_application(self) -> None:
-        """Refuse misdirected calls on all later connections."""
+        """On all later connections, refuse calls that were meant for another service."""
         if has_internals(self._server, UVICORN_SERVER, "config", otherwise=NO_GUARD):
             guard_loaded_application(self._server.config)
 
