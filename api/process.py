@@ -70,7 +70,7 @@ from artemis.api.service.identity.findings import issuer_findings
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.workers.pool import WorkerPool
 from artemis.auth.tokens import Token
-from artemis.consensus.node import Node, NodeConfig
+from artemis.consensus.node import ConsensusNode, NodeConfig
 from artemis.consensus.settings import StartPolicy, Timing
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.tls import LinkTls
@@ -210,13 +210,17 @@ def _own_token(config: Config) -> Token:
 
 
 def _dns(
-    config: Config, node: Node, sockets: DnsSockets, skipped: SkippedInstances, filters: Mapping[str, Filter]
+    config: Config, node: ConsensusNode, sockets: DnsSockets, skipped: SkippedInstances, filters: Mapping[str, Filter]
 ) -> DnsProcess:
     return DnsProcess(node, skipped, sockets, config.dns, config.http, DiscoveryFilters(filters))
 
 
 def _start_background_jobs(
-    config: Config, node: Node, reloader: Reloader, certificates: Certificates | None, metrics: CollectorRegistry
+    config: Config,
+    node: ConsensusNode,
+    reloader: Reloader,
+    certificates: Certificates | None,
+    metrics: CollectorRegistry,
 ) -> Iterator[asyncio.Future[None]]:
     """Start the polls of files, backups, health checks and imports, and register the collectors of the process."""
     metrics.register(CallbackCollector(link_metrics, node.transport_counters))
@@ -243,9 +247,9 @@ def _start_background_jobs(
     yield asyncio.ensure_future(imports.run())
 
 
-async def _start_node(config: Config, node_config: NodeConfig, on_fatal: Callable[[str], None]) -> Node:
+async def _start_node(config: Config, node_config: NodeConfig, on_fatal: Callable[[str], None]) -> ConsensusNode:
     try:
-        return await Node.start(node_config, on_fatal=on_fatal)
+        return await ConsensusNode.start(node_config, on_fatal=on_fatal)
     except InvalidInput as exc:
         raise config_error(config, exc) from exc
     except OSError as exc:
@@ -260,7 +264,7 @@ def _parts(
     xds_ports: Sequence[Port],
     audit: AuditLog | None,
     reloader: Reloader,
-) -> Parts[Node]:
+) -> Parts[ConsensusNode]:
     """Return the callbacks with which ``serve`` starts the node and builds the application."""
     workers = WorkerPool(config, listeners, reloader.deployment, audit) if config.readers else None
     loop_metrics, metrics = EventLoopMetrics(), CollectorRegistry()
@@ -271,7 +275,7 @@ def _parts(
     # The loop holds only weak references to tasks. It cancels them when it closes.
     tasks: list[asyncio.Future[None]] = []
 
-    def make_app(node: Node) -> ASGIApp:
+    def make_app(node: ConsensusNode) -> ASGIApp:
         logger.info("node %s has loaded its data and serves %s", config.node_id, config.advertise)
         limits = config.connections_max, config.http.sockets_max, config.http.held_bytes_max
         logger.info("limits: connections_max = %d, sockets_max = %d, held_bytes_max = %d", *limits)
@@ -335,12 +339,12 @@ def _parts(
         report=partial(_while_serving, reloader, config.http.request_timeout_ms),
         stopping=workers.stopping if workers else asyncio.Event(),
         drain=workers.stop if workers else None,
-        on_wake=Node.on_peer_message,
+        on_wake=ConsensusNode.on_peer_message,
     )
 
 
 def _start_capacity_job(
-    node: Node, resources: ResourceLimits, reloader: Reloader, metrics: CollectorRegistry
+    node: ConsensusNode, resources: ResourceLimits, reloader: Reloader, metrics: CollectorRegistry
 ) -> asyncio.Future[None]:
     job = CapacityJob(
         node,
@@ -354,7 +358,7 @@ def _start_capacity_job(
     return asyncio.ensure_future(job.run())
 
 
-async def _while_serving(reloader: Reloader, request_timeout_ms: int, node: Node) -> None:
+async def _while_serving(reloader: Reloader, request_timeout_ms: int, node: ConsensusNode) -> None:
     """Run the jobs that must end as soon as shutdown begins."""
     jobs = [reloader.serve_hangups()]
     children = reloader.deployment.children

@@ -23,7 +23,7 @@ from artemis.api.service.reports.health import HealthFinding, certificate_findin
 from artemis.api.workers.pool import WorkerPool
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
-from artemis.consensus.node import Node
+from artemis.consensus.node import ConsensusNode
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.tls import LinkTls
 from artemis.coordination.commands import SetCoordinationQuota
@@ -59,7 +59,7 @@ class Reloader:
         self._attached = asyncio.Event()
         self._lock = asyncio.Lock()
 
-    def attach(self, node: Node, app: Application, workers: WorkerPool | None) -> None:
+    def attach(self, node: ConsensusNode, app: Application, workers: WorkerPool | None) -> None:
         """Provide the components to reconfigure, once they exist. Earlier reloads wait for this."""
         self._node = node
         self._app = app

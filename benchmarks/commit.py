@@ -1,6 +1,6 @@
 """``python -m benchmarks commit``: what one committed proposal costs without HTTP, and how long a failover takes.
 
-This process is one of three members: it holds the same ``Node`` that ``artemis-node`` runs, on uvloop and with the same
+This process is one of three members: it runs the ``ConsensusNode`` of ``artemis-node``, on uvloop and with the same
 interpreter settings; the other two are ``artemis-node`` processes. A measured proposal registers one instance of 1,000
 known ones with the member in this process. Its time runs from ``propose`` until its outcome was computed by this
 member's own ``apply``: encoded, appended to the log, on the disks of a majority (fdatasync), committed, applied. HTTP,
@@ -23,7 +23,7 @@ import uvloop
 
 from artemis.api.server.interpreter import GC_THRESHOLDS, SWITCH_INTERVAL_S
 from artemis.catalog.commands import Register, Registration
-from artemis.consensus.node import Node, NodeConfig
+from artemis.consensus.node import ConsensusNode, NodeConfig
 from artemis.errors import Unavailable
 from artemis.model import Instance, Member
 from artemis.outcomes import Registered
@@ -118,7 +118,7 @@ async def _commits(cluster: Cluster, options: Options) -> list[Row]:
 
 
 @contextlib.asynccontextmanager
-async def _member(cluster: Cluster) -> AsyncIterator[Node]:
+async def _member(cluster: Cluster) -> AsyncIterator[ConsensusNode]:
     """The member in this process, and the processes of the others."""
     raft_socket = socket.socket()
     raft_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -133,7 +133,7 @@ async def _member(cluster: Cluster) -> AsyncIterator[Node]:
     for other in cluster.ids:
         if other != DRIVER and cluster.nodes[other].state == "dead":
             cluster.restart(other)
-    node = await Node.start(config, on_fatal=_stop)
+    node = await ConsensusNode.start(config, on_fatal=_stop)
     try:
         yield node
     finally:
@@ -145,7 +145,7 @@ def _stop(reason: str) -> None:
     print(f"the member in this process has stopped itself: {reason}", file=sys.stderr)
 
 
-async def _take_role(cluster: Cluster, node: Node, role: str) -> None:
+async def _take_role(cluster: Cluster, node: ConsensusNode, role: str) -> None:
     """Restart the current leader until the in-process member has ``role`` and all members are ready."""
     others = [other for other in cluster.ids if other != DRIVER]
     deadline = time.monotonic() + LEADER_S
@@ -164,7 +164,7 @@ async def _take_role(cluster: Cluster, node: Node, role: str) -> None:
     raise BenchmarkError(f"this member did not become {role} within {LEADER_S:g} s")
 
 
-async def _drive(node: Node, count: int, seconds: float) -> moments.Times:
+async def _drive(node: ConsensusNode, count: int, seconds: float) -> moments.Times:
     """Keep ``count`` proposals in flight for ``seconds``, and return the latencies of those that completed."""
     commands = [_register(number) for number in range(INSTANCES)]
     found: list[float] = []

@@ -235,11 +235,11 @@ class NodeConfig:
     """The log format beyond which this node keeps the cluster from advancing."""
 
 
-class Node(RegistryNode):
+class ConsensusNode(RegistryNode):
     """A running node with its sockets, files and disk threads."""
 
     def __init__(self, engine: Engine, transport: TcpTransport, queues: tuple[ThreadDiskQueue, ...]) -> None:
-        """Use ``Node.start`` instead."""
+        """Use ``ConsensusNode.start`` instead."""
         super().__init__(engine, asyncio.get_running_loop())
         self._transport = transport
         self._queues = queues
@@ -255,7 +255,7 @@ class Node(RegistryNode):
         return peer in self._engine.outbox.links_up and self._engine.digests.supports(peer, formats.QUERIES)
 
     @classmethod
-    async def start(cls, config: NodeConfig, *, on_fatal: Callable[[str], None]) -> Node:
+    async def start(cls, config: NodeConfig, *, on_fatal: Callable[[str], None]) -> ConsensusNode:
         """Recover from the data directory and start the engine.
 
         ``on_fatal`` receives the reason if the node stops itself; the process should then exit. Raises ``DataDamaged``,

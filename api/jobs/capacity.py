@@ -24,7 +24,7 @@ from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.reports.health import HealthFinding, Severity
 from artemis.api.service.text import CAPACITY_WARNING
 from artemis.consensus.messages import MemberLoad
-from artemis.consensus.node import Node
+from artemis.consensus.node import ConsensusNode
 from artemis.leases.overload import Reporter
 
 INTERVAL_S = 1.0
@@ -100,7 +100,7 @@ class CapacityJob:
 
     def __init__(
         self,
-        node: Node,
+        node: ConsensusNode,
         resources: ResourceLimits,
         children: Sequence[ChildState],
         rng: Random,

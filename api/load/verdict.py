@@ -26,7 +26,7 @@ from artemis.evidence import Evidence, Renewal
 from artemis.leases.overload import Cause
 
 if TYPE_CHECKING:
-    from artemis.consensus.node import Node
+    from artemis.consensus.node import ConsensusNode
     from artemis.consensus.status import ServingStatus
 
 logger = logging.getLogger(__name__)
@@ -175,7 +175,7 @@ class OverloadReporter:
     """Reports overload to the cluster and logs it. Runs in the consensus process, on the samples of the
     ``CapacityJob``."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: ConsensusNode) -> None:
         self._node = node
         self._detector = OverloadDetector()
         self.cause: Cause | None = None

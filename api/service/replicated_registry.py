@@ -1,6 +1,6 @@
 """The interface between the service layer and consensus.
 
-``artemis.consensus.node.Node`` implements it. Tests run the same application on an in-memory log
+``artemis.consensus.node.ConsensusNode`` implements it. Tests run the same application on an in-memory log
 (``tests/support/loopback.py``).
 """
 

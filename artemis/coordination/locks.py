@@ -28,8 +28,8 @@ from artemis.coordination.commands import Acquire, Detach, HoldsLock, Release, R
 from artemis.coordination.model import (
     SESSION_CLAIMS_MAX,
     WAITERS_MAX,
-    Claim,
     EventType,
+    LockClaim,
     RevocationReason,
     elected_service,
 )
@@ -57,9 +57,9 @@ class Lock:
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self.holders: dict[str, Claim] = {}
+        self.holders: dict[str, LockClaim] = {}
         """By session id, in order of token. Includes revoked ones."""
-        self.waiters: dict[str, Claim] = {}
+        self.waiters: dict[str, LockClaim] = {}
         """By session id, in order of ticket."""
 
 
@@ -74,14 +74,14 @@ class Locks(Part):
     def __init__(self, state: State) -> None:
         self._sessions = state.part(Sessions)
         self._catalog = state.part(Catalog)
-        self._claims: dict[tuple[str, str], Claim] = {}
+        self._claims: dict[tuple[str, str], LockClaim] = {}
         """By lock and session id, in order of creation. The other containers are indexes of it."""
         self.by_name: dict[str, Lock] = {}
         self.names = SortedNames()
-        self._of_session: dict[str, dict[str, Claim]] = {}
+        self._of_session: dict[str, dict[str, LockClaim]] = {}
         self._of_service: dict[str, Counter[str]] = {}
         """For each service, the locks whose claims name its instances, with the number of those claims."""
-        self._by_token: dict[int, Claim] = {}
+        self._by_token: dict[int, LockClaim] = {}
         self._ending = LeaseQueue()
         """Tokens of revoked tenures, by the time at which they end."""
         self._to_review: dict[str, None] = {}
@@ -92,10 +92,10 @@ class Locks(Part):
 
     # Queries
 
-    def find(self, lock: str, session_id: str) -> Claim | None:
+    def find(self, lock: str, session_id: str) -> LockClaim | None:
         return self._claims.get((lock, session_id))
 
-    def claims_of(self, session_id: str) -> list[Claim]:
+    def claims_of(self, session_id: str) -> list[LockClaim]:
         """The claims of a session, the oldest first."""
         return list(self._of_session.get(session_id, {}).values())
 
@@ -107,7 +107,7 @@ class Locks(Part):
     def waiter_count(self) -> int:
         return len(self._claims) - len(self._by_token)
 
-    def is_eligible(self, claim: Claim) -> bool:
+    def is_eligible(self, claim: LockClaim) -> bool:
         """Whether the instance of a claim, if it has one, allows it to hold the lock."""
         if claim.instance is None:
             return True
@@ -116,14 +116,14 @@ class Locks(Part):
             return False
         return not self._catalog.is_pulled_out(record) if claim.standby else self._catalog.is_available(record)
 
-    def relies_on_hold(self, claim: Claim, state: State) -> bool:
+    def relies_on_hold(self, claim: LockClaim, state: State) -> bool:
         """Whether a claim is eligible only because of a hold. For a standby claim, held checks are ignored."""
         if claim.instance is None:
             return False
         record = holds.find_unexpired(claim.instance, state)
         return record is None or (not claim.standby and holds.has_held_check(record, state))
 
-    def eligible_waiters(self, lock: Lock, state: State) -> Iterator[Claim]:
+    def eligible_waiters(self, lock: Lock, state: State) -> Iterator[LockClaim]:
         """The waiters that could be granted the lock now, in queue order. Waiters that rely on a hold come last."""
         last = []
         for claim in filter(self.is_eligible, lock.waiters.values()):
@@ -191,7 +191,7 @@ class Locks(Part):
             if not 0 < command.attempt < claim.attempt:
                 self._store(replace(claim, attempt=max(claim.attempt, command.attempt), value=command.value))
             return True
-        claim = Claim(
+        claim = LockClaim(
             lock=command.lock,
             session_id=command.session_id,
             attempt=command.attempt,
@@ -249,7 +249,7 @@ class Locks(Part):
                 self.revoke(claim, "operator", state)
         return tuple([claim.token for claim in holders])
 
-    def revoke(self, claim: Claim, reason: RevocationReason, state: State) -> None:
+    def revoke(self, claim: LockClaim, reason: RevocationReason, state: State) -> None:
         """Tell a holder to stop, and keep later renewals from extending its tenure."""
         if claim.revoked is None:
             claim = replace(claim, revoked=reason, ends_ms=self._sessions.by_id[claim.session_id].deadline_ms)
@@ -257,7 +257,7 @@ class Locks(Part):
             self._ending.push(claim.ends_ms, claim.token)
             self._sessions.record("revoked", claim.session_id, claim, state)
 
-    def move_to_front(self, claim: Claim) -> None:
+    def move_to_front(self, claim: LockClaim) -> None:
         """Make a waiter the first in its queue."""
         lock = self.by_name[claim.lock]
         claim = replace(claim, ticket=next(iter(lock.waiters.values())).ticket - 1)
@@ -320,7 +320,7 @@ class Locks(Part):
         """Revoke holders that rely on a hold. They may be alive, so revoke only one for each healthier waiter."""
         staying = [claim for claim in lock.holders.values() if not claim.revoked]
         # Grouped by their failed tests, so that a large semaphore does not compare each waiter with each holder.
-        doubtful: dict[frozenset[holds.LivenessTest], deque[Claim]] = {}
+        doubtful: dict[frozenset[holds.LivenessTest], deque[LockClaim]] = {}
         for claim in staying:
             if claim.instance is not None and self.relies_on_hold(claim, state):
                 doubtful.setdefault(holds.failed_tests(claim.instance, state), deque()).append(claim)
@@ -363,18 +363,18 @@ class Locks(Part):
 
     # Changing claims
 
-    def _grant(self, claim: Claim, state: State) -> None:
+    def _grant(self, claim: LockClaim, state: State) -> None:
         claim = replace(claim, token=state.revision + 1, since_at_ms=state.at_ms)
         self._store(claim)
         self._sessions.record("granted", claim.session_id, claim, state)
 
-    def _end(self, claim: Claim, how: EventType, state: State) -> None:
+    def _end(self, claim: LockClaim, how: EventType, state: State) -> None:
         self._drop(claim)
         self._to_review[claim.lock] = None
         self._sessions.finish_attempt(claim.session_id, claim.attempt)
         self._sessions.record(how if claim.token else "left", claim.session_id, claim, state)
 
-    def _store(self, claim: Claim) -> None:
+    def _store(self, claim: LockClaim) -> None:
         """Add a claim to all containers, or replace the one with its lock and session."""
         lock = self.by_name.get(claim.lock)
         if lock is None:
@@ -393,7 +393,7 @@ class Locks(Part):
         else:
             lock.waiters[claim.session_id] = claim
 
-    def _drop(self, claim: Claim) -> None:
+    def _drop(self, claim: LockClaim) -> None:
         self._checksum -= claim.checksum()
         del self._claims[claim.lock, claim.session_id]
         del self._of_session[claim.session_id][claim.lock]
@@ -411,7 +411,7 @@ class Locks(Part):
             self._ending.compact(lambda _, token: token in self._by_token, len(self._by_token))
         self._unindex_instance(claim)
 
-    def _unindex_instance(self, claim: Claim) -> None:
+    def _unindex_instance(self, claim: LockClaim) -> None:
         if claim.instance is not None:
             counts = self._of_service[claim.instance.service_id]
             counts[claim.lock] -= 1
@@ -433,7 +433,7 @@ class Locks(Part):
         self.blocked_until_ms, to_review, count = reader.row(tuple[int, list[str], int])
         self._to_review = dict.fromkeys(to_review)
         for _ in range(count):
-            claim = reader.row(Claim)
+            claim = reader.row(LockClaim)
             if claim.session_id not in self._sessions.by_id:
                 raise DataDamaged("snapshot: a claim on a lock has no session")
             self._store(claim)
@@ -462,5 +462,5 @@ class Locks(Part):
             self.blocked_until_ms = deadline_after(state.clock_ms, grace_ms)
 
 
-def _sorted_by(field: str, claims: dict[str, Claim]) -> Iterator[tuple[str, Claim]]:
+def _sorted_by(field: str, claims: dict[str, LockClaim]) -> Iterator[tuple[str, LockClaim]]:
     return ((claim.session_id, claim) for claim in sorted(claims.values(), key=attrgetter(field)))

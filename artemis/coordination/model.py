@@ -99,7 +99,7 @@ class Session(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
     revision: int = 0
     """Revision of the last event of the session or of one of its claims."""
     finished_attempt: int = 0
-    """The highest ``Claim.attempt`` that was released or has ended. New claims up to this number are refused."""
+    """The highest ``LockClaim.attempt`` that was released or has ended. New claims up to this number are refused."""
     restored: bool = False
     """Whether the session comes from a backup. If so, it cannot be renewed or used, but keeps its locks and keys until
     its deadline."""
@@ -120,7 +120,7 @@ class Session(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
         return crc32(_encoder.encode(msgspec.structs.astuple(self)[:-1]))
 
 
-class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class LockClaim(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A session's place in the queue of a lock, or its tenure."""
 
     lock: str

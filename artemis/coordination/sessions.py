@@ -15,7 +15,7 @@ from msgspec.structs import astuple, replace
 
 from artemis.attribution import stored_fields
 from artemis.coordination.commands import CloseSession, OpenSession, SetCoordinationQuota
-from artemis.coordination.model import Claim, CoordinationEvent, CoordinationQuota, EventType, Session
+from artemis.coordination.model import CoordinationEvent, CoordinationQuota, EventType, LockClaim, Session
 from artemis.coordination.ties import Ties, is_broken
 from artemis.leases.part import Leases
 from artemis.leases.table import TimerWheel, deadline_after
@@ -65,7 +65,7 @@ class Sessions(Part):
 
     # For the parts whose objects belong to sessions
 
-    def record(self, kind: EventType, session_id: str, claim: Claim | None, state: State) -> int:
+    def record(self, kind: EventType, session_id: str, claim: LockClaim | None, state: State) -> int:
         """Publish an event of a session, and return its revision."""
         session = replace(self.by_id[session_id], revision=state.next_revision())
         self._replace(session)

@@ -97,7 +97,7 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
         return msgspec.structs.replace(self, client=client)
 
 
-class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class TrafficOperation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """One reason why a target is out of traffic. A target returns when its last operation has ended."""
 
     name: str
@@ -114,7 +114,7 @@ class Operations(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
 
     target: Target
     """The target in the letter case that its first operation used."""
-    operations: tuple[Operation, ...]
+    operations: tuple[TrafficOperation, ...]
 
 
 class GroupKey(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

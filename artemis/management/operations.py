@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from msgspec.structs import astuple
 
 from artemis.catalog.copies import add_count
-from artemis.management.model import Operation, Operations, Target
+from artemis.management.model import Operations, Target, TrafficOperation
 from artemis.management.table import Table
 from artemis.model import canonical
 
@@ -32,7 +32,7 @@ class OperationTable(Table[Target, Operations]):
         """The earliest time on the lease clock at which an operation expires."""
         return self._ends[0][0] if self._ends else None
 
-    def begin(self, target: Target, operation: Operation) -> None:
+    def begin(self, target: Target, operation: TrafficOperation) -> None:
         """Add an operation. One with the same name is replaced. ``target``: as the client spelled it."""
         key = target.canonical
         row = self.get(key) or Operations(target, ())
@@ -51,7 +51,7 @@ class OperationTable(Table[Target, Operations]):
         else:
             self.drop(key)
 
-    def due(self, clock_ms: int, most: int | None) -> list[tuple[Target, Operation]]:
+    def due(self, clock_ms: int, most: int | None) -> list[tuple[Target, TrafficOperation]]:
         """The operations that have expired at ``clock_ms`` on the lease clock.
 
         If ``most`` is given, only that many targets are examined, the earliest expiry first.

@@ -35,10 +35,10 @@ from artemis.management.model import (
     GroupOperation,
     LogicalInstance,
     LogRow,
-    Operation,
     Operations,
     RouteRule,
     Target,
+    TrafficOperation,
     targets_of,
     wide_targets_of,
 )
@@ -247,7 +247,7 @@ class Management(Part):
             match edit:
                 case Begin():
                     until_ms = None if edit.for_ms is None else state.clock_ms + edit.for_ms
-                    self._begin(edit.target, Operation(edit.operation, by, edit.for_ms, until_ms), effects)
+                    self._begin(edit.target, TrafficOperation(edit.operation, by, edit.for_ms, until_ms), effects)
                 case End():
                     self._end_everywhere(edit, by, effects)
                 case _:
@@ -316,7 +316,7 @@ class Management(Part):
                 index.set_routes(service_id, routes, state.part(ChangeHistory).routes_changed(service_id, state))
         state.part(Sweep).start(effects.targets, state)
 
-    def _begin(self, target: Target, operation: Operation, effects: Effects) -> None:
+    def _begin(self, target: Target, operation: TrafficOperation, effects: Effects) -> None:
         subject = self._subject(target)
         if subject is not None:
             if len(aliases := self.aliases(target.canonical)) == 2 and len(self.home_regions) <= 1:

@@ -16,7 +16,7 @@ from artemis.catalog.alarms import Alarm, Scope, covers
 from artemis.health.commands import TtlVerdict
 from artemis.health.definitions import CheckDefinition
 from artemis.model import CheckStatus, Instance, canonical
-from artemis.nodes.registrations import STATUS_OF, Check, Node
+from artemis.nodes.registrations import STATUS_OF, CatalogNode, Check
 from artemis.part import Command, Precondition
 
 Kind = Literal["service", "check", "node", "agent", "address", "api"]
@@ -31,7 +31,7 @@ _encoder = msgspec.msgpack.Encoder()
 class Description(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A node as it was written to the catalog."""
 
-    node: Node
+    node: CatalogNode
     url_host: str | None
     """The address as the host of a URL, or None if it cannot be one. Parsers vary, so the proposer computes it."""
     scope: Scope | None = ()
@@ -73,7 +73,7 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """Revision of the last edit. A change of a check's status does not count as an edit."""
     descriptions: tuple[Description, ...] = ()
     """At most one for each scope, the latest last."""
-    agent: Node | None = None
+    agent: CatalogNode | None = None
     """The node as derived from the host that has written to it through the agent API."""
     checks: tuple[NodeCheck, ...] = ()
     maintenance: str | None = None
@@ -92,10 +92,10 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         return len(_encoder.encode((self.name, self.descriptions, self.agent, checks, self.maintenance)))
 
     @property
-    def listed(self) -> Node:
+    def listed(self) -> CatalogNode:
         """The node in lists of nodes. A description for all services takes precedence over a scoped one."""
         if not self.descriptions:
-            return self.agent or Node(self.name, "")
+            return self.agent or CatalogNode(self.name, "")
         return next((each for each in self.descriptions if not each.scope), self.descriptions[-1]).node
 
     @property
@@ -132,7 +132,7 @@ class EditNode(Command, frozen=True, tag=42):
     name: str
     scope: Scope = ()
     description: Description | None = None
-    agent: Node | None = None
+    agent: CatalogNode | None = None
     checks: tuple[NodeCheck, ...] = ()
     """Checks to add or replace. Replacing a check that members run preserves its current status."""
     dropped: tuple[str, ...] = ()
@@ -272,9 +272,9 @@ def _succeeding(former: NodeCheck, new: NodeCheck, scope: Scope) -> NodeCheck:
     return replace(new, scope=scope, initial=STATUS_OF[former.status.verdict], status=None)
 
 
-def reference_to(node: Node) -> Node:
+def reference_to(node: CatalogNode) -> CatalogNode:
     """The name and address of a node. A service stores only these if the node has its own description."""
-    return Node(node.name, node.address)
+    return CatalogNode(node.name, node.address)
 
 
 def url_of(instance: Instance, url_host: str | None) -> str | None:

@@ -30,7 +30,7 @@ STATUS_OF: dict[Verdict, Status] = {
 }
 
 
-class Node(Struct, frozen=True, omit_defaults=True):
+class CatalogNode(Struct, frozen=True, omit_defaults=True):
     """A machine in the catalog. The field names of these structs are part of the stored data."""
 
     name: str
@@ -78,7 +78,7 @@ class Check(Struct, frozen=True, omit_defaults=True):
 class Registration(Struct, frozen=True, omit_defaults=True):
     """The native registration of a service. Format 6 also stores nodes like this, without ``service``."""
 
-    node: Node
+    node: CatalogNode
     """Only name and address, if the node's own entry has the rest."""
     service: Service | None = None
     checks: tuple[Check, ...] = ()

@@ -24,10 +24,10 @@ _HAS_ABSTRACT_SOCKETS = _IS_UNIX and sys.platform == "linux"
 HOLDERS_MAX = 256
 """The number of abstract sockets per claim. Holders beyond that are visible only through the lock file."""
 
-_held: set[Claim] = set()
+_held: set[ProcessClaim] = set()
 
 
-class Claim:
+class ProcessClaim:
     """A shared lock named by ``subject``. Any number of processes can hold it, and each can test for other holders.
 
     On Linux, each holder binds one of the subject's abstract sockets. Like a port, they are visible in the whole
@@ -44,7 +44,7 @@ class Claim:
         self._file: int | None = None
 
     @classmethod
-    def to_serve(cls, instance: Instance) -> Claim:
+    def to_serve(cls, instance: Instance) -> ProcessClaim:
         """Return the claim of the processes that keep ``instance`` listed. The last one to leave unregisters it."""
         return cls((instance.key, instance.url), file_subject=instance.key)
 

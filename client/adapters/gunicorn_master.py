@@ -23,7 +23,7 @@ from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
-from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.gunicorn_worker import WorkerLink, kind_of, prepare_django
 from artemis.client.adapters.ports import CHECK_INTERVAL_S, Port, is_local_ip, listening_sockets
 from artemis.client.adapters.server_internals import GUNICORN_ARBITER, has_internals, has_path
@@ -141,12 +141,12 @@ def _preferred_address(addresses: list[Address], port: int | None) -> Address:
     return (matching or with_port or addresses)[0]
 
 
-def _socket_claim(arbiter: Any, address: Address) -> Claim:
+def _socket_claim(arbiter: Any, address: Address) -> ProcessClaim:
     """Return the claim of the masters that share the listening sockets of ``arbiter``."""
     if sys.platform != "linux":
-        return Claim(address, file_subject=address)
+        return ProcessClaim(address, file_subject=address)
     # The path of a Unix socket may be relative, and thus the same for unrelated servers.
-    return Claim((address, [os.fstat(listener.fileno()).st_ino for listener in arbiter.LISTENERS]))
+    return ProcessClaim((address, [os.fstat(listener.fileno()).st_ino for listener in arbiter.LISTENERS]))
 
 
 def _uses_tls(cfg: Any) -> bool:
@@ -222,7 +222,7 @@ class _Master:
         self._drained_at: float | None = None
         """When the drain ends. None until it has begun."""
         self._configure(hook, _listening_address(arbiter, hook.fields["port"]))
-        self._claim = Claim.to_serve(self._instance)
+        self._claim = ProcessClaim.to_serve(self._instance)
         self._takeover = _socket_claim(arbiter, self._address)
         """Held by each master that has begun to serve on this socket, whichever instance it registers."""
         self._spawn_worker = arbiter.spawn_worker
@@ -304,7 +304,7 @@ class _Master:
         self._takeover = _socket_claim(self._arbiter, address)
         if (former.key, former.url) != (self._instance.key, self._instance.url):
             self._unregister()
-            self._claim = Claim.to_serve(self._instance)
+            self._claim = ProcessClaim.to_serve(self._instance)
 
     def kill_worker(self, pid: int, number: int, *arguments: Any, **options: Any) -> None:
         link = self._links.get(self._arbiter.WORKERS.get(pid))

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import time
 
-from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.serving import ServerOptions, remove_if_last, remove_instances
 from artemis.client.adapters.supervisor import Supervisor
 from artemis.client.aio import AsyncArtemisClient
@@ -83,7 +83,7 @@ class SharedListing(Listing):
 
     def __init__(self, client: AsyncArtemisClient, instance: Instance, options: ServerOptions) -> None:
         super().__init__(client, instance, options)
-        self._claim = Claim.to_serve(instance)
+        self._claim = ProcessClaim.to_serve(instance)
 
     async def register(self, supervisor: Supervisor | None) -> None:
         self._claim.hold()

@@ -18,7 +18,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.serving import Address
 from artemis.model import Instance
 
@@ -44,7 +44,7 @@ class Port:
         self._name = instance.instance_id
         self._hosts = hosts
         self._number = number
-        self._ownership = Claim(("port", instance.key.service_id, instance.url))
+        self._ownership = ProcessClaim(("port", instance.key.service_id, instance.url))
         self._owner_seen_at: float | None = None
         self._was_open = not hosts
         self._was_proxy = False

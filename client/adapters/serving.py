@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
-from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.checks import Check, checked_checks
 from artemis.client.connection.factory import checked_ttl
 from artemis.client.errors import Refused
@@ -56,7 +56,7 @@ async def remove_instances(request: Request, instances: Sequence[Instance], **co
             raise Refused(failed["error_code"], failed.get("error_message", ""))
 
 
-async def remove_if_last(request: Request, instance: Instance, claim: Claim) -> None:
+async def remove_if_last(request: Request, instance: Instance, claim: ProcessClaim) -> None:
     """Unregister ``instance``, unless its URL has changed or another local process holds ``claim`` to serve it.
 
     Raises ``ArtemisError``.

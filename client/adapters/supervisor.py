@@ -12,7 +12,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.ports import listening_sockets
 from artemis.client.adapters.server_internals import is_called_by
 from artemis.client.adapters.uvicorn_server import UvicornServer
@@ -87,8 +87,8 @@ class Supervisor:
         return os.path.exists(f"/proc/{pid}") and not _started(pid).has_other_holder()
 
 
-def _started(pid: int) -> Claim:
-    return Claim(("started", pid))
+def _started(pid: int) -> ProcessClaim:
+    return ProcessClaim(("started", pid))
 
 
 def _children(pid: int) -> set[int]:

@@ -69,7 +69,7 @@ WHOLE_ATTEMPT = 0.75
 
 
 @dataclass(frozen=True, slots=True)
-class Operation(Generic[T_co]):
+class CallSpec(Generic[T_co]):
     """A request that can be sent to any node."""
 
     what: str
@@ -182,7 +182,7 @@ class Call(Generic[T_co]):
 
     def __init__(
         self,
-        operation: Operation[T_co],
+        operation: CallSpec[T_co],
         *,
         policy: RetryPolicy,
         nodes: NodeSelector,

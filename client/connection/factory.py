@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from artemis.client.connection import responses, wire
-from artemis.client.connection.call import Call, ClientSession, Operation
+from artemis.client.connection.call import Call, CallSpec, ClientSession
 from artemis.client.connection.nodes import NodeSelector
 from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.client.connection.responses import Parser
@@ -147,7 +147,7 @@ class CallFactory:
             connect_s = min(self.policy.connect_timeout_s, 0.3 * policy.budget_s)
             read_s = min(self.policy.read_timeout_s, 0.75 * policy.budget_s)
             policy = replace(policy, connect_timeout_s=connect_s, read_timeout_s=read_s)
-        operation = Operation(
+        operation = CallSpec(
             what, path, body, merged, parse, changes, node_budget_ms, interruptible, backoff_s_max, background, wait_ms
         )
         return Call(

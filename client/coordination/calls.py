@@ -28,7 +28,7 @@ SESSION_NOT_FOUND = "session-not-found"
 COMPACTED = "compacted"
 
 
-class Claim(Struct):
+class ClaimStatus(Struct):
     """A session's status as the holder of a lock, or as a waiter for it."""
 
     state: str
@@ -40,7 +40,7 @@ class Claim(Struct):
 class SessionState(Struct):
     id: str
     revision: int
-    claims: list[Claim] = []
+    claims: list[ClaimStatus] = []
 
 
 class SessionResponse(Struct):
@@ -48,7 +48,7 @@ class SessionResponse(Struct):
 
 
 class ClaimResponse(Struct):
-    claim: Claim | None = None
+    claim: ClaimStatus | None = None
 
 
 class Acknowledgement(Struct):

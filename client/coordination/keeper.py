@@ -18,7 +18,7 @@ from collections.abc import Mapping
 
 from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN
 from artemis.client.coordination import calls
-from artemis.client.coordination.calls import Claim, SessionState
+from artemis.client.coordination.calls import ClaimStatus, SessionState
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.errors import Refused
 from artemis.client.runtime.clock import WAKE_CHECK_S, to_monotonic
@@ -383,7 +383,7 @@ class SessionKeeper:
             if self._has_claim and claim is not None:
                 self._observe_claim(claim)
 
-    def _observe_claim(self, claim: Claim) -> None:
+    def _observe_claim(self, claim: ClaimStatus) -> None:
         if claim.state == "revoked":
             self.end(_REVOCATIONS.get(claim.reason or "", "it was revoked"))
         elif claim.state == "held" and self._is_waiting and self.remaining_s > RENEW_AFTER * self._ttl_s:

@@ -181,7 +181,7 @@ class RegistrationCalls:
 
 
 def _backoff_limit(leases: Sequence[Lease]) -> Callable[[float], float]:
-    """The ``Operation.backoff_s_max`` of a request for ``leases``.
+    """The ``CallSpec.backoff_s_max`` of a request for ``leases``.
 
     A lease that was never registered cannot expire, so it does not limit the backoff.
     """

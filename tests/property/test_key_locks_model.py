@@ -21,7 +21,7 @@ from artemis.keys import tombstones
 from artemis.keys.model import ApplyVerbs, DeletePrefix, KeyVerb, PutKey, WriteKeys
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.nodes.model import DeleteNode, EditNode, NodeCheck
-from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from artemis.outcomes import Aborted, Transacted
 from artemis.registry import Registry
 from artemis.transactions import Transaction
@@ -68,7 +68,7 @@ class Run:
             return step(WriteKeys((pick((PutKey(pick(KEYS), b"native"),) * 3 + (DeletePrefix(pick(PREFIXES)),)),)))
         if kind == "session":
             return pick((CloseSession(pick(alive)), Renew((self.registry.sessions.by_id[pick(alive)].lease_id,))))
-        registration = Registration(Node("elsewhere", ""), Service("w1", "web"), (Check("up", status=status),))
+        registration = Registration(CatalogNode("elsewhere", ""), Service("w1", "web"), (Check("up", status=status),))
         of_service = RegisterChecked((CheckedRegistration(SERVICE, 0, (), registration.encode(), False),))
         of_node = EditNode("m", checks=(NodeCheck(Check("disk", status=status)),))
         return step(pick((of_service, of_node) * 3 + (Unregister((SERVICE.key,)), DeleteNode("m"))))

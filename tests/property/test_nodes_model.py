@@ -14,7 +14,7 @@ from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance, identity
 from artemis.nodes import part
 from artemis.nodes.model import CheckReport, DeleteNode, Description, EditNode, NodeCheck, ReportChecks
-from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from artemis.outcomes import Refused
 from artemis.transactions import Transaction
 from tests.support.replica import Replica, contents, frozen_bytes, instance, register
@@ -32,14 +32,16 @@ CHECKS = st.one_of(
 
 
 def consul_service(node, service, instance_id, agent):
-    registration = Registration(Node(node, "10.0.0.1", meta={"copy": "1"}), Service(instance_id, service), agent=agent)
+    registration = Registration(
+        CatalogNode(node, "10.0.0.1", meta={"copy": "1"}), Service(instance_id, service), agent=agent
+    )
     item = CheckedRegistration(instance_of(registration, instance_id, "lab"), 0, (TTL,), registration.encode())
     return RegisterChecked((item,))
 
 
 def node_of_format_6(name, region, status, maintenance):
     checks = Check("written", status=status), Check("ttl")
-    native = Registration(Node(name, "10.0.0.2"), None, checks, None, maintenance).encode()
+    native = Registration(CatalogNode(name, "10.0.0.2"), None, checks, None, maintenance).encode()
     stand_in = Instance(region_id=region, service_id="_consul-nodes", instance_id=name, machine_name=name)
     return RegisterChecked((CheckedRegistration(stand_in, 0, (TTL,), native),))
 
@@ -55,7 +57,7 @@ EDITS = st.builds(
     EditNode,
     NAMES,
     SCOPES,
-    st.sampled_from([None, *(Description(Node("n", each), each) for each in ("10.0.0.3", "10.0.0.44"))]),
+    st.sampled_from([None, *(Description(CatalogNode("n", each), each) for each in ("10.0.0.3", "10.0.0.44"))]),
     checks=st.lists(CHECKS, max_size=2).map(tuple),
     dropped=st.sampled_from([(), ("ttl",), ("written",)]),
     sets_maintenance=st.booleans(),

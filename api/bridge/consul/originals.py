@@ -11,7 +11,7 @@ from artemis.api.bridge.adapter import MARKER, Entry, Key
 from artemis.api.service.endpoints import PORT_MAX, endpoint_of
 from artemis.api.service.native.consul import instance_of
 from artemis.model import Instance
-from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 
 REGISTRATION_BYTES_MAX = 256 * 1024
 
@@ -121,8 +121,8 @@ def original_of(row: HealthJson) -> Original:
     return Original(entry, row.service.id, row.node.address, reason)
 
 
-def _node_of(node: NodeJson) -> Node:
-    return Node(node.node, node.address, node.id, node.tagged_addresses or {}, node.meta or {})
+def _node_of(node: NodeJson) -> CatalogNode:
+    return CatalogNode(node.node, node.address, node.id, node.tagged_addresses or {}, node.meta or {})
 
 
 def _service_of(service: ServiceJson) -> Service:

@@ -14,7 +14,7 @@ from artemis.api.cli.wrapper.listeners import listening_sockets
 from artemis.api.cli.wrapper.reachability import warn_if_refused
 from artemis.api.cli.wrapper.watchdog import ProcessTree
 from artemis.client import Instance
-from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.ports import is_local_ip
 from artemis.client.adapters.serving import AcceptProbe
 from artemis.client.adapters.supervisor import sockets_of
@@ -66,7 +66,7 @@ class Readiness:
         self._probe: AcceptProbe | None = None
         # The program has not started yet, so these sockets belong to a proxy, systemd or a previous run.
         self._foreign = set(listening_sockets(self.port))
-        self._draining = Claim(("draining", self.port))
+        self._draining = ProcessClaim(("draining", self.port))
 
     def is_ready(self) -> bool:
         """Try the port. A long wait, and a registered address that refuses, are each reported once on stderr."""

@@ -18,7 +18,7 @@ from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_f
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.history import ActorInfo
-from artemis.api.service.regions.failover import Effect
+from artemis.api.service.regions.failover import FailoverEffect
 from artemis.model import canonical
 from artemis.regions.commands import ALL_SERVICES
 
@@ -142,7 +142,7 @@ class FailoverRoutes:
         )
 
 
-def _summary(body: NewPolicy, effect: Effect) -> str:
+def _summary(body: NewPolicy, effect: FailoverEffect) -> str:
     service_id = canonical(body.service_id)
     if service_id == ALL_SERVICES:
         counts = f"{len(effect.needed)} of {effect.offered} imported services need another region now"

@@ -23,7 +23,7 @@ from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_nam
 from artemis.api.protocols.consul.rows import RowSource, encoded, joined, line_of, pieces_of, work_of_entry
 from artemis.api.service.consul.agents import AgentService
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
-from artemis.api.service.native.consul import Node
+from artemis.api.service.native.consul import CatalogNode
 from artemis.api.service.slicing import Slicer
 from artemis.model import Record, canonical
 
@@ -64,7 +64,7 @@ class AgentRoutes:
             "Datacenter": encoder.datacenter,
             "PrimaryDatacenter": encoder.datacenter,
             "NodeName": name,
-            "NodeID": node_id(Node(name, "", is_agent=True)),
+            "NodeID": node_id(CatalogNode(name, "", is_agent=True)),
             "Revision": "",
             "Server": True,
             "Version": VERSION,

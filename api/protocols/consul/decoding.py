@@ -24,7 +24,7 @@ from artemis.api.service.checks.targets import without_credentials
 from artemis.api.service.checks.text import check_name
 from artemis.api.service.consul.catalog import CatalogWrite
 from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.native.consul import CHECK_PREFIX, Check, CheckRequest, Node, Service, Status
+from artemis.api.service.native.consul import CHECK_PREFIX, CatalogNode, Check, CheckRequest, Service, Status
 from artemis.api.service.text import is_blank, shown, whole_number
 from artemis.health import definitions
 from artemis.health.definitions import CheckDefinition
@@ -386,7 +386,9 @@ def catalog_registration(body: object, warnings: WarningCollector) -> tuple[str,
     node_id, address, skip_node_update = _node_id(fields), fields.text("Address"), fields.flag("SkipNodeUpdate")
     if not address and not skip_node_update:
         raise bad_request("Address: is required, unless SkipNodeUpdate is set")
-    node = Node(name, address, node_id, fields.mapping("TaggedAddresses", text_of), fields.mapping("NodeMeta", text_of))
+    node = CatalogNode(
+        name, address, node_id, fields.mapping("TaggedAddresses", text_of), fields.mapping("NodeMeta", text_of)
+    )
     service = None if (sent := fields.child("Service")) is None else catalog_service(sent)
     single = fields.child("Check")
     checks = [catalog_check(each, name) for each in fields.children("Checks") + ([single] if single else [])]
@@ -394,11 +396,13 @@ def catalog_registration(body: object, warnings: WarningCollector) -> tuple[str,
     return datacenter, CatalogWrite(node, skip_node_update, service, checks)
 
 
-def transaction_node(fields: Fields) -> Node:
+def transaction_node(fields: Fields) -> CatalogNode:
     """Decode a node as a transaction stores it."""
     require_default_namespace(fields)
     name, address, node_id = fields.text("Node"), fields.text("Address"), _node_id(fields)
-    node = Node(name, address, node_id, fields.mapping("TaggedAddresses", text_of), fields.mapping("Meta", text_of))
+    node = CatalogNode(
+        name, address, node_id, fields.mapping("TaggedAddresses", text_of), fields.mapping("Meta", text_of)
+    )
     fields.ignore("CreateIndex")
     fields.finish()
     return node

@@ -26,8 +26,8 @@ from artemis.api.service.discovery.routing import RoutingTable, State
 from artemis.api.service.native.consul import (
     CHECK_PREFIX,
     STATUS_OF,
+    CatalogNode,
     Check,
-    Node,
     Registration,
     Service,
     decode,
@@ -45,7 +45,7 @@ NODE_META = {"consul-network-segment": ""}
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 
 
-def node_id(node: Node) -> str:
+def node_id(node: CatalogNode) -> str:
     return str(uuid5(NAMESPACE_DNS, node.name)) if node.is_agent else node.id
 
 
@@ -136,7 +136,7 @@ class Encoder:
 
     def node(
         self,
-        node: Node,
+        node: CatalogNode,
         *,
         is_alive: bool = True,
         region: str | None = None,
@@ -225,7 +225,7 @@ class RemoteEncoder(Encoder):
         return describe(without_region(record, in_instance_id=True))
 
 
-def encode_node(node: Node, datacenter: str, revision: int) -> Json:
+def encode_node(node: CatalogNode, datacenter: str, revision: int) -> Json:
     family = "ipv6" if ":" in node.address else "ipv4"
     addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
     return {

@@ -26,7 +26,7 @@ from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.service.consul.catalog_verbs import CatalogResult, CatalogVerb
 from artemis.api.service.consul.txn import ConsulTransactions, KeyFailure, KeyResult, TransactionFailed, Verb, writes
 from artemis.api.service.coordination.limits import OPERATIONS_MAX
-from artemis.api.service.native.consul import Check, Node, Service
+from artemis.api.service.native.consul import CatalogNode, Check, Service
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.text import is_blank
 from artemis.keys.model import KeyVerb
@@ -91,7 +91,7 @@ class TransactionRoutes:
     def _encode(self, result: KeyResult | CatalogResult) -> Json:
         if isinstance(result, KeyResult):
             return {"KV": encode_key(*result)}
-        if isinstance(result.subject, Node):
+        if isinstance(result.subject, CatalogNode):
             node = encode_node(result.subject, self._queries.datacenter, result.revision)
             return {"Node": node | {"Meta": node["Meta"] | self._deps.layer.consul.nodes.member_meta(result.node)}}
         if isinstance(result.subject, Service):
@@ -123,9 +123,9 @@ class TransactionRoutes:
         node = node if kind == "Service" else str(fields.peek("Node") or "")
         if is_blank(node):
             raise bad_request(f"{(operation if kind == 'Service' else fields).path('Node')}: must not be blank")
-        subject: Node | Service | Check
+        subject: CatalogNode | Service | Check
         if kind == "Node":
-            subject = decoding.transaction_node(fields) if stores else Node(node, "")
+            subject = decoding.transaction_node(fields) if stores else CatalogNode(node, "")
         elif kind == "Service":
             subject = decoding.catalog_service(fields) if stores else Service(fields.text("ID"), "")
         else:

@@ -38,7 +38,7 @@ from artemis.model import InstanceKey, Record, canonical
 from artemis.nodes.index import OF_AGENTS, OF_UNKNOWN_HOSTS
 from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
 from artemis.nodes.model import CheckExists, CheckReport, EditNode, Name, NodeCheck, ReportChecks, reference_to
-from artemis.nodes.registrations import CHECK_PREFIX, Check, Node, Registration, Service, Status
+from artemis.nodes.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, Status
 from artemis.nodes.sweep import SERVICE_MAINTENANCE
 from artemis.transactions import WORK_MAX
 
@@ -82,11 +82,11 @@ class AgentService:
 
     # Reading
 
-    def node_of(self, host: Host) -> Node:
+    def node_of(self, host: Host) -> CatalogNode:
         """The node of a host: that of a member on the same machine, or else one that is named after the address."""
         members = self._node.registry.members.values()
         names = [each.node_id for each in members if Url(each.url).address.host == host.address]
-        return Node(min(names, default=host.address), host.address, is_agent=True)
+        return CatalogNode(min(names, default=host.address), host.address, is_agent=True)
 
     def records_of(self, host: Host, scope: ServiceScope | None) -> list[Record]:
         """The services that a host has registered, the least recently registered first."""
@@ -431,7 +431,7 @@ def _lost_keys(draft: Draft, host: Host, service_id: str) -> list[InstanceKey]:
     return keys if len(keys) == 1 else []
 
 
-def _former(draft: Draft, host: Host, node: Node, service: Service) -> Entry | None:
+def _former(draft: Draft, host: Host, node: CatalogNode, service: Service) -> Entry | None:
     """The service that a new registration replaces."""
     names: list[Name] = [("service", service.id)]
     former = _oldest(draft.find_holders(names, ("agent", host.address)))
@@ -449,7 +449,7 @@ def _former(draft: Draft, host: Host, node: Node, service: Service) -> Entry | N
     return former
 
 
-def _located(draft: Draft, node: Node, service: Service) -> Node:
+def _located(draft: Draft, node: CatalogNode, service: Service) -> CatalogNode:
     """The host's node, at the address of its entry in the catalog if the service has none of its own."""
     description = None if service.address else draft.description(node.name, service.name)
     return node if description is None or description.node.address == node.address else reference_to(description.node)

@@ -29,7 +29,7 @@ from artemis.catalog.alarms import covers
 from artemis.model import Instance, canonical
 from artemis.nodes.migration import NODES_SERVICE
 from artemis.nodes.model import DeleteNode, Description, EditNode, Name, NodeCheck, edited, reference_to
-from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 
 NODE_ITSELF = ""
 """Stands for the node where a service id is expected."""
@@ -38,7 +38,7 @@ NODE_ITSELF = ""
 class CatalogWrite(NamedTuple):
     """The content of one ``catalog/register``."""
 
-    node: Node
+    node: CatalogNode
     skip_node_update: bool
     service: Service | None
     checks: Sequence[tuple[str, Check]]
@@ -93,7 +93,7 @@ class CatalogService:
 
     async def plan_node(
         self, draft: Draft, content: CatalogWrite, checks: Sequence[Check], dropped: Sequence[str]
-    ) -> Node | None:
+    ) -> CatalogNode | None:
         """Add the step for the node itself, if it needs one. Returns the description that this step writes.
 
         ``checks``: the node checks to store. ``dropped``: the ids of the node checks to remove.
@@ -131,7 +131,7 @@ class CatalogService:
             return content.node if describes else None
         return None
 
-    def existing(self, draft: Draft, name: str) -> Node | None:
+    def existing(self, draft: Draft, name: str) -> CatalogNode | None:
         """A node as the catalog lists it, if it has an entry or a service of the Consul API."""
         if not (entry := draft.node(name)).is_empty:
             return entry.listed
@@ -141,8 +141,8 @@ class CatalogService:
         return None if found is None else found.registration.node
 
     def node_for(
-        self, draft: Draft, content: CatalogWrite, described: Node | None, service: Service, former: Entry | None
-    ) -> Node:
+        self, draft: Draft, content: CatalogWrite, described: CatalogNode | None, service: Service, former: Entry | None
+    ) -> CatalogNode:
         """The node to store in a service: a reference if a description applies to the service, else a full copy."""
         if described is None and (description := draft.description(content.node.name, service.name)) is not None:
             described = description.node

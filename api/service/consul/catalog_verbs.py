@@ -21,7 +21,7 @@ from artemis.errors import ArtemisError
 from artemis.keys.verbs import PENDING
 from artemis.model import canonical
 from artemis.nodes.model import Name, NodeIs
-from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from artemis.registry import Registry
 
 VERBS = ("get", "set", "cas", "delete", "delete-cas")
@@ -38,7 +38,7 @@ class CatalogVerb(Struct, frozen=True):
 
     verb: str
     node: str
-    subject: Node | Service | Check
+    subject: CatalogNode | Service | Check
     index: int = 0
     """The revision that the subject must have. 0: it must not exist."""
     service_id: str = NODE_ITSELF
@@ -54,7 +54,7 @@ class CatalogVerb(Struct, frozen=True):
 
     @property
     def kind(self) -> Literal["node", "service", "check"]:
-        if isinstance(self.subject, Node):
+        if isinstance(self.subject, CatalogNode):
             return "node"
         if isinstance(self.subject, Service):
             return "service"
@@ -65,7 +65,7 @@ class CatalogResult(NamedTuple):
     """A node, service or check as a verb has found or left it."""
 
     node: str
-    subject: Node | Service | Check
+    subject: CatalogNode | Service | Check
     revision: int
     service: Service | None = None
     """The service of a check."""
@@ -97,7 +97,7 @@ class _ServiceCopy(Struct):
 class _NodeCopy:
     """One node as the verbs so far have left it. Its services are copied when a verb needs them."""
 
-    def __init__(self, draft: Draft, name: str, node: Node | None) -> None:
+    def __init__(self, draft: Draft, name: str, node: CatalogNode | None) -> None:
         entry = draft.node(name)
         draft.conditions[NodeIs(name, entry.revision)] = None
         self._draft = draft
@@ -114,7 +114,7 @@ class _NodeCopy:
         name = canonical(service_id)
         if name not in self.services:
             former = next(iter(self._stored(("service", service_id))), None)
-            registration = Registration(Node("", "")) if former is None else former.registration
+            registration = Registration(CatalogNode("", "")) if former is None else former.registration
             self.services[name] = _ServiceCopy(former, registration.service, registration.checks)
         return self.services[name]
 
@@ -129,10 +129,10 @@ class _NodeCopy:
     def _stored(self, name: Name) -> list[Entry]:
         return [] if self.is_deleted else self._draft.find([name], ("node", self.name))
 
-    def find(self, subject: Node | Service | Check) -> CatalogResult | None:
+    def find(self, subject: CatalogNode | Service | Check) -> CatalogResult | None:
         if self.node is None:
             return None
-        if isinstance(subject, Node):
+        if isinstance(subject, CatalogNode):
             # A token that is limited to some services cannot override the node of a cluster member, even within this
             # transaction.
             member = self._draft.member(self.name) if self._draft.scope else None
@@ -160,7 +160,7 @@ class _NodeCopy:
         subject = verb.subject
         if self.is_deleted:
             raise VerbFailed("the node was deleted earlier in this transaction; write it in another one")
-        if isinstance(subject, Node):
+        if isinstance(subject, CatalogNode):
             self.node = subject
         elif self.node is None:
             raise VerbFailed("Missing node registration")
@@ -179,7 +179,7 @@ class _NodeCopy:
 
     def delete(self, verb: CatalogVerb) -> None:
         subject = verb.subject
-        if isinstance(subject, Node):
+        if isinstance(subject, CatalogNode):
             self.node, self.is_deleted, self.services, self.checks = None, True, {}, {}
         elif isinstance(subject, Service):
             copy = self.service(subject.id)
@@ -201,7 +201,7 @@ class _NodeCopy:
 
 
 def _name_of(verb: CatalogVerb) -> Name:
-    return verb.kind, "" if isinstance(verb.subject, Node) else canonical(verb.subject.id)
+    return verb.kind, "" if isinstance(verb.subject, CatalogNode) else canonical(verb.subject.id)
 
 
 class CatalogEvaluation:
@@ -222,7 +222,7 @@ class CatalogEvaluation:
         node = self._nodes[canonical(verb.node)]
         found = node.find(verb.subject)
         subject = f'node "{verb.node}"'
-        if not isinstance(verb.subject, Node):
+        if not isinstance(verb.subject, CatalogNode):
             subject = f'{verb.kind} "{verb.subject.id}" on {subject}'
         if verb.verb == "get" and found is None:
             raise VerbFailed(f"{subject} doesn't exist")
@@ -243,7 +243,7 @@ class CatalogEvaluation:
             elif node.node is not None and node.written:
                 await self._plan_node(node, node.node, slicer)
 
-    async def _plan_node(self, copy: _NodeCopy, node: Node, slicer: Slicer) -> None:
+    async def _plan_node(self, copy: _NodeCopy, node: CatalogNode, slicer: Slicer) -> None:
         draft, catalog, services = self._draft, self._catalog, list(copy.changed_services())
         content = CatalogWrite(node, ("node", "") not in copy.written, None, ())
         check_ids = sorted(name for kind, name in copy.written if kind == "check")

@@ -34,7 +34,7 @@ from artemis.management.edits import Begin, End, Manage
 from artemis.model import Instance, InstanceKey, Record, canonical
 from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
 from artemis.nodes.model import EditNode, NodeEntry, NodeIs
-from artemis.nodes.registrations import Node, Registration, Status, decode
+from artemis.nodes.registrations import CatalogNode, Registration, Status, decode
 from artemis.nodes.sweep import SERVICE_MAINTENANCE, instance_target
 from artemis.part import Command
 from artemis.transactions import Transaction
@@ -138,7 +138,7 @@ class Draft(Reading):
             return ()
         return (*limit.prefixes, *(service_id + END_OF_ID for service_id in limit.exact))
 
-    def member(self, name: str) -> Node | None:
+    def member(self, name: str) -> CatalogNode | None:
         """The node of the member with this name. The catalog lists it even without a registration."""
         for member in self._node.registry.members.values():
             if canonical(member.node_id) == canonical(name):

@@ -11,14 +11,14 @@ from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import END_OF_ID
 from artemis.model import Member, canonical
 from artemis.nodes.model import NodeCheck, NodeEntry
-from artemis.nodes.registrations import Node
+from artemis.nodes.registrations import CatalogNode
 
 
-def member_node(member: Member) -> Node:
-    return Node(member.node_id, Url(member.url).address.host, is_agent=True)
+def member_node(member: Member) -> CatalogNode:
+    return CatalogNode(member.node_id, Url(member.url).address.host, is_agent=True)
 
 
-def member_entry(entry: NodeEntry, member: Node) -> NodeEntry:
+def member_entry(entry: NodeEntry, member: CatalogNode) -> NodeEntry:
     """The entry of a member's node as reads show it, ignoring descriptions from tokens limited to some services."""
     return replace(entry, agent=member, descriptions=tuple([each for each in entry.descriptions if not each.scope]))
 

@@ -6,7 +6,7 @@ from uuid import NAMESPACE_DNS, uuid5
 
 from artemis.api.service.discovery.routing import EMPTY_TABLE, State
 from artemis.model import Record, is_available
-from artemis.nodes.registrations import CHECK_PREFIX, Check, Node, Registration, Service, consul_id
+from artemis.nodes.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, consul_id
 
 
 def describe(record: Record) -> Registration | None:
@@ -29,7 +29,7 @@ def describe(record: Record) -> Registration | None:
     output = f"status: {instance.status or State.UP}"
     lease = Check(CHECK_PREFIX + service.id, "Status" if record.permanent else "Lease", "", "ttl", status, output)
     name = instance.machine_name or endpoint.host
-    node = Node(name, endpoint.host, str(uuid5(NAMESPACE_DNS, name)))
+    node = CatalogNode(name, endpoint.host, str(uuid5(NAMESPACE_DNS, name)))
     # Every instance needs a check, because Traefik notices that one comes or goes only in the list of checks.
     has_other_check = record.source == "own" and record.health is not None and bool(record.health.checks)
     is_redundant = record.permanent and status == "passing" and has_other_check

@@ -29,7 +29,7 @@ from artemis.management.model import Author
 from artemis.model import Instance, InstanceKey, Record, canonical
 from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
 from artemis.nodes.model import DeleteNode, EditNode, NodeCheck, NodeEntry, ReportChecks, edited
-from artemis.nodes.registrations import CHECK_PREFIX, LEASED, Node, Registration, Status
+from artemis.nodes.registrations import CHECK_PREFIX, LEASED, CatalogNode, Registration, Status
 from artemis.nodes.sweep import SERVICE_MAINTENANCE, instance_target, moved_service
 from artemis.part import Command, Precondition
 from artemis.registry import Registry
@@ -49,7 +49,7 @@ def has_pull_out(registry: Registry, key: InstanceKey, operation: str | None = N
     return found is not None and any(operation in (None, each.name) for each in found.operations)
 
 
-def node_maintenance(registry: Registry, node: Node) -> str | None:
+def node_maintenance(registry: Registry, node: CatalogNode) -> str | None:
     """The reason for the pull-out that a new service on this node needs, if it needs one."""
     entry = registry.nodes.get(node.name) if stores_nodes_as_instances(registry) else None
     return None if entry is None else entry.maintenance

@@ -35,7 +35,7 @@ from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.auth.scopes import ServiceScope
 from artemis.coordination.commands import Acquire, Detach, Release, Revoke
-from artemis.coordination.model import WAITERS_MAX, Claim, elected_service, primary_lock
+from artemis.coordination.model import WAITERS_MAX, LockClaim, elected_service, primary_lock
 from artemis.errors import InvalidInput
 from artemis.model import InstanceKey, canonical, identity
 from artemis.outcomes import Coordinated
@@ -155,7 +155,7 @@ class LockService:
         if (service_id := elected_service(lock)) is not None:
             self._authorizer.require_read(principal, service_id)
 
-    def _claim(self, command: Acquire) -> Claim | None:
+    def _claim(self, command: Acquire) -> LockClaim | None:
         registry = self._node.registry
         if registry.sessions.find(command.session_id) is None:
             raise SessionNotFound

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.history import ActorInfo
 from artemis.auth.scopes import ServiceScope
-from artemis.coordination.model import Claim, ClaimState, EventType, RevocationReason, elected_service
+from artemis.coordination.model import ClaimState, EventType, LockClaim, RevocationReason, elected_service
 from artemis.keys.model import KeyEntry
 from artemis.keys.reversals import Obstacle
 from artemis.keys.version_table import Version, Withheld
@@ -44,7 +44,7 @@ class ClaimInfo(Struct, gc=False):
     value: bytes | None
 
     @classmethod
-    def of(cls, claim: Claim, session_name: str, position: int | None = None, *, value: bool = True) -> ClaimInfo:
+    def of(cls, claim: LockClaim, session_name: str, position: int | None = None, *, value: bool = True) -> ClaimInfo:
         return cls(
             lock=claim.lock,
             session=claim.session_id,

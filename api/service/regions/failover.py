@@ -25,7 +25,7 @@ from artemis.regions.commands import ALL_SERVICES, POLICY_REGIONS_MAX, SetFailov
 from artemis.regions.failover import Policy, RegionInUse
 
 
-class Effect(NamedTuple):
+class FailoverEffect(NamedTuple):
     """What a policy means for the services as they are now."""
 
     needed: dict[str, list[str]]
@@ -52,7 +52,7 @@ class FailoverService:
         by: Author,
         *,
         dry_run: bool = False,
-    ) -> Effect:
+    ) -> FailoverEffect:
         """Store the policy of a service, or the default policy ``*``.
 
         Empty ``regions`` delete the policy. The regions are used while fewer than ``min_up`` instances are up, or
@@ -113,7 +113,7 @@ class FailoverService:
         if service_id != ALL_SERVICES and service_id.endswith("*"):
             raise InvalidInput("service_id", "must be one service, or * alone for all; a policy has no patterns")
 
-    async def _effect(self, service_id: str, regions: Sequence[str], min_up: int | None) -> Effect:
+    async def _effect(self, service_id: str, regions: Sequence[str], min_up: int | None) -> FailoverEffect:
         registry, slicer = self._node.registry, Slicer(HEAVY_BATCH_SIZE)
         if service_id == ALL_SERVICES:
             present = [region for region in regions if region in registry.imports.by_name]
@@ -127,4 +127,4 @@ class FailoverService:
             is_covered = each == service_id or each not in registry.failover.policies
             if is_covered and each not in needs and not registry.reserved.region_of(each):
                 needs[each] = registry.failover.needed_regions(each, regions, min_up)
-        return Effect({each: needed for each, needed in needs.items() if needed}, len(needs))
+        return FailoverEffect({each: needed for each, needed in needs.items() if needed}, len(needs))

@@ -30,7 +30,7 @@ from artemis.catalog.copies import mark_of
 from artemis.changes import IMPORTED, OWN, InstanceChange
 from artemis.health.table import Check
 from artemis.machines import canonical_address, machine_of
-from artemis.management.model import Operation, Target
+from artemis.management.model import Target, TrafficOperation
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.registry import Registry
 from artemis.weights import CANARY, own_weight
@@ -311,7 +311,7 @@ class Diagnosis:
                 for operation in stored.operations:
                     yield Finding("pulled-out", self._operation(stored.target, operation).replace("Its", "The", 1))
 
-    def _operation(self, target: Target, operation: Operation) -> str:
+    def _operation(self, target: Target, operation: TrafficOperation) -> str:
         by = operation.by
         what = {
             "instance": "The instance",

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from artemis.catalog.commands import Register, Registration, Renew
 from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, Release, Revoke
-from artemis.coordination.model import Claim
+from artemis.coordination.model import LockClaim
 from artemis.model import Instance
 from artemis.outcomes import Coordinated, Refused, Renewed, SessionOpened
 from tests.simulation.harness.clients import FOREVER_MS, PATIENCE, key
@@ -29,7 +29,7 @@ class Response(NamedTuple):
     outcome: object
     sent_at: float
     lease_id: int = 0
-    claim: Claim | None = None
+    claim: LockClaim | None = None
 
 
 class Actor:

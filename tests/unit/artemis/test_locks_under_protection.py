@@ -13,7 +13,7 @@ from artemis.leases.overload import ReportOverload
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.nodes.model import CheckReport, EditNode, NodeCheck, ReportChecks
-from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from artemis.outcomes import Refused
 from artemis.transactions import Transaction
 from tests.support.checks import CheckedReplica
@@ -48,7 +48,7 @@ class Fleet(CheckedReplica):
             type=self.kind.removeprefix("node-"), name="alive", initial="passing", ttl_ms=ttl_ms
         )
         service = Service(who.instance_id, "orders")
-        native = Registration(Node(who.machine_name, ""), service, (Check("alive", status="passing"),)).encode()
+        native = Registration(CatalogNode(who.machine_name, ""), service, (Check("alive", status="passing"),)).encode()
         if self.kind == "lease":
             self.add(who, ttl_ms=ttl_ms, native=native)
         elif self.kind.startswith("node-"):

@@ -21,7 +21,7 @@ from starlette.routing import Route
 from starlette.testclient import TestClient
 
 from artemis.client import AsyncArtemisClient, ClientClosed, Instance, InvalidInput, asgi
-from artemis.client.adapters.claims import Claim
+from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.listings import EXITED, SharedListing, WorkerListing
 from artemis.client.adapters.ports import owns_url
 from artemis.client.adapters.serving import ServerOptions, remove_if_last
@@ -263,7 +263,7 @@ def test_a_process_that_registers_during_a_removal_stays_listed() -> None:
 
         async with memory.async_client() as client:
             await client.register(instance, shared=True)
-            await remove_if_last(request, instance, Claim(os.getpid()))
+            await remove_if_last(request, instance, ProcessClaim(os.getpid()))
 
     instance = Instance(service_id="orders", instance_id="1", url="http://a/")
     with registry() as memory, memory.client() as observer:

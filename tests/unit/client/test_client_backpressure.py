@@ -7,7 +7,7 @@ import pytest
 from artemis.client.checks import Check
 from artemis.client.connection.actions import Done, HttpResponse, SendRequest, TransportFailure
 from artemis.client.connection.backpressure import parse_retry_after
-from artemis.client.connection.call import Call, Operation
+from artemis.client.connection.call import Call, CallSpec
 from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.client.connection.responses import make_parser
 from artemis.client.connection.wire import UNCONDITIONAL, BaseResponse
@@ -27,7 +27,7 @@ class Client:
         self.shared = {"nodes": self.core.factory.nodes, "session": self.core.factory.session, "retries": RetryBudget()}
 
     def call(self, path="/x"):
-        operation = Operation("x", path, b"{}", {}, make_parser(BaseResponse, lambda *_: None), changes=True)
+        operation = CallSpec("x", path, b"{}", {}, make_parser(BaseResponse, lambda *_: None), changes=True)
         self.drive(Call(operation, policy=RetryPolicy(), rng=self.rng, **self.shared))
 
     def drive(self, call):

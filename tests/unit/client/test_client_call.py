@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from artemis.client import traffic
 from artemis.client.connection import responses
 from artemis.client.connection.actions import AttemptResult, Done, HttpResponse, SendRequest, TransportFailure
-from artemis.client.connection.call import Call, ClientSession, Operation
+from artemis.client.connection.call import Call, CallSpec, ClientSession
 from artemis.client.connection.nodes import NodeSelector
 from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.client.connection.responses import make_parser
@@ -36,7 +36,7 @@ def new_call(
     *, changes: bool = True, policy: RetryPolicy | None = None, seed: int = 1, session: ClientSession | None = None
 ) -> Call[str]:
     rng = random.Random(seed)
-    operation = Operation(
+    operation = CallSpec(
         what="x",
         path="/x",
         body=b"{}",
@@ -306,7 +306,7 @@ def test_only_a_current_answer_can_prove_that_history_was_lost(
     session.revision = 9
     parse = make_parser(BaseResponse, lambda *_: "value")
     call = Call(
-        Operation(what="x", path="/x", body=b"", headers={}, parse=parse, changes=changes),
+        CallSpec(what="x", path="/x", body=b"", headers={}, parse=parse, changes=changes),
         policy=RetryPolicy(),
         nodes=NodeSelector(NODES, rng),
         retries=RetryBudget(),

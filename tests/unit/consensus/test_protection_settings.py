@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from artemis.consensus.node import Node, NodeConfig
+from artemis.consensus.node import ConsensusNode, NodeConfig
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.model import Member
@@ -27,8 +27,10 @@ def started(data_dir: Path, protection: ProtectionSettings) -> NodeConfig:
     )
 
 
-async def settings_after_start(data_dir: Path, protection: ProtectionSettings) -> tuple[ProtectionSettings, Node]:
-    node = await Node.start(started(data_dir, protection), on_fatal=lambda reason: None)
+async def settings_after_start(
+    data_dir: Path, protection: ProtectionSettings
+) -> tuple[ProtectionSettings, ConsensusNode]:
+    node = await ConsensusNode.start(started(data_dir, protection), on_fatal=lambda reason: None)
     assert node._announcing is not None
     async with asyncio.timeout(SECONDS):
         await node._announcing

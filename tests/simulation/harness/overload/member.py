@@ -27,7 +27,7 @@ from artemis.api.server import request_age
 from artemis.api.server.lifecycle import ListeningSocket, Parts, serve
 from artemis.api.service.reports.health import HealthFinding
 from artemis.consensus.messages import Message
-from artemis.consensus.node import Node
+from artemis.consensus.node import ConsensusNode
 from artemis.model import Member
 from tests.simulation.harness.cluster import WALL_MS, Machine
 from tests.simulation.harness.invariants import ObservedEngine
@@ -55,7 +55,7 @@ class MeteredEngine(ObservedEngine):
         asyncio.get_running_loop().after_poll(super().on_read_finished)  # the messages of a poll share one read
 
 
-class _Node(Node):
+class _Node(ConsensusNode):
     async def close(self) -> None:
         """Do nothing: a member only ever ends by being killed."""
 
@@ -85,7 +85,7 @@ class Server:
             in_terminal=False,
             reload=lambda: None,
             report=lambda node: asyncio.sleep(0),
-            on_wake=Node.on_peer_message,
+            on_wake=ConsensusNode.on_peer_message,
         )
         self.loop.create_task(serve(parts))
 
@@ -103,12 +103,12 @@ class Server:
         self.loop.close()
         self.loop.world.now = now  # closing the coroutines runs their cleanup, which must take no time
 
-    async def _start_node(self, on_fatal: Callable[[str], None]) -> Node:
+    async def _start_node(self, on_fatal: Callable[[str], None]) -> ConsensusNode:
         self._node.on_entry(self._charge_entry)
         self._node.announce_later(Member(node_id=self.name, url=f"http://{self.name}", region_id="", zone_id=""), ())
         return self._node
 
-    def _make_app(self, node: Node) -> Application:
+    def _make_app(self, node: ConsensusNode) -> Application:
         world = self.loop.world
         self._app = create_app(
             node,

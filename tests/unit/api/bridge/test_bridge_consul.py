@@ -13,7 +13,7 @@ from artemis.api.bridge.consul.copies import Copies
 from artemis.api.bridge.http import Http
 from artemis.api.bridge.settings import Settings
 from artemis.model import Instance
-from artemis.nodes.registrations import Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Registration, Service
 
 
 def row(service, address="10.0.0.1", **fields):
@@ -174,7 +174,7 @@ def test_no_copy_is_written_that_consul_could_not_list(name):
 
 
 def test_the_copy_of_a_primary_has_its_tag_and_token():
-    native = Registration(Node("n", "10.0.0.1"), Service(id="1", name="db", tags=("a",)), ()).encode()
+    native = Registration(CatalogNode("n", "10.0.0.1"), Service(id="1", name="db", tags=("a",)), ()).encode()
     instance = Instance(service_id="db", instance_id="1", metadata={"tags": "a,primary", "primary_token": "7"})
     service = Copies("consul").write_of(Key("db", "1"), Entry(instance, native), "digest").service
     assert (service["Tags"], service["Meta"]) == (["a", "primary"], {"primary_token": "7"})

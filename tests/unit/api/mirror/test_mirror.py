@@ -16,7 +16,7 @@ from artemis.api.mirror.registry import Registry, Write, instance_of
 from artemis.api.mirror.status import BaseStatus
 from artemis.client import AsyncArtemisClient, ClusterUnavailable, Instance, LockLost, RetryPolicy, testing
 from artemis.model import NativeRegistration
-from artemis.nodes.registrations import Check, Node, Registration, Service
+from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from jepsen_lite.waiting import until_async
 from tests.support.bridge import in_memory, set_session_quota
 
@@ -93,8 +93,8 @@ async def test_kept_instances_are_renewed_but_never_registered_again(memory, cli
 
 @in_memory
 async def test_a_bad_instance_is_rejected_alone(memory, client):
-    consul = Registration(Node("n", "127.0.0.1"), Service("a", "web"), (Check("c", status="passing"),))
-    other = Registration(Node("n", "127.0.0.1"), Service("a", "other"))
+    consul = Registration(CatalogNode("n", "127.0.0.1"), Service("a", "web"), (Check("c", status="passing"),))
+    other = Registration(CatalogNode("n", "127.0.0.1"), Service("a", "other"))
     writes = [
         Write(web("good"), 0, consul.encode()),
         Write(web("large", metadata={"a": "x" * 70_000}), 0),
