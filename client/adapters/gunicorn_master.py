@@ -4,7 +4,7 @@ The adapter reaches the workers through Gunicorn's server hooks. There is no hoo
 stop", so it wraps methods of the arbiter, Gunicorn's master object. All work happens in the arbiter's loop: under
 gevent, a thread would be a greenlet that workers inherit.
 
-An instance is *listed* while it is registered. A ``Claim`` is a shared lock by which local processes detect each other.
+An instance is *listed* while it is registered. Local processes detect each other by a shared ``ProcessClaim``.
 """
 
 from __future__ import annotations
