@@ -45,7 +45,7 @@ def test_the_alerts_have_no_copy_that_could_lack_the_links() -> None:
 
 def test_the_entries_are_the_findings_of_the_source() -> None:
     source = "".join(path.read_text("utf-8") for path in ROOT.glob("api/**/*.py"))
-    found = re.findall(r'Finding\(\s*"([a-z-]+)",\s*(?:"(critical|error|warning)"|severity)', source)
+    found = re.findall(r'Finding\(\s*"([a-z-]+)",\s*(?:"(critical|error|warning)"|_?severity)', source)
     # The codes of these are in variables.
     found += [("no-report", "critical"), *((code, "warning") for code, _ in region_warnings(["eu"], 1, ["orders"]))]
     assert set(re.findall(r'HealthFinding\(\s*"([a-z-]+)"', source)) <= dict(found).keys()

@@ -46,7 +46,7 @@ def httpx_lines(caplog):
 
 @pytest.mark.parametrize("run", [run_blocking, run_asyncio])
 def test_heartbeats_are_quiet_and_requests_of_the_application_are_logged(run, own_url, caplog):
-    caplog.set_level(logging.INFO)
+    caplog.set_level(logging.INFO, "httpx")
     cluster = FakeCluster()
     with serving(cluster) as url:
         # httpx logs a request when its response arrives, which is before the next heartbeat is sent.
@@ -57,7 +57,7 @@ def test_heartbeats_are_quiet_and_requests_of_the_application_are_logged(run, ow
 
 @pytest.mark.parametrize("run", [run_blocking, run_asyncio])
 def test_heartbeats_are_logged_while_the_client_logs_at_debug_level(run, own_url, caplog):
-    caplog.set_level(logging.INFO)
+    caplog.set_level(logging.INFO, "httpx")
     caplog.set_level(logging.DEBUG, "artemis.client")
     with serving(FakeCluster()) as url:
         run(url, own_url, lambda: any("heartbeat.json" in line for line in httpx_lines(caplog)))
