@@ -90,7 +90,9 @@ def show(found: object, lines: Iterable[str], *, stderr: bool = False) -> None:
     given = options()
     if given.quiet:
         return
-    for line in [json.dumps(found, ensure_ascii=False)] if given.json else lines:
+    if given.json:
+        lines = [json.dumps(found, ensure_ascii=False)]
+    for line in lines:
         click.echo(line, err=stderr)
 
 

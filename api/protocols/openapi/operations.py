@@ -613,6 +613,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "ready": True,
                 "reasons": [],
                 "warnings": [],
+                "bootstrap_warnings": [],
                 "findings": [],
                 "healthy_peers": [],
                 "role": "leader",
