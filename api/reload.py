@@ -106,7 +106,7 @@ class Reloader:
         return warning
 
     def on_hangup(self) -> None:
-        """Request a reload. Signals that arrive before it begins share it."""
+        """Request a reload. All signals that arrive before the reload begins are coalesced into one."""
         self._hangup.set()
 
     async def serve_hangups(self) -> None:
@@ -212,7 +212,7 @@ class Reloader:
 
 
 async def _log_failure(reload: Awaitable[object]) -> None:
-    """Await a reload that has no caller to report to. No failure may end the loop that triggers the next one."""
+    """Await a background reload, and log its exception instead of raising it, so that the calling loop continues."""
     (outcome,) = await asyncio.gather(reload, return_exceptions=True)
     if isinstance(outcome, ConfigError):
         logger.error("the settings are unchanged: %s", outcome)

@@ -33,13 +33,14 @@ BATCH_SIZE: Final = 128
 WAITING_MIN: Final = 8
 """This many connections may always wait, so that health probes are served even at ``connections_max``."""
 WAITING_MAX: Final = 4_096
-"""Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
+"""Maximum number of connections that wait for admission. Each holds a file descriptor, so they also count towards
+``connections_max``."""
 KERNEL_BACKLOG: Final = 2048
 SILENT_SECONDS: Final = 1
 """How long Linux delays the accept of a connection that has sent nothing (``TCP_DEFER_ACCEPT``).
 
-Such connections are cheap to admit, so hundreds would be admitted at once. Their requests could then block one
-event-loop iteration for longer than an election timeout.
+Without the delay, hundreds of silent connections would be admitted at once, because admitting them is cheap. Their
+requests could then arrive together and block one event-loop iteration for longer than an election timeout.
 """
 REVIEW_S: Final = 0.25
 """The interval at which overdue connections are shed, and a paused listener is tried again."""
@@ -129,7 +130,9 @@ class Acceptor:
         tracker.backlogged.add(self)
         now = tracker.now()
         made_after = tracker.accepted_to
-        if self._has_backpressure:  # the short backlog is hardly ever empty at a tick, so ``accepted_to`` lags
+        if self._has_backpressure:
+            # ``accepted_to``, the lower bound on connect times, advances only when the tracker finds the kernel's
+            # backlog empty. That is rare under backpressure, so also use the time at which we last emptied it.
             made_after = max(made_after, min(self._emptied_at, tracker.read_to))
         if len(self._waiting) > WAITING_MAX - BATCH_SIZE:
             self._shed_flood()

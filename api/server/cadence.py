@@ -10,13 +10,13 @@ from typing import Final, Protocol
 REPEAT_IDLE_S_MIN: Final = 0.25
 """Minimum idle time before a request is served as a repeat.
 
-The fair scheduler (``load/queue.py``) does not charge repeats to their client, so each connection gets only a few per
-second.
+The fair scheduler (``load/queue.py``) does not charge repeats to their client, so this minimum limits the uncharged
+work to a few requests per connection and second.
 """
 
 
 class WaitingConnection(Protocol):
-    """A connection whose repeated request waits. Exactly one of these methods must be called, once."""
+    """A connection that awaits the response to a repeat. Exactly one of these methods must be called, once."""
 
     def answer_repeat(self, status: int, head: bytes, body: bytes) -> None:
         """Send the response. ``head``: header lines, each ended by CRLF, including content-length."""

@@ -48,7 +48,7 @@ class WatcherList:
         queries.handle(ListWatchers, self._reply_to_member)
 
     async def get(self, request: DialectRequest) -> ApiResponse:
-        """List the first watchers of ``service``, or of any. Raises ``HTTPException`` for unknown parameters."""
+        """List up to ``ROWS_MAX`` watchers, optionally of one ``service``. Raises ``HTTPException`` (400)."""
         given = read_parameters(request.query, ("service", "members", "consistency"))
         wanted = canonical(given.get("service"))
         if "members" not in given:

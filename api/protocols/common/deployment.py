@@ -76,7 +76,7 @@ class Deployment:
         return [finding for current in self.job_findings for finding in current()]
 
     def become(self, other: Deployment) -> None:
-        """Take the values of ``other`` after the settings were reloaded."""
+        """Copy the fields that depend on settings from ``other``, after a reload."""
         self.place, self.properties, self.weaknesses = other.place, other.properties, other.weaknesses
 
 

@@ -43,7 +43,7 @@ _STATUS_CODES: Mapping[type[Exception], HTTPStatus] = {
 def respond(
     node: ReplicatedRegistry, request: DialectRequest, fields: Mapping[str, object], level: Consistency | None = None
 ) -> ApiResponse:
-    """A success with ``fields`` in the client's dialect, describing the current state of ``node``."""
+    """A successful response with ``fields`` in the client's dialect, and the node's current status and revision."""
     return ApiResponse(
         request.dialect.encode_success(fields), "success", node.status(), CatalogReads(node).revision, level
     )

@@ -2,8 +2,8 @@
 
 Everything below ``/api`` is served behind several prefixes: ``/artemis``, each configured context (the servlet context
 of a Java server 1.x), and the empty prefix, which the Rust server used. A *dialect* is the JSON format of one client
-family. A request's field names (camelCase or snake_case) select the dialect. If they are ambiguous, the prefix and
-suffix of the path do, because they tell which clients are likely to call it.
+family. A request's field names (camelCase or snake_case) select the dialect. If the names fit both spellings, the
+path's prefix and suffix select the dialect, because each client family uses its own paths.
 """
 
 from __future__ import annotations

@@ -139,5 +139,5 @@ async def encode_lines(
             small = tuple(group)
             names = (service.service_id for service in small)
             async for lines in line_cache.many(encoder, small, wanted):
-                # ``names`` comes second, because zip would consume one name too many otherwise.
+                # ``names`` spans all batches. As zip's first argument, it would lose a name after each batch.
                 yield [(name, each) for each, name in zip(lines, names, strict=False) if each or wanted is None]

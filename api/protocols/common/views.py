@@ -85,8 +85,9 @@ class Views:
     ) -> dict[str, list[list[bytes]]]:
         """Encode the instances that get traffic. Returns each service's tiers, best first, as chunks of lines.
 
-        The first tier has the instances that a lookup of the service returns. The other up-to-date regions of its
-        failover policy follow, so that a client can fail over by itself. Any tier may be empty.
+        The first tier has the instances that a lookup of the service returns. Each further tier has the instances of
+        another up-to-date region in the service's failover policy, so that a client can fail over by itself. Any tier
+        may be empty.
         """
         tiers = {name: self._imports.by_priority(name) for name in names}
         # Apply the service's route rule to the lower tiers too, so that a group with a share of 0 gets no requests

@@ -158,7 +158,7 @@ class AgentRoutes:
 
 
 def _local(checks: list[Json]) -> list[Json]:
-    """The checks that an agent knows. Only the servers know ``serfHealth``."""
+    """Omit ``serfHealth``, which Consul shows in its catalog but not in its agent API."""
     return [check for check in checks if check["CheckID"] != "serfHealth"]
 
 

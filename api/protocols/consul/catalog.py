@@ -276,8 +276,9 @@ class CatalogRoutes:
         first = [each for each in rows.member_entries() if canonical(each.node["Node"]) == name]
         on_node = rows.entries(wanted=lambda each: canonical(node_name_of(each)) == name)
         others = (entry async for entry in on_node if not entry.is_failover)
-        # A token that is limited to some services has described this node. Clients use the node's address for all of
-        # its services, so if the node also has a service outside that limit, show the node as that service reports it.
+        # The node's address was written by a token that is limited to some services, but clients would use it for every
+        # service on the node. So if the node has a service outside that limit, use the node data from that service's
+        # entry instead.
         if node is not None and (scope := rows.encoder.listed_scope(name)):
             uncovered = rows.entries(
                 wanted=lambda each: canonical(node_name_of(each)) == name and not covers(scope, each.key.service_id)

@@ -38,7 +38,7 @@ PATIENCE_MS = 7_000
 PATIENCE_MS_MIN = 500
 RETRY_S = 0.05
 LEADER_CHECK_S = 2.0
-"""How often a ``consistent`` blocking query, with which holders watch their lock, checks that there is a leader."""
+"""How often a ``consistent`` blocking query checks for a leader. Lock holders watch their lock with such queries."""
 NO_LEADER = "No cluster leader"
 _WRITE_PARAMETERS = ("acquire", "cas", "dc", "flags", "recurse", "release")
 _NO_CHANGE = Topic("key", "")
@@ -103,7 +103,9 @@ class Coordination:
         return Deadline.default(timeout_ms, settings.request_timeout_ms_max, elapsed).started()
 
     async def retrying(self, deadline: Deadline, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Repeat ``attempt`` while it fails without effect for lack of a leader, or because the node is catching up."""
+        """Retry ``attempt`` until the deadline while it raises ``Unavailable`` without having taken effect, as when
+        there is no leader. Give up at once if the node is stopping, or is ready but the cluster's log format does not
+        support transactions yet."""
         clock = asyncio.get_running_loop().time
         started_at = clock()
         left = deadline.remaining(self._deps.node)

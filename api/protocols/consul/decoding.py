@@ -1,7 +1,7 @@
 """Decodes the bodies of Consul's writes. Everything here raises ``HTTPException`` (400).
 
 As in Consul, unknown and invalid fields are errors. The exception is a service whose only check is a TTL check. Release
-0.2.0 accepted such a registration whatever else it contained, so errors in its other fields are only warnings
+0.2.0 accepted such a registration and ignored most of its fields, so errors in those fields are only warnings
 (``WarningCollector.lenient``).
 """
 

@@ -48,7 +48,7 @@ def encode_key(key: str, value: bytes, version: KeyEntry | KeyVersion) -> Json:
 
 
 def canonical_session(session_id: str) -> str:
-    """Consul finds a session by its UUID in any case. Other text stays as it is, for the error message."""
+    """Lower-case a UUID, because Consul's session ids are case-insensitive. Keep other text, for the error message."""
     return session_id.lower() if UUID.fullmatch(session_id) else session_id
 
 
@@ -84,8 +84,9 @@ class KeyRoutes:
                 return KeyView((), EMPTY_INDEX, None, f"dc: the keys of {region} are not imported")
             return self._keys.view(self._authorizer.refreshed(request.principal), topic)
 
-        # A caller that has never had a readable key is served without a quorum. Applications that look for keys at
-        # startup could start without a quorum before version 0.4.0, and must still be able to.
+        # No quorum is needed if the result is bound to be empty: the datacenter is remote, no key was ever written, or
+        # the caller may read none. Applications that look for keys at startup could start without a quorum before
+        # version 0.4.0, and must still be able to.
         is_blank = region is not None or self._keys.is_blank(request.principal)
         result, view = await self._coordination.blocking(request, look, may_fall_back=is_blank)
         headers: Headers = [] if view.denial is None else [_FILTERED, warning_header(view.denial)]

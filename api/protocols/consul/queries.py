@@ -185,7 +185,7 @@ class Queries:
 
         ``service``: wait only for changes of this service and of nodes.
         ``describe``: keep waiting through changes that leave this body the same.
-        ``passing``: for a list of instances, whether it omits those that get no traffic.
+        ``passing``: whether the client asked only for passing instances. It is only recorded, for the list of readers.
         """
         query = request.parameters
         wait_ms, known = self.wait_ms(query), known_index(query)
@@ -202,7 +202,8 @@ class Queries:
             # Record the reader before the wait, which may last for minutes.
             self._deps.readers.record(request, "consul", (service,), watching=known > 0, passing=passing)
         index = self._consul_index(service, named)
-        # An index from the future belongs to another cluster, and its client needs the current state.
+        # Wait only if the client is up to date. An index beyond our newest revision comes from another cluster, so that
+        # client gets the current state at once.
         if index <= known <= self._index_of(self._catalog.revision):
             await self._wait_for_other_body(request, service, region, wait_ms, describe)
             read = await self.read_again()
@@ -241,7 +242,7 @@ class Queries:
             return self._consul_index(service, named)
 
         async def digest() -> bytes | None:
-            # A filter may be expensive, and digests are built outside the request's time and memory limits.
+            # No digest with a filter: it may be expensive, and would run outside the request's time and memory limits.
             if describe is None or "filter" in request.parameters:
                 return None
             if self._size_of(service, region) > DIGEST_INSTANCES_MAX:

@@ -33,7 +33,8 @@ from artemis.model import Instance, Record, canonical
 from artemis.weights import CANARY
 
 Shape = Callable[[Entry], Iterable[Json]]
-"""Returns the elements that one instance contributes to a list. It is a cache key, so define each only once."""
+"""Returns the elements that one instance contributes to a list. The function's identity is part of a cache key, so it
+must not be created anew for each request."""
 Line = bytes | Json
 """An encoded element, or a dict if it is too large to encode at once. The last field of such a dict is ``Checks``."""
 Lines = list[Line]

@@ -125,7 +125,7 @@ def _session_id(request: ApiRequest) -> str:
 
 
 def _decode(fields: Fields) -> SessionRequest:
-    """Decode ``session/create``. As in Consul, unknown fields do not fail it."""
+    """Decode ``session/create``. As in Consul, unknown fields are not errors."""
     require_default_namespace(fields)
     name, node, behavior, ttl = map(fields.text, ("Name", "Node", "Behavior", "TTL"))
     short_name = _CONTROL.sub(" ", name).encode()[:SESSION_NAME_BYTES_MAX].decode(errors="ignore")
@@ -134,7 +134,7 @@ def _decode(fields: Fields) -> SessionRequest:
     delay_ns = _lock_delay_ns(fields)
     has_checks, has_node_checks = "Checks" in fields, "NodeChecks" in fields
     checks, node_checks, service_checks = (_ids(fields, each) for each in ("Checks", "NodeChecks", "ServiceChecks"))
-    if not has_node_checks:  # an empty ``Checks`` is how older clients drop the default
+    if not has_node_checks:  # an empty ``Checks`` is how older clients opt out of the default node check
         node_checks = () if has_checks and not checks else (AGENT_CHECK,)
     if checks == (AGENT_CHECK,):  # the default of older clients, which Consul does not store
         checks = None

@@ -155,7 +155,7 @@ def _parse_query(request: ApiRequest, schema: type[S]) -> S:
     if not request.query:  # reading ``request.query`` also enforces the limit on the number of parameters
         pairs = []
     else:
-        # Strictly, because replacing an invalid byte would read or list another key.
+        # Decode strictly: with invalid UTF-8 replaced by U+FFFD, the request would name a different key.
         try:
             pairs = parse_qsl(request.scope["query_string"].decode(), keep_blank_values=True, errors="strict")
         except UnicodeDecodeError:

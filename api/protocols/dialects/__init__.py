@@ -64,7 +64,8 @@ class Dialect(Protocol):
     success: bytes
     """The encoded status field of a successful response."""
     service: ServiceEncoder
-    """Encodes a service for lookups. Marks an instance as ``held`` if only self-preservation keeps it listed."""
+    """Encodes a service for lookups. Marks an instance as ``held`` if it is listed only because expiry is suspended, as
+    in Eureka's self-preservation."""
     listed_service: ServiceEncoder
     """Encodes a service for the list of all services."""
     revised_service: ServiceEncoder

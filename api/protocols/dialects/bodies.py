@@ -30,8 +30,8 @@ from artemis.health.definitions import INSTANCE_CHECKS_MAX
 
 INT64_MIN = -(2**63)
 CHECKS_PARSED_MAX = 16
-"""An instance with more checks fails the whole request before they are parsed. An instance with up to this many, but
-more than ``INSTANCE_CHECKS_MAX``, fails alone."""
+"""Maximum number of checks per instance that the lenient parser reads. Exceeding it fails the whole request, whereas
+exceeding only the lower limit ``INSTANCE_CHECKS_MAX`` fails just that instance."""
 
 _LISTS = frozenset(("instances", "instance_keys"))
 _INSTANCE_FIELDS = frozenset(InstanceSpec.__struct_fields__)
@@ -228,7 +228,7 @@ def _recognise_check_field(sent: str) -> FieldName | None:
 
 
 def _key(fields: JsonObject) -> InstanceRef:
-    # The identity has three parts: without its region a key would name another instance.
+    # The region is required too, because it is part of an instance's identity.
     return InstanceRef(
         region_id=fields.required_text("region_id"),
         service_id=fields.required_text("service_id"),

@@ -5,7 +5,7 @@ names are ignored, and writes warn of them. Numbers may come as strings, strings
 cannot be converted (an object for a string, ``"abc"`` for a port) raises ``ValidationError``, which names the field.
 
 One difference is deliberate: bytes after a complete JSON value are rejected. The Java server ignored them, but no
-client sends them, and half of a damaged request would be acknowledged.
+client sends them, and ignoring them could acknowledge a corrupted request of which only the first part was applied.
 """
 
 from __future__ import annotations
@@ -176,7 +176,8 @@ class JsonObject:
         return found
 
     def count(self, name: str, most: int) -> int | None:
-        """A non-negative integer without lenient conversions, for fields that the Java server did not have."""
+        """A non-negative integer, for fields that the Java server did not have. Unlike ``integer``, it rejects blank
+        strings and fractions."""
         value = self.get(name)
         if (isinstance(value, str) and not value.strip()) or (
             isinstance(value, bytes) and not float(value).is_integer()

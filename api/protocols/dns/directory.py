@@ -3,7 +3,7 @@
 | name under the zone | resolves to |
 |---|---|
 | ``orders.service``, ``orders.service.<region>`` | the instances of a service |
-| ``orders.service.eu`` | those that are imported from the region ``eu``; the next two forms take a region too |
+| ``orders.service.eu`` | its instances imported from the region ``eu``; the next two forms take a region too |
 | ``blue.orders.service`` | its instances with a tag |
 | ``_orders._tcp.service``, ``_orders._tcp``, ``_orders._blue`` | its instances, in the form of RFC 2782 |
 | ``n1.node.<region>`` | a member of the cluster |
@@ -39,7 +39,7 @@ HOSTS_BYTES_MAX = 65_535
 """Maximum size of a DNS message."""
 FRESH_MS = 200
 FRESH_MS_PER_RECORD = 0.2
-"""Large services are cached longer: reading 5,000 instances takes about 40 ms, so do it once a second."""
+"""Extra cache lifetime per instance. A service of 5,000, which takes about 40 ms to read, is cached a second longer."""
 TEXT_BYTES_MAX = 255
 SRV_WEIGHT_MAX = 65_535
 
@@ -95,7 +95,7 @@ class NameDirectory:
                 hosts, is_volatile = await self._hosts(table, records, tag, with_text=lookup.with_text)
                 if hosts:
                     return NameResult("present", revision, version, fresh_ms, _encoded(hosts), is_volatile)
-                # Without a version, because this result depends on other services too.
+                # Version 0 forces a full lookup next time: whether subdomains exist depends on other services too.
                 return NameResult("present" if await self._has_subdomains(name) else "missing", revision, 0, fresh_ms)
         member_id = status.node_id if name == "ns" else name.removesuffix(self._node_suffix)
         for member in catalog.members.values():
@@ -104,7 +104,8 @@ class NameDirectory:
         return NameResult("present" if await self._has_subdomains(name) else "missing", revision)
 
     async def _has_subdomains(self, name: str) -> bool:
-        """Whether names below ``name`` exist. It must not be NXDOMAIN then, or resolvers would deny them (RFC 8020)."""
+        """Whether names below ``name`` exist. If so, ``name`` must not get NXDOMAIN, which tells resolvers that its
+        whole subtree is missing (RFC 8020)."""
         catalog = self._catalog
         members = (canonical(member.node_id) + self._node_suffix for member in catalog.members.values())
         if name in ("", "service") or any(f".{each}".endswith(f".{name}") for each in (*self._fixed_names, *members)):

@@ -42,7 +42,7 @@ class DottedTags:
         self._refreshing = asyncio.Lock()
 
     async def any_ends_with(self, labels: str, service_id: str | None = None) -> bool:
-        """Whether a tag of one service, or of any, ends with a dot and ``labels``. Both arguments are canonical."""
+        """Whether a tag of ``service_id`` (None: any service) ends with ``.<labels>``. Both arguments are canonical."""
         async with self._refreshing:
             is_outdated = self._revision != self._catalog.newest_revision(self._sources)
             if is_outdated and asyncio.get_running_loop().time() >= self._refresh_at:

@@ -69,7 +69,7 @@ class EncodedResponse(NamedTuple):
 
 
 def is_query(message: bytes) -> bool:
-    """Whether to respond at all. Two servers that responded to each other's responses would loop forever."""
+    """Whether ``message`` has a query's header. Responding to a response could make two servers loop forever."""
     return len(message) >= HEADER_BYTES and message[2] < QR >> 8
 
 
@@ -91,7 +91,7 @@ def parse_query(message: bytes, *, over_tcp: bool) -> DnsQuestion:
         raise MalformedQuery(Rcode.FORMERR)  # the name uses compression
     bytes_max = TCP_BYTES_MAX
     if not over_tcp:
-        # Only two sizes, because each needs its own encoded responses.
+        # Use one of two size limits instead of the client's exact one, because each limit needs its own encoding.
         bytes_max = EDNS_BYTES_MAX if parsed.edns >= 0 and parsed.payload >= EDNS_BYTES_MAX else PLAIN_BYTES_MAX
     return DnsQuestion(
         name=question.name,

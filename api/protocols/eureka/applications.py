@@ -148,7 +148,8 @@ class Applications:
         """Produce the list of the instances that have the virtual address ``name``, given in canonical form. The hash
         covers only this list and, as in Eureka, the version is -1.
 
-        Usually all instances of a service have the address or none has, so the cached lines of services suffice.
+        Usually all instances of a service have the address or none has, so the service's cached encoding can be used.
+        Only services in which just some instances match are encoded anew.
         """
         services = await self._deps.layer.discovery.services_with_pulled_out(scope=scope)
         with_it, without_it = set[str](), set[str]()
@@ -201,7 +202,8 @@ class Applications:
         """
         changes, whole = await self._last_changes(recent, regions)
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
-        # Removals come first. Eureka's ids have no region, so a removed instance may have the id of a present one.
+        # Eureka's ids have no region, so a removed instance may have the id of a present one. Removals come first, so
+        # that a client that applies the delta in order keeps the present instance.
         for removed in (True, False):
             async for some in slices(changes, HEAVY_BATCH_SIZE):
                 for change in some:

@@ -128,7 +128,7 @@ def signed_number(text: str) -> int | None:
 def decode_instance(
     value: object, app: str, bytes_max: int, warnings: WarningList, *, is_xml: bool
 ) -> tuple[Instance, EurekaFields]:
-    """Decode a registration at the path of ``app``. Raises ``InvalidRegistration``.
+    """Decode a registration whose URL path names the application ``app``. Raises ``InvalidRegistration``.
 
     ``bytes_max``: the size to which the quota limits a registration.
     """
@@ -243,7 +243,7 @@ def _lease(sent: _Element | None) -> LeaseInfo:
 
 
 def _data_center(instance: _Element) -> DataCenterInfo:
-    """In JSON, the Java class decides whether this is Amazon. In XML, the name does, and the class may be missing."""
+    """Decode ``dataCenterInfo``. It is Amazon if its name says so or, in JSON only, its required ``@class`` does."""
     sent, warnings = instance.child("dataCenterInfo"), instance.warnings
     if sent is None:
         raise InvalidRegistration("instance.dataCenterInfo: is required")

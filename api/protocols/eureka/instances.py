@@ -60,7 +60,8 @@ class ListedInstance(NamedTuple):
 
 
 def listed(records: Iterable[Record], table: RoutingTable, skipped: SkippedInstances) -> Iterator[ListedInstance]:
-    """Convert records of the service of ``table``. One from another protocol is skipped if it has no host or port."""
+    """Convert records of the service of ``table``. A record without a usable host or port is skipped, unless it was
+    registered through Eureka with a host name and an IP address."""
     for record in records:
         fields, instance = stored_fields(record), record.instance
         verdict = table.state(record, instance), table.excludes(record)

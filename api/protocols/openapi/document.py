@@ -196,7 +196,8 @@ def document(routes: Iterable[BaseRoute]) -> bytes:
 def _for_openapi_3_0(value: Any, *, nulls: bool = False) -> Any:
     """Adapt msgspec's JSON Schema. Code generators need typed enumerations.
 
-    ``nulls``: absent values are written as null. The snake_case dialect omits them.
+    ``nulls``: mark optional fields as nullable, for responses that write absent values as null instead of omitting
+    them.
     """
     if isinstance(value, list):
         return [_for_openapi_3_0(each, nulls=nulls) for each in value]

@@ -63,7 +63,7 @@ def refusable(name: str, body: type[Struct]) -> type:
     return derive(name, body.__doc__, body, required="response_status", response_status=ResponseStatus)
 
 
-@cache  # msgspec 0.19 cannot tell two generated classes of one name apart
+@cache  # generate each class only once: msgspec 0.19 cannot tell two classes of the same name apart
 def response_of(*bodies: type[Struct]) -> type:
     """A response that always has the fields of ``bodies``. The first one gives its name and description."""
     required = [field.name for body in bodies for field in structs.fields(body) if field.required]

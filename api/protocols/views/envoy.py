@@ -31,7 +31,7 @@ def line(target: Endpoint) -> bytes:
     """Encode weight, locality and endpoint of one instance, separated by tabs, which encoded JSON never contains.
 
     Instances of weight 0 are omitted, because Envoy's weights start at 1. Marking them as draining would not work:
-    Envoy ignores health marks when most endpoints of a service have one.
+    when most endpoints of a service are not healthy, Envoy ignores their health status (panic mode).
     """
     instance, weight = target.instance, target.weight
     if not weight:

@@ -17,7 +17,7 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.service.json_depth import decode_json
 
 NAMES_MAX = 1_000
-"""Envoy requests each cluster separately, so this is generous."""
+"""Maximum number of clusters in one request. Envoy requests each cluster separately, so this is generous."""
 BUILDS_MAX = 8
 EXTENSIONS_BYTES = range(4 * 1024, 128 * 1024)
 """A list of extensions is cached only if both its size and the size of its request are in this range."""

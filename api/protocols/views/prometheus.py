@@ -23,8 +23,8 @@ _NO_LABEL = re.compile(r"[^a-zA-Z0-9_]")
 
 
 def line(endpoint: Endpoint) -> bytes:
-    """Encode the target group of one instance. Like Kubernetes annotations, its metadata may set the metrics port and
-    path."""
+    """Encode the target group of one instance. The metadata entries ``prometheus.port`` and ``prometheus.path``
+    override where its metrics are scraped."""
     instance, metadata = endpoint.instance, endpoint.metadata
     labels = _labels(
         service=instance.service_id,

@@ -19,7 +19,7 @@ PROVIDER = "@"
 NAME_BYTES_MAX = 1_000
 """YAML limits a key to 1,024 characters."""
 _NOT_IN_YAML = re.compile("[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
-"""Control characters and line breaks that JSON allows."""
+"""Characters that JSON allows unescaped, but that must be escaped for Traefik's YAML parser."""
 
 
 def line(endpoint: Endpoint) -> bytes:

@@ -60,8 +60,8 @@ def read_bookmark_s(request: DialectRequest, ms_max: int) -> float | None:
     if CONNECTION not in request.scope:
         return None  # an ASGI server other than ours, which may collect the whole response
     seconds = max(LINE_INTERVAL_S, min(asked_ms, ms_max) / 1000)
-    # The change feed rounds the end of a long wait up to a multiple of ``GRID_SECONDS``, and a bookmark must not be
-    # late.
+    # The change feed rounds the end of a long wait up to a multiple of ``GRID_SECONDS``. Shorten the wait by that much,
+    # so that the bookmark is not late.
     return seconds - GRID_SECONDS if seconds >= 10 * GRID_SECONDS else seconds
 
 

@@ -75,7 +75,7 @@ class WatchSocket:
             params = params or _read_message(await socket.receive_message())
             while True:
                 writer = socket.connection.begin(self._write(socket, dialect, params))
-                del params  # free the service ids with the writer, after which the memory limit no longer counts them
+                del params  # the service ids must not outlive the writer, which charges them to the memory limit
                 try:
                     params = _read_message(await socket.receive_message())
                 finally:

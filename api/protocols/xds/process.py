@@ -112,6 +112,7 @@ class XdsProcess:
 
     def _spawn(self, node_fd: int) -> None:
         # grpcio writes a line to stderr for each failed handshake, even as an error, so anybody could flood the log.
+        # Turn its logging off by default.
         environment = {"GRPC_VERBOSITY": os.environ.get("GRPC_VERBOSITY", "NONE")}
         self.child.spawn([msgspec.json.encode(self.setup(node_fd)).decode()], [node_fd], environment)
 

@@ -195,7 +195,7 @@ class Publisher:
         return Update(name, revision, await self._priorities(selector), selector.service_id)
 
     def _resolve(self, name: str) -> Selector:
-        """Return the most literal interpretation of a name whose service exists, or else the last one."""
+        """Return the most literal interpretation of ``name`` that matches a service, or else the least literal."""
         selectors = selectors_of(name)
         for selector in selectors[:-1]:
             if self._layer.catalog.whole_service(selector.service_id) is not None:

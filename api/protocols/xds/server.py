@@ -46,7 +46,7 @@ another member. Clients reconnect after about a second."""
 STOP_SECONDS = 0.5
 """Time for the streams to deliver their status before their connections are closed."""
 OPTIONS = {
-    "grpc.so_reuseport": 1,  # a server binds its port while its predecessor still has it
+    "grpc.so_reuseport": 1,  # ``_serve`` binds a replacement server before it stops the old one
     "grpc.max_receive_message_length": REQUEST_BYTES_MAX,
     # Room for the largest JWT. From 8 KiB on, grpcio would refuse streams at random.
     "grpc.max_metadata_size": 20 * 1024,
@@ -94,7 +94,8 @@ class XdsServer:
                     case NodeState():
                         discovery.state = message
                         discovery.topics.revision = message.revision
-                        # Without streams or another member, closing the ports would only turn new clients away.
+                        # Count towards closing the ports only if there are clients to move and another member may take
+                        # them. Otherwise closing would only turn new clients away.
                         if message.is_current or message.alternative == "none" or not discovery.streams:
                             self._outdated_ticks = 0
                         else:

@@ -53,9 +53,11 @@ FIRST_REQUEST_SECONDS = 5.0
 FIRST_REQUESTS_MAX = 256
 """Maximum number of streams whose first request is being read. They are not authorized yet, and each may send 1 MiB."""
 IMPLY_SECONDS = 1.0
-"""How long after an ACK a gRPC Go client has to request endpoints, before ``Stream.imply_endpoints`` does so for it."""
+"""How long after an ACK a gRPC Go client has to request endpoints, before the server subscribes it to them unasked
+(``Stream.imply_endpoints``)."""
 PROBLEM_SECONDS = 300.0
-"""How long a problem is reported. A refused gRPC client tries again within 2.5 minutes."""
+"""How long a problem is reported after it last occurred. A refused gRPC client retries within 2.5 minutes, so a lasting
+problem is reported without gaps."""
 
 Context: TypeAlias = grpc.aio.ServicerContext
 
@@ -116,8 +118,8 @@ class AggregatedDiscovery:
     def on_update(self, update: Update) -> None:
         """Pass the new content of a name on to its streams."""
         self.topics.apply(update)
-        # Users add a port to the target out of habit from DNS, and gRPC's own error does not name the port as the
-        # cause.
+        # Report a name that ends in a port and has no instances. Users add the port out of habit from DNS targets, and
+        # gRPC's own error does not name it as the cause.
         if not any(update.content) and re.search(r":[0-9]+\Z", update.name):
             text = f"an xDS client follows {shown(update.name)}, which has no instances; xds:/// targets take no port"
             self._problems["port"] = time.monotonic(), text
@@ -229,7 +231,8 @@ class AggregatedDiscovery:
             stream.fail("UNAVAILABLE", "the node has stopped")
 
     def _on_request(self, stream: Stream, request: DiscoveryRequest) -> None:
-        # An up-to-date node ignores the client's version, which may be from before a restore or from another cluster.
+        # A lagging node must not roll a client back to an older state. An up-to-date node skips this check, because a
+        # higher version may be from before a restore or from another cluster.
         version = request.version_info
         if not self.state.is_current and version.isdecimal() and int(version[:20]) > self.topics.revision:
             raise StreamError("UNAVAILABLE", "this node may be out of date, and the client has a newer state")

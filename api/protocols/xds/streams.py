@@ -274,7 +274,7 @@ class Stream:
     def on_request(self, request: DiscoveryRequest) -> None:
         """Apply a request. Raises ``StreamError`` or ``LimitReached``, after which the stream must be closed.
 
-        Only changed names cause a response. Responding to an acknowledgement or a rejection would start a loop.
+        A request gets a response only if it changes the subscribed names. Responding to every ACK or NACK would loop.
         """
         if not self._names:  # gRPC describes itself in the first request only
             self._read_service_config(request)
@@ -338,7 +338,7 @@ class Stream:
             if len({*self._names, *SERVED_TYPES, type_url}) > TYPES_MAX:
                 raise StreamError("RESOURCE_EXHAUSTED", f"a stream may request {TYPES_MAX} resource types")
             return set()
-        # Each listener repeats the caller's routes.
+        # Each listener contains a copy of the client's routes, so a client with more routes gets fewer listeners.
         names_max = NAMES_MAX // len(self._routes) if type_url == LISTENER else NAMES_MAX
         if (count := len(request.resource_names)) > names_max:
             raise StreamError("RESOURCE_EXHAUSTED", f"a request may have {names_max} resource names, not {count}")

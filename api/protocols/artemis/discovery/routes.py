@@ -169,7 +169,7 @@ class DiscoveryRoutes:
         return body_response(read, await self._deps.responses.get(content, gzip=True))
 
     async def delta(self, request: DialectRequest) -> ApiResponse:
-        """List all changes after ``version``, in order. The ``version`` of the response is the next one to ask for."""
+        """List all changes after ``version``, in order. The client sends the response's ``version`` next time."""
         options = self._deps.options.read(request, names_revision=True)
         body = await parse_scope(request, self._deps.settings)
         read, changes = await self._discovery.changes_since(options, body.version, _regions(request))
@@ -210,8 +210,8 @@ async def services_response(
 
 
 def _rule(request: DialectRequest) -> str:
-    """Return the name of the route rule to apply. Instances to which it gives no traffic are omitted from the response,
-    because Java clients cannot split traffic by weight.
+    """Return the name of the route rule to apply, which is always ``NO_RULE`` outside the Java dialect. Instances to
+    which the rule gives no traffic are omitted from the response, because Java clients cannot split traffic by weight.
 
     The Python client uses the Java dialect too, but gets no rule by default: it applies rules itself, and updates its
     cache from watches, which show all instances. It is recognized by the timeout header, which all its releases send

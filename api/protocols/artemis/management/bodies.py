@@ -123,7 +123,8 @@ def instance(fields: JsonObject) -> Instance:
 
 
 def author(fields: JsonObject, address: str | None, at_ms: int, *, audited: bool) -> Author:
-    """The author of a change, for the operation log. ``audited``: operator, token and operation are required."""
+    """The author of a change, for the operation log. If ``audited``, operator, token and operation are required, and
+    ``extensions`` must be absent or non-blank."""
     by = Author(
         text(fields, "operatorId"),
         text(fields, "token"),

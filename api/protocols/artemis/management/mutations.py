@@ -221,7 +221,7 @@ def delete_links(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
 
 
 def create_rule(body: JsonObject, _: EditScope) -> Iterator[Edit]:
-    """Create a rule, its groups and the links between them. Existing ones keep their fields."""
+    """Create a rule, its groups and the links between them. An existing rule or group keeps its fields."""
     sent = body.child("routeRule")
     if sent is None:
         raise Rejected("routeRule is null")
@@ -266,7 +266,7 @@ def update_canary_ips(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
 
 
 def _items_of_groups(body: JsonObject, scope: EditScope, name: str) -> Iterator[tuple[Group, Iterable[JsonObject]]]:
-    """Group consecutive list items by their group id, because each edit copies its whole group."""
+    """Batch consecutive items with the same group id, for fewer edits: applying an edit copies the whole group."""
     items = children(body, name)
     groups = _by_id(scope.routing.groups.values(), {required_id(item, "groupId") for item in items})
     for group_id, of_group in groupby(items, lambda item: _named(groups, item, "groupId").id):

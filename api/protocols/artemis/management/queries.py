@@ -30,7 +30,7 @@ from artemis.model import canonical
 
 Rows = Callable[[JsonObject, Management], Iterable[Row | None]]
 """Returns the rows of a list in id order, with None for each row to skip. The rows are consumed across event-loop
-iterations, so the function must copy the state that it iterates over."""
+iterations, while the state may change, so the function must iterate over a copy."""
 
 
 class ValueQuery(NamedTuple):

@@ -65,7 +65,8 @@ class ChangeMessages:
         alter them. The groups of ``canary-route-rule`` contain copies of their instances, and the client applies
         ``delete`` only to the service's instance list, so it would keep routing to the copy.
 
-        Checking the current routes is enough, because a change of the routes causes its own reload.
+        Only the current routes are checked. If they differ from those at the time of ``changes``, the route change has
+        caused a reload anyway.
         """
         changed: dict[str, list[InstanceChange]] = {}
         for change in changes:

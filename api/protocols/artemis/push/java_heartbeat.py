@@ -92,7 +92,8 @@ class HeartbeatSocket:
             address = None if session.socket.client is None else session.socket.client.host
             for number, response in enumerate(await self._responses(message, principal, address, idle_s)):
                 if number:
-                    # The client registers missing instances in its receiving thread and reads no pong meanwhile.
+                    # Wait until the client has processed the previous message. It registers missing instances in its
+                    # receiving thread, so a backlog would make it miss a pong and disconnect.
                     await session.caught_up()
                 await session.send(response)
         finally:
@@ -124,5 +125,5 @@ class HeartbeatSocket:
 
     def _failed(self, code: Code, message: str) -> list[bytes]:
         self._sessions.heartbeats[code] += 1
-        # The message may quote the request, and the client's buffer is small.
+        # Truncate the message, which may quote the request, so that it fits into the client's small receive buffer.
         return [JAVA.encode_error("heartbeat", code, message[: self._settings.message_bytes_max // 8])]

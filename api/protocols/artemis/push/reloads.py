@@ -21,7 +21,7 @@ from artemis.api.service.discovery.catalog import CatalogReads
 ReloadCause = Literal["subscribed", "behind", "too-large", "canary"]
 
 RELOAD_BATCH_SIZE = 16
-"""Even if each lookup takes 60 ms, the client reads its next pong within a second."""
+"""Reloads per batch. Even if each lookup takes 60 ms, the client reads its next pong within a second."""
 
 
 class ReloadQueue:

@@ -1,7 +1,7 @@
 """Messages of the Rust server's WebSocket ``/ws`` (``java-client-and-push.md`` 10.2, ``rust-http.md`` 4).
 
 That server declared ``service_change`` but never sent it. Its field names changed from snake_case to camelCase.
-Decoders ignore unknown fields and require all of their own, so a change is sent with both spellings.
+Each client requires one spelling and ignores unknown fields, so a change is sent with both spellings.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def read_request(text: str) -> ClientMessage | str:
 
 
 def acknowledgement(kind: Literal["subscribed", "unsubscribed"], service_id: str, revision: int) -> bytes:
-    """Confirm a request. Every change of the service after ``version`` follows."""
+    """Confirm a request. ``subscribed`` promises that every change of the service after ``revision`` will be pushed."""
     return orjson.dumps({"type": kind, "service_id": service_id, "version": revision})
 
 
@@ -65,7 +65,7 @@ def reload_fragment(service_id: str, now_ms: int, revision: int) -> bytes:
 
 
 def service_change(service_id: str, fragments: Sequence[bytes]) -> bytes:
-    """The message with all changes of one service."""
+    """The message with a batch of encoded changes of one service."""
     return b'{"type":"service_change","service_id":%b,"changes":[%b]}' % (
         orjson.dumps(service_id),
         b",".join(fragments),

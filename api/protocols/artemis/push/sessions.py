@@ -1,6 +1,7 @@
 """The lifecycle of push sessions, which are the WebSocket connections of Java and Rust clients.
 
-The diagram ends in the values of ``CloseReason``. A node is *current* if it is ready and its state does not lag.
+The final states in the diagram are ``CloseReason`` values. A node is *current* if it is ready and its state does not
+lag.
 
 ::
 
@@ -18,8 +19,8 @@ loop while the socket's buffer has room, so sessions yield regularly through the
 instances that expire in one log entry would send a million messages to a thousand subscribers without a pause. No pong
 or heartbeat would get through, and the cluster would elect a new leader.
 
-A node that lags closes its sessions, because their clients would wait for changes that others have long seen. They
-reconnect, are rejected here, and move to another node.
+A node that lags closes all but its heartbeat sessions, because it would push changes late. The clients reconnect, are
+rejected here, and move to another node.
 """
 
 from __future__ import annotations
@@ -93,7 +94,8 @@ class PushSession:
         self._ended: asyncio.Future[SessionEnd] = asyncio.get_running_loop().create_future()
 
     async def read(self, take: Callable[[Message], Awaitable[SessionEnd | None]]) -> SessionEnd:
-        """The task that passes each text message to ``take``, until ``take`` returns a ``SessionEnd``."""
+        """The task that passes each text message to ``take``, until ``take`` returns a ``SessionEnd``. A binary message
+        ends a Java session, and is ignored in a Rust session."""
         end = None
         while end is None:
             message = await self.socket.receive_message()
@@ -107,7 +109,7 @@ class PushSession:
     async def send(self, text: bytes, *, service_id: str | None = None) -> None:
         """Send a text message, subject to the work queue and to backpressure.
 
-        ``service_id``: the service that the message is about, if any.
+        ``service_id``: the service that the message is about. If the client may not read it, nothing is sent.
         """
         self._messages += 1
         if self._messages % ITEMS_PER_STEP == 0 and self.kind in PUSHED_KINDS:

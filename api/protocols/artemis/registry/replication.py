@@ -63,6 +63,6 @@ class ReplicationRoutes:
     async def _require_mark(self, request: DialectRequest) -> None:
         if any(name == MARK for name, _ in request.scope["headers"]):
             return
-        # Errors of the body come first, as on the Rust server.
+        # As on the Rust server, a malformed body is reported in preference to the missing header.
         await parse_write(request, self._deps.settings)
         raise HTTPException(HTTPStatus.BAD_REQUEST, "")

@@ -99,8 +99,8 @@ class RegistryRoutes:
 
         result = await self._registration.renew(call, items, policy, expected_revision)
         response = self._respond("heartbeat", request.dialect, body, result)
-        # An identical heartbeat would get the same response. Given the leases, ``http/repeats.py`` can serve it without
-        # this handler.
+        # Attach the renewed leases, so that ``http/repeats.py`` can serve an identical later heartbeat without this
+        # handler, by renewing them and reusing this response.
         response.renewed = result.leases
         return response
 
@@ -137,7 +137,7 @@ class RegistryRoutes:
 
 
 def _field_warnings(body: WriteBody) -> Iterator[InputWarning]:
-    """A warning for each of the first distinct fields that were ignored, with a suggestion in the client's spelling."""
+    """Warn about the first few unknown fields, suggesting for each the field that the client probably meant."""
     names = dict.fromkeys(name for names in (body.ignored or {}).values() for name in names)
     for name in islice(names, WARNINGS_MAX):
         likely = likely_field(name)

@@ -1,7 +1,8 @@
 """The status routes (``java-http.md`` 4.5 and 8, ``rust-http.md`` 2.3).
 
-Every response is the view of this node alone and never waits, because it is needed most when the cluster is unhealthy.
-The Rust server had these routes in camelCase only, so that is the default spelling under ``/api/`` too.
+Every response is the view of this node alone and never waits for a quorum, because status is needed most when the
+cluster is unhealthy. The Rust server had these routes in camelCase only, so that is the default spelling under
+``/api/`` too.
 """
 
 from __future__ import annotations
