@@ -1,4 +1,7 @@
-"""The machine on which an instance runs. Drains depend on these rules, so they are part of log format 6."""
+"""The machine on which an instance runs.
+
+These rules decide which instances a drain hides, so all members must agree on them. They are part of log format 6.
+"""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ Cause = Literal[
     "elected",
     "deposed",
 ]
-"""Why an instance disappeared, appeared or changed, where the type of the change does not tell. ``replaced``: it was
+"""Why an instance disappeared, appeared or changed, if the ``ChangeType`` does not say. ``replaced``: it was
 registered again at another address, so probably by another process. ``check-changed``: its checks changed without
 hiding or showing it. ``check-removed``: it was unregistered because a check failed for ``remove_after_ms``.
 ``failover``, ``failback``: its service started or stopped using the instance's region. ``unlinked``: its region is no
@@ -171,13 +171,13 @@ class InstanceHealth(msgspec.Struct, frozen=True, array_like=True, gc=False, for
 
     @property
     def verdict(self) -> Verdict:
-        """The worst verdict of any check."""
+        """The worst verdict of any check, or of the instance's Consul node."""
         verdicts = {self.node, *[check.verdict for check in self.checks]}
         return next((verdict for verdict in _WORST_FIRST if verdict in verdicts), "passing")
 
     @property
     def failing(self) -> bool:
-        """Whether a check hides the instance, because it is ``starting`` or ``failing``."""
+        """Whether the instance is hidden by a ``starting`` or ``failing`` check, or by a failing Consul node."""
         for check in self.checks:  # every registration comes here, and ``any`` with a generator is slower
             if check.verdict in HIDING_VERDICTS:
                 return True
@@ -231,7 +231,7 @@ class Record(msgspec.Struct, gc=False):
 
     @property
     def failing(self) -> bool:
-        """Whether a check hides the instance, because it is ``starting`` or ``failing``."""
+        """Whether the instance is hidden by a ``starting`` or ``failing`` check, or by a failing Consul node."""
         return self.health is not None and self.health.failing
 
     @property
@@ -279,8 +279,8 @@ def is_available(instance: Instance, *, pulled_out: bool = False, silent: bool =
     """Whether an instance should receive requests. Every view, count and warning decides it here.
 
     Its status must be ``up``, in any case, or missing. ``pulled_out``: an operator has taken it out of traffic.
-    ``silent``: its lease is overdue and only protection keeps it. Lookups do not pass ``silent``, because protection
-    exists to keep such instances in use; reports for operators do.
+    ``silent``: its lease is overdue and only protection keeps it. Only reports for operators pass ``silent``. Lookups
+    do not, because protection exists to keep such instances in use.
     """
     return not pulled_out and not silent and canonical(instance.status) in ("", "up")
 

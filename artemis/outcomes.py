@@ -55,7 +55,7 @@ class Announced(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class Configured(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=6):
-    """Outcome of the commands that store a setting of the cluster."""
+    """Outcome of the commands that return only the revision, such as those that store a cluster setting."""
 
     revision: int
 
@@ -67,9 +67,9 @@ class Managed(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
 
 
 class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
-    """Outcome of ``Report`` and ``ReportTtl``: positions of the results whose check is gone or has changed.
+    """Outcome of a command that reports check results: positions of the results whose check is gone or has changed.
 
-    For ``DismissLosses``, the positions of the services without a loss.
+    For ``DismissLosses``, the positions of the services that had no loss of instances to dismiss.
     """
 
     revision: int
@@ -77,7 +77,10 @@ class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 class Imported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=9):
-    """Outcome of ``PutImport`` and ``ImportBatch``. ``step``: the sequence number that the next batch must carry."""
+    """Outcome of ``PutImport``, ``ImportBatch`` and ``MarkImported``.
+
+    ``step``: the sequence number that the next batch must carry.
+    """
 
     revision: int
     step: int
@@ -100,7 +103,7 @@ class Coordinated(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     took_effect: bool
     """False if there was nothing to do, or if an ``Acquire`` that may not queue found the lock taken."""
     tokens: tuple[int, ...] = ()
-    """The fencing tokens that ``Revoke`` concerned."""
+    """For ``Revoke``, the fencing tokens of the revoked holders."""
 
 
 class KeysWritten(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=92):
@@ -150,7 +153,7 @@ class KeyVersion(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
 
 
 class VerbsApplied(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=120):
-    """Outcome of ``ApplyVerbs``, with the key of each verb as that verb left it."""
+    """Outcome of ``ApplyVerbs``, with the metadata of each operation's key right after that operation."""
 
     revision: int
     versions: tuple[KeyVersion | None, ...]

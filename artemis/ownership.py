@@ -33,7 +33,7 @@ from artemis.regions.failover import Failover
 # These bounds are part of the log format.
 SET_OBJECTS_MAX = 10_000
 OWNERSHIP_BYTES_MAX = 16 * 1024 * 1024
-"""Size of the ownerships of all sets."""
+"""Limit on the total size of the ownership records of all sets."""
 NOTES_BYTES_MAX = 32 * 1024 * 1024
 """Limit on the total size of the notes: ``Ownership.shares`` and ``Ownership.origins``."""
 _ROW_BYTES = 100
@@ -161,7 +161,7 @@ class Ownership(Part):
 
     def __init__(self, state: State) -> None:
         self.sets: dict[str, dict[ObjectRef, bytes]] = {}
-        """For each set, the version that its last apply left of each object. A set without objects is dropped."""
+        """For each set, the version of each object after the set's last apply. A set without objects is dropped."""
         self.owners: dict[ObjectRef, str] = {}
         self.generation = 0
         self.size_bytes = 0
@@ -175,7 +175,7 @@ class Ownership(Part):
         """The name of the set written in each recent generation. Not in snapshots, so no command may depend on it."""
 
     def applied_version(self, ref: ObjectRef) -> bytes | None:
-        """The version that the owner's last apply left of an object. None if it has no owner."""
+        """The version that an object had after its owner's last apply. None if it has no owner."""
         owner = self.owners.get(ref)
         return None if owner is None else self.sets[owner][ref]
 

@@ -289,9 +289,12 @@ class State:
         self.address: str | None = None
         """IP address of the client whose command is being executed."""
         self.actor: Actor | None = None
-        """Who has asked for the changes that are being made. None for those that the cluster decides on."""
+        """The authenticated client behind the current changes. None if unknown, or if the cluster initiated them."""
         self.work = 0
-        """Roughly how many instances the last entry searched or expired. The size of the entry does not show that."""
+        """Roughly how many instances the last entry searched or expired.
+
+        This measures the cost of applying the entry, which its size in bytes does not show.
+        """
         self.reserved = ReservedIds()
         """The ids of imported regions. A part may store this object."""
         self._parts: dict[type[Part], Part] = {}

@@ -3,7 +3,7 @@
 - ``apply`` is total. It raises for no entry that decodes, and a refusal is an outcome. An exception is a bug that may
   leave the state half changed, so the caller must stop the node.
 - ``apply`` is deterministic. Time enters only through the entry. No order in the state comes from a set or a hash.
-- A refused proposal changes nothing except the record of its node's last proposal.
+- A refused proposal changes nothing except the state that deduplicates proposals and requests.
 
 One thread calls ``apply``, in log order and once per index, and reads the state between the calls. ``freeze`` makes a
 copy for another thread.

@@ -232,7 +232,7 @@ class RegistryState(State):
         return None if record is None else term_of(record)
 
     def is_held(self, lease_id: int) -> bool:
-        """Whether a lease is overdue, and only protection keeps it."""
+        """Whether a lease is overdue, and only protection or an overload keeps it."""
         return lease_id in self._leases.table.held.until_ms_by_id
 
     def held_lease_ids(self) -> list[int]:
@@ -337,7 +337,7 @@ class RegistryState(State):
         return self._history.oldest(sources)
 
     def newest_revision(self, sources: Sources = LOCAL) -> int:
-        """The revision of the last change of ``sources``: a cache key that other changes do not move."""
+        """The revision of the last change of ``sources``: usable as a cache key for those sources."""
         return max([self._history.rings[source].newest for source in sources])
 
     def changes_since(

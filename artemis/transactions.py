@@ -44,7 +44,8 @@ class Transaction(Command, frozen=True, tag=41):
     """Set if the conditions only guard what the proposer has read, and the proposer rebuilds the transaction when one
     fails. An abort is then not the request's final result, so it is not cached under the request id."""
     enforce_quota: bool = True
-    """False for a renewal, which must succeed in a full registry. The proposer must bound what it can add."""
+    """False for a renewal, which must succeed in a full registry. The proposer must then limit how much data the
+    transaction adds."""
 
     def required_format(self) -> int:
         return max([self.since_format, *(step.required_format() for step in self.steps)])

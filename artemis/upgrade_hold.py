@@ -16,7 +16,7 @@ RELEASE_FORMATS: Final = {"0.4.0": 7, "0.5.0": 8, "0.6.0": 9}
 """The log format of each release that a hold may name.
 
 Older formats lack transactions, so writes would not be atomic for as long as the hold lasts. The running version is
-absent on purpose: naming it by mistake would finalize the upgrade.
+absent on purpose: a hold that named it by mistake would allow the newest format, and so finalize the upgrade.
 """
 
 

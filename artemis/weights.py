@@ -118,7 +118,8 @@ class TrafficSplit:
         if static := self._static_pools.get(instance.instance_id):
             return tuple(dict.fromkeys((*pools, *static)))
         if not pools and self._heaviest is not None and is_failover:
-            # Another region may name its groups differently. Without a share, failover would have no effect.
+            # Another region may name its groups differently. Put the instance in the group with the highest weight,
+            # because it would otherwise get no traffic.
             return (self._heaviest,)
         return pools
 
@@ -186,7 +187,7 @@ def weights_by_name(groups: Iterable[WeightedGroup]) -> dict[str, int]:
 
     Version 0.3.0 divided a percentage among the zones with available instances, and gave each drained or empty zone an
     additional weight. Such weights add up to more than 100%. If exactly one way of leaving zones out restores 100%,
-    that is what the operator set.
+    those sums are the percentages that the operator set, and are returned instead.
     """
     zones: dict[str, list[int]] = {}
     for group in groups:

@@ -1,7 +1,7 @@
 """Worker processes that register under one configured instance id, each with a suffix of its own.
 
-The suffix changes with every restart, so a drain of the configured id covers all of them. Drains depend on these
-rules, so they are part of log format 7.
+The suffix changes with every restart, so operators drain the configured id, which covers all its workers. These rules
+decide which instances a drain hides, so all members must agree on them. They are part of log format 7.
 """
 
 from __future__ import annotations

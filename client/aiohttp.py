@@ -66,7 +66,7 @@ def service_session(
     if not connector_options.get("force_close"):
         connector_options.setdefault("keepalive_timeout", KEEPALIVE_S)
     connector = _ServiceConnector(client, router, **connector_options)
-    # The application's middlewares come first, so they see the service name, and one call for all attempts.
+    # The application's middlewares come first, so they see the service name and run once, not per attempt.
     middlewares = (*(session_options.pop("middlewares", None) or ()), connector.send_by_name)
     return aiohttp.ClientSession(connector=connector, middlewares=middlewares, **session_options)
 
@@ -133,7 +133,7 @@ class _ServiceConnector(aiohttp.TCPConnector):
                 finally:
                     headers.pop(_TARGET, None)
         finally:
-            # An outer middleware may send the request again.
+            # Restore the request, because an outer middleware may send it again.
             del self._calls[request]
             request.url = url
             if has_default_host:
@@ -243,11 +243,12 @@ def _classify(error: Exception, call: ServiceCall) -> Failure:
 def _raise_described(error: Exception, failure: Failure, call: ServiceCall) -> NoReturn:
     """Raise the error of the last attempt, with the service and the instance in its text."""
     if failure is Failure.BROKEN and not isinstance(error, aiohttp.ClientResponseError):
-        # After ClientOSError or ServerDisconnectedError, the session would start over, even with a PUT or DELETE.
+        # Use another error type, because after ClientOSError or ServerDisconnectedError aiohttp itself would retry the
+        # request, even a PUT or DELETE.
         raise aiohttp.ClientConnectionResetError(call.describe(error)) from error
     if isinstance(error, TimeoutError):
         raise type(error)(call.describe(str(error) or "timed out")) from error
-    # These classes build their text from attributes.
+    # The remaining error types build their text from attributes, so they are amended in place.
     if isinstance(error, aiohttp.ClientConnectorError) and not isinstance(error, aiohttp.ClientSSLError):
         error.strerror = call.describe(error.strerror)
     else:

@@ -45,7 +45,7 @@ class Attempt:
 
 
 class ClusterUnavailable(Unavailable):
-    """Every attempt failed. ``definite`` only if all of them were: one unknown attempt may still be applied.
+    """Every attempt failed. ``definite`` is True only if no attempt has been or may still be applied.
 
     Tracebacks show each attempt below the message.
     """

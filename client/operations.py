@@ -257,8 +257,8 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
     ) -> History:
         """Return the newest ``limit`` events of one instance, one service, or all services.
 
-        ``actor`` is the name of a token or the subject of a JWT, and ``before`` the ``older`` of the previous page.
-        Nodes before 0.6.0 refuse these two and ``until``.
+        ``actor`` is the name of a token or the subject of a JWT, and ``before`` is the previous page's ``older``
+        cursor. Nodes before 0.6.0 refuse ``actor``, ``before`` and ``until``.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
@@ -320,8 +320,8 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         """Release all locks, unregister all instances and close the connections. A second call does nothing.
 
         A lock that a ``with`` statement or another thread or task has acquired is marked as lost, but not released,
-        because work may still run under it. It is freed when its holder releases it, or expires. If that thread has
-        ended, the exit of the program frees it at the latest.
+        because work may still run under it. It is freed when its holder releases it, or expires. If the holder's thread
+        has ended, the lock is released at program exit at the latest.
 
         This takes at most about 2 s, and another second with locks. What could not be given up in that time is logged,
         and expires with its TTL. Entering a ``with`` block opens a closed client again.

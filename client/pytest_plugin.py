@@ -15,7 +15,7 @@ from artemis.client.adapters.process_registry import process_registry
 from artemis.client.environment import MEMORY, clusters_used
 from artemis.client.testing import MemoryRegistry
 
-# At import, because conftest.py and other plugins may import the application before any hook of this one runs.
+# Set at import, because conftest.py and other plugins may import the application before this plugin's hooks run.
 os.environ["ARTEMIS_SERVERS"] = MEMORY
 _clusters_used_before = sorted(clusters_used)
 

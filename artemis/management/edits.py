@@ -1,6 +1,6 @@
 """The commands of the management plane. ``Manage`` is a list of edits, which take effect in order and cannot fail.
 
-Rows are named by what identifies them, not by their ids. So a command may use a group that it creates itself. An edit
+Edits refer to rows by name, not by numeric id, so a command can use a group that it creates itself. An edit
 of something that does not exist changes nothing.
 
 A *pull-out* is an operator's drain: it hides instances from lookups. A *logical instance* is a static instance that an
@@ -19,7 +19,7 @@ from artemis.part import Command, Precondition
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
-    """Pull out ``target`` under the name ``operation``, for ``for_ms`` of lease time or until ``End``.
+    """Pull out ``target`` under the name ``operation``, until ``End`` or for ``for_ms`` on the lease clock.
 
     If the target already has an operation with this name, its author and time are replaced.
     """

@@ -27,12 +27,12 @@ from artemis.outcomes import Refused, Shortfall
 from artemis.part import State
 
 WORK_MAX = 100_000
-"""The total ``weight`` of the instances that one count may examine."""
+"""Limit on the total decoding cost (``weight``) of the instances that one check examines."""
 SERVICES_NAMED_MAX = 100
 
 
 class PullOuts(Protocol):
-    """What the count needs of ``Management``."""
+    """The part of ``Management`` that ``MinimumCheck`` uses."""
 
     routing: Routing
 
@@ -55,9 +55,9 @@ class MinimumCheck:
         self._work = 0
 
     def steps(self) -> Iterator[int]:
-        """Run the count, and yield the work of each step.
+        """Count each service's remaining instances, and yield the work of each step.
 
-        If the state changes in between, the result is only an estimate.
+        If the state changes between steps, the result is only an estimate.
         """
         for service_id in self._service_ids():
             for work in self._count_service(service_id):
@@ -124,7 +124,7 @@ class MinimumCheck:
     def _covers(self, member: Record | Instance, instance: Instance) -> bool:
         target = self._target
         if target.kind in ("zone", "group") and canonical(instance.zone_id) != target.zone_id:
-            return False  # a shortcut for most instances of the largest targets
+            return False  # fast path: skip the full test for instances in other zones
         return self._pull_outs.covers(target, instance, member.key)
 
     def _gets_traffic(self, view: ServiceView, record: Record | None, instance: Instance) -> bool:

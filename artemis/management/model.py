@@ -30,7 +30,7 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     - ``server``: all instances of a region whose ``ip`` is ``name``, or since format 6 whose ``machine_of`` is.
     - ``zone``: all instances of a service in one zone of a region. Since format 6, of all services if
       ``service_id`` is empty.
-    - ``group``: the instances in such a zone that name the group ``name``.
+    - ``group``: the instances of a service in one zone whose ``group_id`` is ``name``.
     """
 
     kind: TargetKind
@@ -41,7 +41,7 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
     @property
     def is_whole_zone(self) -> bool:
-        """Whether the target is a zone of all services."""
+        """Whether the target covers every service in a zone."""
         return self.kind == "zone" and not self.service_id
 
     @property
@@ -80,7 +80,7 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     at_ms: int = 0
     """Wall clock of the node that accepted the request, in milliseconds since 1970.
 
-    Not the lease clock: it stops while a cluster is down or has no leases, and this log is kept for years.
+    The lease clock would not do: it stops while a cluster is down or has no leases, and this log is kept for years.
     """
 
     @property
@@ -201,7 +201,7 @@ class LinkChange(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
     rule_id: int
     group_id: int
     weight: int | None
-    """The unreleased weight that was written; None for a release."""
+    """The unreleased weight of the link that was written or deleted; None for a release."""
 
 
 class MemberChange(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=6):

@@ -49,7 +49,10 @@ class OperationLog:
 
     @property
     def dropped_count(self) -> int:
-        """Number of rows that were dropped. Added to the index of a row, it gives a number that never changes."""
+        """Number of rows that were dropped.
+
+        This count plus a row's index in ``rows()`` is a position that stays the same when older rows are dropped.
+        """
         return sum(self._next_ids.values()) - len(self._next_ids) - len(self._rows)
 
     def write(self, subject: Subject, operation: str, by: Author, *, complete: bool | None = None) -> None:

@@ -107,7 +107,8 @@ class Management(Part):
         self._reserved = state.reserved
         self._wide_targets = self._aliases = False
         self.home_regions: tuple[str, ...] = ()
-        """The regions of the members, since format 7. Copied from ``Members``, which is empty right after a restore."""
+        """The regions of the members, since format 7. Stored here too, because restoring a backup empties
+        ``Members``."""
 
     @property
     def size_bytes(self) -> int:
@@ -196,7 +197,7 @@ class Management(Part):
         return (row for row in self.operations.values() if self._in_effect(row.target))
 
     def routes_of(self, service_id: str) -> Routes | None:
-        """The routes of a service (canonical id). None if it never had any."""
+        """The routes of a service (canonical id). None if it has no rules, groups or logical instances."""
         routing = self.routing
         rules = routing.rules.of_service(service_id)
         logical = [row.instance for row in routing.logical.of_service(service_id)]
@@ -308,7 +309,7 @@ class Management(Part):
             self._publish(effects, state)
 
     def _publish(self, effects: Effects, state: State) -> None:
-        """Update the catalog, with a change for each difference that lookups see."""
+        """Apply ``effects`` to the catalog, and record a change event for each difference that lookups can see."""
         copies = state.part(Catalog).copies
         for service_id in effects.services:
             index, routes = copies.index_of(service_id), self.routes_of(service_id)
@@ -416,7 +417,7 @@ class Management(Part):
             self._aliases, self.home_regions = True, reader.row(tuple[str, ...])
 
     def after_restore(self, state: State) -> None:
-        """Give the catalog's services their routes, which a snapshot does not store twice."""
+        """Recompute what the snapshot omits: each service's routes and, in older formats, the hidden flags."""
         index, copies = state.part(Catalog).index, state.part(Catalog).copies
         for service_id in self.routing.services():
             if (service := copies.service(service_id)) is not None:

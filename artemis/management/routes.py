@@ -136,8 +136,10 @@ def _members(group: RoutedGroup, by_id: Mapping[str, Instance], dynamic: Iterabl
 
 
 def routes_of(rules: Iterable[RouteRule], groups: Mapping[GroupKey, Group], logical: Iterable[Instance]) -> Routes:
-    """The routes that the rules of one service make. Inactive and deleted rules and groups are left out, and so are
-    rules without a group."""
+    """Build a service's routes from its rules.
+
+    Inactive and deleted rules and groups are left out, and so are rules without a group.
+    """
     routes: list[Route] = []
     for rule in rules:
         if rule.deleted or not is_active(rule.status):

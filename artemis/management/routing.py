@@ -89,7 +89,7 @@ class Routing:
         return sum(table.service_digests.get(service_id, 0) for table in (self.groups, self.rules, self.logical))
 
     def services(self) -> list[str]:
-        """Canonical ids of all services that have or had a row, each once."""
+        """Canonical ids of all services that have a row, counting groups and rules marked as deleted."""
         return list(dict.fromkeys((*self.groups.services, *self.rules.services, *self.logical.services)))
 
     def services_at(self, ips: Set[str]) -> list[str]:

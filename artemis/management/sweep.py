@@ -1,8 +1,8 @@
 """The sweep hides and shows the instances that pull-outs affect, over several log entries if they are many.
 
-A pull-out (an operator's drain) is stored at once and applies to all later registrations. So the sweep needs only the
-records that exist when it reaches their service or machine. It compares each with the pull-outs of that moment, and a
-later command simply queues the same records again.
+A pull-out (an operator's drain) is stored at once and applies to all later registrations. So when the sweep reaches a
+service or machine, it only has to check the records that exist then. It compares each record with the current
+pull-outs, and a later command simply queues the same records again.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Sweep(Part):
         self._units: dict[SweepUnit, None] = {}
         """Units that have not been started, the oldest first."""
         self._lease_ids: list[int] = []
-        """The rest of the unit in progress, the next record last."""
+        """The lease ids still to check in the current unit, in reverse order."""
         self.queued = 0
         """Number of units that were ever queued."""
         self._actor: Actor | None = None
@@ -207,7 +207,7 @@ def _matching(targets: Iterable[Target], catalog: Catalog, *, workers: bool) -> 
 
 
 def _by_key(records: Iterable[Record]) -> list[Record]:
-    """Sort the records of a machine, whose order differs between nodes but decides the order of revisions."""
+    """Sort a machine's records by key, so that all nodes assign revisions to them in the same order."""
     return sorted(records, key=lambda record: astuple(record.key))
 
 

@@ -31,7 +31,7 @@ class ZoneShares:
         """By group: ids of the instances that count towards it although they registered with another group name."""
 
     def add(self, instance: Instance, *, is_failover: bool = False) -> list[GroupKey]:
-        """Count an instance that gets traffic unless the rule excludes it. Return the groups that it is in."""
+        """Count an available instance, and return its groups. The list is empty if the rule does not cover it."""
         weight, keys = own_weight(instance), []
         for pool in self._split.add(instance, weight, is_failover=is_failover):
             key = self._linked.get(pool)
@@ -94,7 +94,8 @@ class ZoneShares:
             elif not group.weight:
                 yield group
             elif group.instance_ids:
-                # Its static members may register later. A weight of 0 would tell clients to exclude the zone.
+                # The group has no instances in this zone, but its static members may register later. Give it weight 1,
+                # because 0 would tell clients to exclude the zone.
                 yield replace(group, weight=1)
 
 

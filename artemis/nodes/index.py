@@ -1,4 +1,6 @@
-"""Finds Consul services by id, check id, node or host. Requests of the agent API name no service.
+"""Finds Consul services by id, check id, node or host.
+
+The index is needed because agent API requests carry only a service or check id, not the service's name.
 
 A *name* is an index key: a (kind, value) pair. A *departure* records that a host no longer has a service or check id.
 """
@@ -69,7 +71,7 @@ class NameIndex:
         self._departure_bytes = 0
 
     def count(self, name: Name) -> int:
-        """The number of services with a canonical name."""
+        """The number of services under an index key, which must be canonical."""
         return len(self._keys.get(name, ()))
 
     def find(self, *names: Name) -> Iterator[InstanceKey]:

@@ -62,7 +62,10 @@ def _node_check(described: registrations.Check, check: Check) -> NodeCheck:
 
 
 def is_node_change(change: Change) -> bool:
-    """Whether a change concerns an instance that stands for a node. Only such Consul registrations are ``drained``."""
+    """Whether a change concerns an instance that stands for a node.
+
+    Such instances are recognized by ``drained``, which no other Consul registration sets.
+    """
     native = change.native if isinstance(change, InstanceChange) else None
     return native is not None and native.drained and native.protocol == PROTOCOL
 

@@ -1,7 +1,8 @@
 """The stored state of a Consul node, and the steps and conditions with which transactions write and test nodes.
 
 Many services share a node, and their owners need not trust each other. So whatever is written to a node keeps the
-*scope* of its writer's token, and applies only to the services in that scope.
+*scope* of its writer's token, and applies only to the services in that scope. A scope is a list of service id prefixes;
+an empty scope covers all services.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class Description(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
 
     node: CatalogNode
     url_host: str | None
-    """The address as the host of a URL, or None if it cannot be one. Parsers vary, so the proposer computes it."""
+    """The address as the host of a URL, or None if it cannot be one.
+
+    The proposer computes it, because the members' address parsers might disagree.
+    """
     scope: Scope | None = ()
     """None for a description from format 6, whose writer is unknown. It applies to all services."""
 
@@ -85,7 +89,7 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
     @property
     def size(self) -> int:
-        """Size as it counts towards the quota. Verdicts do not count, so that no report can fail for the quota."""
+        """Size as it counts towards the quota. Excludes verdicts, so that a check report never exceeds the quota."""
         if self.is_empty:
             return 0
         checks = [(each.check, each.scope, each.definition) for each in self.checks]
@@ -186,7 +190,10 @@ class ReportChecks(Command, frozen=True, tag=44):
 
 
 class NameCount(Precondition, frozen=True, tag=40):
-    """The condition that looking up each of ``names`` among the services under ``within`` finds ``count`` in total."""
+    """The condition that the index keys ``names`` have ``count`` matches in total.
+
+    Only services that also have the index key ``within`` count.
+    """
 
     names: tuple[Name, ...]
     within: Name

@@ -261,7 +261,8 @@ class Nodes(Part):
         after = entries[name] = edited(before, step)
         growth = after.size - before.size
         if isinstance(step, EditNode) and step.description is not None:
-            # The sweep copies the address into the services that have none: into ip, url and the registration.
+            # The sweep copies the node's address into each service that has no address of its own, three times: into
+            # ``ip``, ``url`` and the native registration.
             shortest = min([len(each.node.address.encode()) for each in before.descriptions], default=0)
             longer_by = max(len(step.description.node.address.encode()) - shortest, 0)
             growth += 3 * longer_by * self.index.count(("node", name))
@@ -322,7 +323,7 @@ class Nodes(Part):
             catalog.alarms.pop(name, None)
 
     def _take_verdicts(self, state: State) -> None:
-        """Copy the transitions of the checks of nodes into their entries."""
+        """Copy the changed statuses of node checks from the health table into the nodes' entries."""
         by_id = self._health.table.by_id
         for name in self._health.node_checks.take_changed():
             entry = self._entries[name]

@@ -79,7 +79,7 @@ class Registration(Struct, frozen=True, omit_defaults=True):
     """The native registration of a service. Format 6 also stores nodes like this, without ``service``."""
 
     node: CatalogNode
-    """Only name and address, if the node's own entry has the rest."""
+    """The service's node. If the node is stored separately, this copy has only its name and address."""
     service: Service | None = None
     checks: tuple[Check, ...] = ()
     agent: str | None = None

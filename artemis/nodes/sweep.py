@@ -62,7 +62,7 @@ class SweepState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """By node name, the oldest first."""
     current: Job | None = None
     lease_ids: list[int] = []
-    """The rest of the current job, the next record last."""
+    """The lease ids still to visit in the current job, in reverse order."""
     queued: int = 0
     """Number of jobs that were ever queued."""
 
@@ -193,7 +193,7 @@ def moved_service(record: Record, description: Description, state: State) -> Che
 
 
 def _follow(record: Record, description: Description, state: State) -> None:
-    """Give a Consul service the address of its node, and drop what else it has copied from the node."""
+    """Give a Consul service its node's address, and reduce its stored copy of the node to name and address."""
     health = state.part(Health)
     if (item := moved_service(record, description, state)) is not None:
         health.perform(RegisterChecked((item,)), state)

@@ -22,7 +22,7 @@ BATCH_CHANGES_MAX = 1_000
 POLICIES_MAX = 10_000
 POLICY_REGIONS_MAX = 8
 ALL_SERVICES = "*"
-"""Names the policy of all services that have none of their own."""
+"""The service id of the default failover policy, which applies to services without their own policy."""
 
 
 class LinkSettings(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

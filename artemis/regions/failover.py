@@ -367,7 +367,11 @@ class Failover(Part):
         self._seen_revision, self._seen_stale = state.revision, self._copies.stale_regions
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
-        """Queues nothing: the first entry clears the change history, so ``_queue_affected`` queues every service."""
+        """Take the restored state as already seen.
+
+        Nothing has to be queued here: the first entry clears the change history, which makes ``_queue_affected`` queue
+        every service that may fail over.
+        """
         self._seen_revision, self._seen_stale = state.revision, self._copies.stale_regions
 
 

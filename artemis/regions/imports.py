@@ -38,7 +38,7 @@ STALE_AFTER_MS = 15_000
 """A link becomes stale this long, on the lease clock, after its copy was last confirmed as up to date. Part of the log
 format."""
 REMOVALS_MAX = 250
-"""Records of deleted imports that one entry removes. Part of the log format."""
+"""Maximum number of records of deleted imports to remove per log entry. Part of the log format."""
 
 LinkState = Literal["current", "stale", "syncing"]
 
@@ -292,7 +292,7 @@ class Imports(Part):
                 self._store(replace(each, stale=True))
 
     def _remove_records(self, name: str, most: int, state: State) -> int:
-        """Remove up to ``most`` records of an import, and the import with the last one. Returns their number."""
+        """Remove up to ``most`` records of an import, and return their number. Drop the import once it is empty."""
         index = self._copies.indexes[name]
         records: list[Record] = list(islice(chain.from_iterable(index), most))
         for record in records:
@@ -345,7 +345,7 @@ def _records(reader: SectionReader, service_count: int, index: ServiceIndex) -> 
 
 
 def _exceeds_bounds(writes: list[_Write], index: ServiceIndex, instances_max: int) -> bool:
-    """Whether the copy would end up above a bound, and above what it is now."""
+    """Whether ``writes`` would grow the import's instance count or size to above its limit."""
     added = growth = 0
     for write in {write.key: write for write in writes}.values():
         record = index.find(write.key)

@@ -45,7 +45,8 @@ class ProcessClaim:
 
     @classmethod
     def to_serve(cls, instance: Instance) -> ProcessClaim:
-        """Return the claim of the processes that keep ``instance`` listed. The last one to leave unregisters it."""
+        """Return the claim shared by the processes that serve ``instance``. The last holder unregisters the
+        instance."""
         return cls((instance.key, instance.url), file_subject=instance.key)
 
     def hold(self) -> None:

@@ -39,7 +39,8 @@ logger = logging.getLogger("artemis.client")
 
 DEFAULT_KEEPALIVE_S = 2
 KEEPALIVE_S = 5
-"""Replaces Gunicorn's default. Callers reuse a connection for 4 s, and a POST fails on one that is being closed."""
+"""Replaces Gunicorn's default keep-alive timeout. It must exceed the 4 s for which callers reuse an idle connection,
+because a POST fails if the server is just closing the connection."""
 FIRST_REGISTRATION_S = 1.0
 """How long ``_BasicMaster`` waits for its registration, to avoid forking workers while a thread is sending it."""
 
@@ -53,7 +54,10 @@ ARBITER_INTERNALS = (
 
 @dataclass(frozen=True)
 class Hook:
-    """The ``when_ready`` hook that ``register`` returns. Each reload creates a new hook, which is never called."""
+    """The ``when_ready`` hook that ``register`` returns.
+
+    Each reload creates a new hook. Gunicorn does not call it, but ``_Master`` reads the new arguments from it.
+    """
 
     service_id: str
     fields: Mapping[str, Any]
@@ -88,7 +92,8 @@ class Hook:
 
     def port(self, instance: Instance, address: Address) -> Port:
         """Return the port of ``instance``, for a server that listens on ``address``."""
-        # A Unix socket, a URL or another machine's IP address says that there is a proxy, which may be out of reach.
+        # A Unix socket, a URL or another machine's IP address implies a proxy. This machine may be unable to reach the
+        # proxy, so its port is not checked.
         is_checked = isinstance(address, tuple) and self.fields.get("url") is None and is_local_ip(instance.ip or "")
         return Port(instance, [instance.ip or ""] if is_checked else [], self.fields["port"], may_be_nat=True)
 
@@ -145,7 +150,7 @@ def _socket_claim(arbiter: Any, address: Address) -> ProcessClaim:
     """Return the claim of the masters that share the listening sockets of ``arbiter``."""
     if sys.platform != "linux":
         return ProcessClaim(address, file_subject=address)
-    # The path of a Unix socket may be relative, and thus the same for unrelated servers.
+    # Include the inodes, because unrelated servers may use the same relative path for a Unix socket.
     return ProcessClaim((address, [os.fstat(listener.fileno()).st_ino for listener in arbiter.LISTENERS]))
 
 
@@ -407,7 +412,8 @@ class _Master:
             if registration is not None:
                 # The instance stays listed if another process has recently renewed it, and so may still serve.
                 registration.unregister()
-            # An old master that holds no claim runs client version 0.5.0, and may still serve.
+            # Skip the removal if the old master is running but holds no claim: it uses client version 0.5.0, and may
+            # still serve.
             has_predecessor = self._arbiter.master_pid != 0 and self._arbiter.master_pid == os.getppid()
             if self._takeover.has_other_holder() or not has_predecessor:
                 run_sync(remove_if_last(request, instance, self._claim))
@@ -458,7 +464,8 @@ class _Master:
             drain_s = self._hook.options.drain_s
             self._arbiter.log.info("Stopping in %g s, when the callers from Artemis have moved", drain_s)
             self._drained_at = time.monotonic() + drain_s
-        # Closing the port resets the connections that still wait for a worker. The probe queues behind them.
+        # Closing the port resets the connections that still wait for a worker. The probe queues behind those
+        # connections, so once it is accepted, they have been accepted too.
         elif now >= self._drained_at and (self._probe.was_accepted() or now > self._drained_at + timeout_s):
             self._handle_term()
 

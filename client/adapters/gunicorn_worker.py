@@ -1,6 +1,6 @@
 """The part of the Gunicorn adapter that runs in a worker.
 
-- A worker tells its master when it serves. A probe of the port could be answered by the workers of another master.
+- A worker tells its master when it serves. Probing the port would not do: another master's workers might respond.
 - It refuses calls that were meant for another service, which had this address before.
 - It passes a SIGTERM from outside on to its master. systemd signals all processes at once, and a worker that exited
   then could not serve the drain. Outside a drain, the master terminates the worker within a second.
@@ -111,7 +111,7 @@ class WorkerLink:
         # Every class of worker sends its first heartbeat from its main loop, which is after an ASGI lifespan's start.
         def heartbeat(*arguments: Any, **options: Any) -> None:
             notify(*arguments, **options)
-            if self.cannot_import and not is_error_page:  # the reloader does not watch a module that has failed
+            if self.cannot_import and not is_error_page:  # retry, as the reloader ignores modules that failed to import
                 self.cannot_import.set(not self._prepare_application())
             if not self.serves and not self.cannot_import:
                 if self._kind == "uvicorn" and (server := UvicornServer.find()):

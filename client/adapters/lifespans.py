@@ -140,7 +140,8 @@ class ApplicationRun:
             if not has_failed and await self._is_replaced():
                 await self._listing.hand_over()
             elif self._listing.is_listed or (self._supervisor is not None and self._listing.registration is None):
-                # A worker that has never served may be the successor for which the address was left listed.
+                # Unregister even if this worker never registered: its predecessor may have left the address listed for
+                # it.
                 await self._listing.unregister()
         finally:
             self._port.release()

@@ -1,8 +1,8 @@
 """Decides whether the port that a server registers leads to that server.
 
 A server knows its own sockets. Any other port is either a proxy in front of it, or a mistake, such as a hard-coded port
-that the previous release still has open. So such a port is unlisted when it closes, and while another server claims it
-as its own.
+that the previous release still has open. So a server with such a port is unregistered while the port is closed, or
+while another server claims the port as its own.
 """
 
 from __future__ import annotations
@@ -86,7 +86,8 @@ class Port:
         if self._ownership.has_other_holder():
             self._owner_seen_at = now
             self._may_be_nat = False
-        # A supervisor keeps its port open for a moment after its last worker has released the claim.
+        # Distrust the port for a while after the claim is gone: the other server's parent process keeps the port open
+        # for a moment after its last worker has released the claim.
         if self._owner_seen_at is not None and now < self._owner_seen_at + 2 * CHECK_INTERVAL_S:
             self.problem = f"port {self._number} belongs to another server"
             return False

@@ -24,7 +24,7 @@ class ProcessRegistry(MemoryRegistry):
     """A ``MemoryRegistry`` that keeps the views of its clients current."""
 
     _url = "http://127.0.0.1"
-    """Never connected to. With a host name, ``local_instance`` would query DNS."""
+    """A dummy URL. It has an IP address, because a host name would make ``local_instance`` query DNS."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -38,7 +38,7 @@ class ServerOptions(NamedTuple):
 
 
 def server_options(drain_s: float, ttl_ms: int | None, checks: Sequence[Check]) -> ServerOptions:
-    """Validate the arguments at start, because they are used only later. Raises ``InvalidInput``."""
+    """Validate the arguments now, so that a mistake fails at startup. Raises ``InvalidInput``."""
     if isinstance(drain_s, bool) or not isinstance(drain_s, int | float) or not 0 <= drain_s < math.inf:
         raise InvalidInput("drain_s", f"must be a number of seconds, 0 or higher, not {drain_s!r}")
     if ttl_ms is not None and checked_ttl("ttl_ms", ttl_ms) < TTL_MS_MIN:

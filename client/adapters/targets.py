@@ -5,9 +5,9 @@ that into a header. A server that finds its own address there, but none of its o
 its application runs.
 
 Only adapters publish a target, because only they know that an instance lives no longer than its server. Any other
-registration of the address may be a second name of the server, so calls to it carry no header. The address in the
-target tells a server when a gateway has forwarded a header that was meant for the gateway. A server behind a
-proxy neither publishes nor checks targets, because the proxy may send one call to several services.
+registration of the address may be a second name of the server, so calls to it carry no header. The target includes the
+address so that a server can ignore a header that a gateway received and merely forwarded. A server behind a proxy
+neither publishes nor checks targets, because the proxy may send one call to several services.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ MISDIRECTED_HEADER = "x-artemis-misdirected"
 MISDIRECTED = 421
 TARGET_LENGTH_MAX = 4096
 DISCARDED_BYTES_MAX = 64 * 1024 * 1024
-"""A refused body is read up to this size. Closing the connection before its end would keep the 421 from the caller."""
+"""How much of a refused request's body is read and discarded. If the connection closed while the caller was still
+sending, the caller would not get the 421."""
 
 _ASGI_HEADER = TARGET_HEADER.encode()
 _WSGI_HEADER = "HTTP_X_ARTEMIS_TARGET"

@@ -86,10 +86,10 @@ class CallSpec(Generic[T_co]):
     interruptible: bool = False
     """Closing the client aborts the request."""
     backoff_s_max: Callable[[float], float] | None = None
-    """For a request that keeps a lease or a TTL check alive. Given the current time, it returns how long a failure or
-    a ``Retry-After`` may keep the request from a node."""
+    """For a request that keeps a lease or a TTL check alive. Given the current time, it returns the maximum backoff in
+    seconds, which also caps a node's ``Retry-After``."""
     background: bool = False
-    """The heartbeat loop sends it, and repeats it after a failure."""
+    """Whether the request comes from the heartbeat loop, which repeats it after a failure."""
     wait_ms: int | None = None
     """The duration of a long poll, unless nodes allow less."""
 
@@ -293,7 +293,8 @@ class Call(Generic[T_co]):
         # The node gives up a little earlier than the client. So its response arrives before the timeout, and says
         # whether the write may still happen.
         margin_s = max(0.05, timeouts.read_s / 10, min(RESPONSE_S, timeouts.read_s / 3))
-        # Rounding errors of the clock must not vary the header: nodes handle identical heartbeats more cheaply.
+        # Add 0.001 so that floating-point error does not vary the header: nodes handle identical heartbeats more
+        # cheaply.
         wanted_ms = self._operation.node_budget_ms or int((timeouts.read_s - margin_s) * 1000 + 0.001)
         self._node_budget_ms = max(1, min(self._session.node_budget_ms_max, wanted_ms))
         path = self._operation.path
@@ -374,7 +375,8 @@ class Call(Generic[T_co]):
         self._refused_tokens.append(self.token_headers)
         self._operation = replace(self._operation, headers={**self._operation.headers, **current})
         if self._operation.wait_ms:
-            # The token may have expired late in a long poll, whose deadline has no room for a second whole wait.
+            # Retry without waiting: the token may have expired late in the long poll, and the deadline would then leave
+            # no room for a second full wait.
             self._operation = replace(self._operation, wait_ms=1)
         self._token_rejections.clear()
         return True
@@ -474,7 +476,8 @@ class Call(Generic[T_co]):
         operation = self._operation
         if operation.interruptible and self._session.is_closing:
             return False
-        # These calls may end after one node, and their callers repeat them. One failed node is no outage.
+        # These calls may give up after trying one node, and their callers repeat them. So they indicate an outage only
+        # once every node has failed.
         is_repeated = operation.background or (operation.interruptible and self._policy.attempts_max == 1)
         return not is_repeated or self._nodes.all_have_failed
 

@@ -108,7 +108,7 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
         self._requested_at = now
         if self.revision is None or self._read_reason is not None or self._is_verifying:
             return WatchRequest(self._read_call(), is_poll=False)
-        # After a failure, the caller should learn at once that the watch works again.
+        # After a failure, poll for only 1 ms, so that the caller learns at once that the watch works again.
         wait_ms = max(1, int(self._wait_s * 1000)) if self.last_error is None else 1
         return WatchRequest(self._poll_call(self.revision, wait_ms), is_poll=True)
 
@@ -120,7 +120,7 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
 
     def on_error(self, request: WatchRequest, error: Exception, now: float) -> bool:
         self.last_error = error
-        # Once the retry budget is exhausted, refused connections fail immediately, and the watch would spin.
+        # Pause to avoid a busy loop: once the retry budget is exhausted, a refused connection fails the call at once.
         self.postpone(now, self._factory.pause_s())
         # Without a cluster id, only reading the state reveals whether the cluster was rebuilt during the failure.
         self._is_verifying = not self._cluster_id

@@ -110,7 +110,7 @@ class Follower(Generic[EventT]):
     def refresh_request(self, *, may_wait: bool) -> None:
         """Make the running watch send a new request, because the cursor now watches more than the pending one.
 
-        A long poll cannot be aborted. Unless the caller ``may_wait`` for its end, a new watch supersedes it.
+        A long poll cannot be aborted. With ``may_wait`` it runs to its end; otherwise a new watch replaces this one.
         """
         with self._runtime.lock:
             if self._watch is not None and self.is_running and not self._watch.interrupt() and not may_wait:

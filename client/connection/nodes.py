@@ -126,7 +126,7 @@ class NodeSelector:
         target = url.rstrip("/")
         if target not in others:
             target = self._rng.choice(others)
-        # The target probably failed when the client last used it, and ``pick`` would avoid it for that.
+        # Forget the target's earlier failures, or ``pick`` would move away from it again.
         self._health[target] = _NodeHealth()
         self._current = self._order.index(target)
 

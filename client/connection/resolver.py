@@ -78,7 +78,7 @@ class Resolver:
         if running is None or running.done.is_set():
             running = _Lookup()
             try:
-                # ``Thread.start`` waits for the thread. An exception from a signal handler could leave its lock locked.
+                # Avoid ``Thread.start``: it waits on a lock, which an exception from a signal handler could leave held.
                 _thread.start_new_thread(running.run, (host, self._resolve))
             except RuntimeError as exc:  # the OS refuses another thread
                 running.error = OSError(str(exc))

@@ -163,7 +163,8 @@ def make_parser(
                 return _classify_error_code(raw, code, status.message or "")
             provenance = parse_provenance(raw, node)
             if status.status == "partial_fail":
-                # A node may have rejected it without appending it to the log, so its revision may be old.
+                # A node may have rejected the items without going through the log. The revision may then be old, so do
+                # not treat the response as linearizable.
                 provenance = replace(provenance, consistency=None)
             return Accepted(accept(response, provenance, raw), provenance)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
@@ -244,7 +245,7 @@ def decode_warnings(raw: HttpResponse) -> list[str]:
 
 
 def decode_move(line: bytes) -> str | None:
-    """Return the URL of the node to which a line of a streamed watch, which is valid JSON, sends the client."""
+    """Return the node URL to which a line of a streamed watch redirects the client. ``line`` must be valid JSON."""
     if b'"moveTo"' not in line:
         return None
     url = msgspec.json.decode(line).get("moveTo")

@@ -37,7 +37,8 @@ def is_stream(response: httpx.Response) -> bool:
 class StreamSuspension:
     """Keeps a client that is behind a buffering proxy on long polls. No IO: the caller passes the time.
 
-    Such a proxy never delivers the first line. That looks like a node that hangs, so the client tries again later.
+    Such a proxy never delivers the first line. A hung node looks the same, so streaming is only suspended, and is tried
+    again later.
     """
 
     def __init__(self) -> None:

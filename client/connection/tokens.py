@@ -155,7 +155,7 @@ class AccessToken:
     def replace_kept(self, former: Mapping[str, str], headers: Mapping[str, str]) -> None:
         """Make the token in ``headers`` the kept token, but only if ``former`` has the currently kept token.
 
-        ``former`` may instead have the token of a lock session, which keeps its own.
+        The test is needed because ``former`` may come from a lock session, which stores its token separately.
         """
         if former != headers and self._kept == _token_in(former):
             self.keep(headers)

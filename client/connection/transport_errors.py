@@ -48,7 +48,7 @@ def classify_failure(
 ) -> TransportFailure:
     """Convert the exception of a request to ``url``. The message names a TLS mistake together with its remedy.
 
-    The commands show the message too, so it names both their option and the client's argument.
+    The CLI shows the same message, so a remedy names both the CLI option and the Python argument.
     ``is_first_contact``: no node has responded to the caller yet, so its URLs may be wrong.
     ``has_custom_transport``: the application has supplied the transport, which may pass on only the text of an error.
     """

@@ -85,7 +85,10 @@ def get(factory: CallFactory, what: str, path: str, query: Mapping[str, object],
 
 
 def detachment(factory: CallFactory, lock: str, session_id: str, headers: Mapping[str, str]) -> Call[object]:
-    """Build the request that separates a held primary lock from its instance, while the session keeps the lock."""
+    """Build the request that ends an instance's role as primary, while its session keeps the lock.
+
+    Unregistering the instance then no longer revokes the lock.
+    """
 
     def parse(raw: HttpResponse, node: str) -> ParseResult[object]:
         if raw.status == 404:  # do not try other nodes: all refuse the request until this one is upgraded

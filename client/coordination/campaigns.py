@@ -48,7 +48,8 @@ class CampaignHandle(Generic[LockT]):
         if registration.state == "closed":
             raise InvalidInput("registration", "is closed")
         instance = registration.instance
-        # Without a region, a node would assume its own region for an instance that is not registered at that moment.
+        # Send "" rather than no region. Otherwise, while the instance is not registered, a node would substitute its
+        # own region.
         region_id = instance.region_id or ""
         key = {"service_id": instance.service_id, "instance_id": instance.instance_id, "region_id": region_id}
         fields = {"name": f"primary/{canonical(instance.service_id)}", "instance": key, "standby": standby}

@@ -5,8 +5,8 @@ on a clock that counts suspend, is a deadline before which nobody else can hold 
 response still lists the session's *claim* (its hold on the lock, or its place in the queue) extends the deadline: once
 a lock is revoked, renewals no longer delay the successor.
 
-Each lock has a session of its own. Closing the session then cancels an acquisition whatever its outcome was, and a
-session whose close fails expires, because nothing renews it.
+Each lock has a session of its own. So closing the session cancels an acquisition even if its outcome is unknown. If the
+close request fails, the session expires, because nothing renews it.
 """
 
 from __future__ import annotations
@@ -205,7 +205,7 @@ class SessionKeeper:
         while self.is_alive:
             if clock() >= give_up_at:
                 return False
-            # The caller's own timer notices the deadline, even if a renewal hangs.
+            # Wake up by the deadline, so that the loss is noticed even if a renewal hangs.
             wait_s = min(self.remaining_s, give_up_at - clock(), WAKE_CHECK_S)
             await self._client.runtime.wait(self.ended, max(0.0, wait_s))
         return True
@@ -325,7 +325,8 @@ class SessionKeeper:
         elif code in _TOKEN_REFUSED and (current := self._client.factory.token.file_headers()) != self.token_headers:
             self.token_headers = current  # a new secret under the same token name still owns the session
         elif code in _TOKEN_REFUSED:
-            # This may be a restored cluster, which knows neither the token nor the lock.
+            # This may be a restored cluster, which knows neither the token nor the lock and may soon grant the lock to
+            # another client. So shorten the holder's deadline.
             self._log_loss(error)
             self._end_within(STOP_S_MAX, error.message)
         elif is_renewal:

@@ -83,13 +83,13 @@ class KeyView(Mapping[str, KeyEntry]):
     def __init__(
         self, client: Coordinator, prefix: str, state: KeyState, cursor: KeyCursor | None = None, age_s: float = 0.0
     ) -> None:
-        """``cursor`` continues the watch. It has read ``state``, unless its read failed and ``state`` is from disk."""
+        """``cursor`` continues the watch. ``state`` is the cursor's first read, or comes from disk in an outage."""
         self.prefix = prefix
         """The prefix of the followed keys."""
         self._runtime = client.runtime
         self._disk_cache: KeyCache | None = None
         self._reloaded_revision = 0
-        """The revision that ``reload_key_views`` has reached ahead of the watch."""
+        """The revision last applied by ``reload_key_views``. Older events from the watch are ignored."""
         self._apply(state)
         self._confirmed_at -= age_s
         self._follower = Follower(

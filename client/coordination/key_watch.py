@@ -182,7 +182,7 @@ def apply_changes(entries: dict[str, KeyEntry], changes: Iterable[KeyChange], st
 
 
 def __getattr__(name: str) -> object:
-    """Provide ``KeyView`` under its import path of version 0.4.0. Its module imports this one."""
+    """Provide ``KeyView`` under its import path of version 0.4.0. The import is lazy to avoid a cycle."""
     if name == "KeyView":
         return importlib.import_module("artemis.client.coordination.key_view").KeyView
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -148,8 +148,10 @@ class Balancer:
         return rotation.next_item() if rotation.items else None
 
     def _rotation(self, any_status: bool, zone: str) -> WeightedRoundRobin[Instance]:
-        """Return the rotation for a zone ("" for all), built on first use. Only the service's own zones get here, which
-        bounds the cache."""
+        """Return the rotation for a zone ("" for all), built on first use.
+
+        Callers pass only zones in which the service has instances, which bounds the cache.
+        """
         rotation = self._rotations.get((any_status, zone))
         if rotation is None:
             found = (

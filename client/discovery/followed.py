@@ -75,8 +75,8 @@ class FollowedServices:
     async def _recheck(self, cached: CachedService) -> None:
         """Read a service again, unless the cache is fresh or a read has recently been tried.
 
-        A watch notices a frozen node only after ``WAIT_S``, and all cached instances may have been replaced in that
-        time.
+        Called when all cached instances have failed. They may have been replaced unnoticed, because the watch detects a
+        hung node only after ``WAIT_S``.
         """
         with self._runtime.lock:
             now = self._runtime.clock()

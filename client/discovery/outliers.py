@@ -69,7 +69,7 @@ class AddressHealth:
         self.trial_s = 0.0
         """If not 0, the next call is a trial, and other calls avoid the address for up to this long meanwhile."""
         self.is_on_probation = False
-        """Calls have ejected the address, and successes have not cleared its score since."""
+        """Whether failed calls have ejected the address, and successes have not yet brought its score back to 0."""
 
 
 class FailureTracker:
@@ -100,7 +100,7 @@ class FailureTracker:
         self.has_ejected = True
 
     def begin_trial(self, health: AddressHealth, now: float) -> bool:
-        """Keep other calls away from an address whose ejection has expired. Return False if it is still avoided."""
+        """Reserve an address for one trial call after its ejection. Return False if the address is still avoided."""
         if now < health.avoid_until:
             return False
         health.avoid_until = now + health.trial_s
@@ -126,7 +126,7 @@ class FailureTracker:
         """Eject an address because of a call that has just failed after ``took_s`` seconds."""
         self._eject(health, now, took_s)
         health.is_on_probation = True
-        # A trial that outlasts the failed call may be a long poll or a stream, which must not block the address.
+        # Limit how long the trial keeps other calls away, because it may be a long poll or a stream.
         health.trial_s = took_s + AVOID_BASE_S
 
     def record_error(
@@ -140,7 +140,8 @@ class FailureTracker:
         everyone = [self.by_address.get(address, never_called) for address in addresses]
         others = [each for each in everyone if each is not health]
         if not any(each.score <= HEALTHY_SCORE_MAX and not each.trial_s for each in others):
-            # No address does better. Ejections would only concentrate the load, and hide one that has recovered.
+            # No other address is healthy, so lift the ejections caused by errors. They would only concentrate the load,
+            # and hide an address that has recovered.
             for each in everyone:
                 if each.score >= EJECTION_SCORE:
                     each.avoid_until = -math.inf

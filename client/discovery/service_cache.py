@@ -128,8 +128,8 @@ class CachedService:
         if revision < (self.revision or 0) or is_other_cluster(self.cluster_id, cluster_id):
             if self.revision != requested_revision:
                 return  # a later read has already been applied
-            # A cache inherited through a fork may be days old, and so may the rebuild. Such a cache gets a grace period
-            # only if the registry has no instances.
+            # A cache inherited through a fork may be days old, so live instances may have registered again long ago.
+            # Such a cache gets a grace period only if the service now has no instances.
             if not self._is_inherited or not found:
                 self._grace_ends_at = now + REBUILD_GRACE_S
         self.denial = None
@@ -169,8 +169,8 @@ class CachedService:
     def _may_outdate_routes(self, former: Instance | None, instance: Instance) -> bool:
         """Whether a route rule lists ``instance`` by id, and the instance is new or has changed its ``group_id``.
 
-        The rules must then be read again: a node lists a failover instance in the group with the highest weight only
-        while the rule does not cover the instance's own group.
+        The rules must then be read again, because that listing may depend on ``group_id``: if a rule does not cover a
+        failover instance's own group, nodes list the instance by id in the group with the highest weight.
         """
         if former is not None and former.group_id == instance.group_id:
             return False
@@ -353,7 +353,8 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
             self.last_error = None  # a node has responded, so the next service that is followed is read at once
             self.postpone(now, self._calls.factory.pause_s())
             return True
-        # Nodes before 0.5.0 send no cluster id, and may have lost their data and reached the cached revision again.
+        # Read everything again: the cluster may have lost its data and reached the cached revision again, and nodes
+        # before 0.5.0 send no cluster id that would reveal this.
         self._invalidate_all(now)
         if request.is_poll and isinstance(error, Refused | InvalidInput):
             self._poll_refusal = error

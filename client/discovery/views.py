@@ -131,7 +131,7 @@ class ServiceView:
         all instances have failed, ``pick`` returns the one that failed longest ago.
         """
         listed = self._service.balancer.by_key
-        # The worker that was called may have been replaced meanwhile by another at its address.
+        # Match by address too, because another worker at that address may have replaced the one that was called.
         if key_of(instance) in listed or address_of(instance) in map(address_of, listed.values()):
             self._service.failures.report(instance, self.clock(), took_s)
 
