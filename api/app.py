@@ -74,7 +74,7 @@ def create_app(
     ``skipped``: counts the instances that a compatibility API, such as Eureka's or Consul's, cannot represent.
     ``filters``: discovery filters by name.
     ``authorizer``: checks permissions. The default has no node token and no audit log.
-    ``process_metrics``: with workers, the registry for what each process counts by itself.
+    ``process_metrics``: on a node with worker processes, the registry for per-process metrics.
     ``processes``: reaches the other processes of a node with workers.
     """
     metrics, requests = metrics or CollectorRegistry(), HttpMetrics()

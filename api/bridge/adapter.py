@@ -144,7 +144,7 @@ class Adapter(ABC):
 
     @abstractmethod
     def why_unsupported(self, key: Key, entry: Entry) -> str | None:
-        """The reason why ``put`` would reject an instance without asking the registry, or None."""
+        """Why ``put`` would reject an instance, or None. Does not contact the registry."""
 
     @abstractmethod
     async def put(self, entries: Mapping[Key, tuple[Entry, str]]) -> Mapping[Key, Copy | str]:

@@ -27,7 +27,7 @@ WATCH_WAIT_S = 5.0
 SERVICE_READS_MAX = 50
 """With more changed services than this, one read of everything replaces a read of each."""
 HIDDEN_PAUSE_FACTOR = 10
-"""Polling for hidden instances takes at most a tenth of the time."""
+"""After a poll for hidden instances, pause at least this many times as long as the poll took."""
 _HIDDEN_STATES = ("pulled-out", "failing", "starting")
 
 
@@ -48,7 +48,7 @@ class ArtemisView:
         self._on_event = on_event
         self.reconciler = Reconciler(registry, status, "in", settings.ttl_s, lambda a, b: digest_in(a) == digest_in(b))
         self.region_id = ""
-        """The region of copies whose original names none."""
+        """The region that a copy gets if its original has no region."""
         self.originals: dict[Key, Entry] = {}
         self.duplicates: dict[Key, str] = {}
         self.pulled_out_copies: set[Key] = set()

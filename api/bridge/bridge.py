@@ -34,11 +34,11 @@ STEP_DOWN_S = 15.0
 """A leader that cannot read the old registry for this long gives the lock to a standby, if there is one."""
 INCOMPLETE = "not all nodes of the old registry responded, or it has just started"
 PROBE_S = 3.0
-"""How long a standby waits for Artemis before it assumes that no replica can be working."""
+"""Timeout of a probe of Artemis. If it fails, this replica renews the copies at the old registry without the lock."""
 
 
 class Job(Protocol):
-    """Copies something other than instances."""
+    """A task of the leader that copies data other than instances, such as Consul's keys."""
 
     async def run(self) -> None:
         """Work until cancelled, and report failures. Called each time that this replica becomes the leader."""
@@ -83,7 +83,7 @@ def lock_name(settings: Settings) -> str:
 
 
 def _overlaps(settings: Settings, name: str) -> bool:
-    """Whether the bridge that holds this lock is known to write copies that ``settings`` select too."""
+    """Whether the bridge that holds the lock ``name`` is known to share a direction and services with ``settings``."""
 
     def scope_of(lock: str) -> tuple[set[str], set[str]]:
         parts = set(lock.split("/")[2:])
@@ -202,7 +202,7 @@ class Bridge:
         self._has_worked = self._has_read = False
 
     async def run(self) -> None:
-        """Work or stand by until cancelled. The copies stay."""
+        """Work as the leader or stand by, until cancelled. Cancellation does not remove the copies."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._campaign())
             tasks.create_task(self._probe_as_standby())
@@ -259,7 +259,7 @@ class Bridge:
     async def _work(self) -> None:
         self.tenure = self._new_tenure(self.registry)
         if self._has_worked:
-            self.tenure.artemis.settle()  # the lock may have been lost together with all other data
+            self.tenure.artemis.settle()  # Artemis may have lost its data, and our lock with it
         self._has_worked = True
         self._status.report(self._settings.directions[0], "the probe")
         try:

@@ -104,7 +104,7 @@ class _Parsed(NamedTuple):
 class _Node:
     checksum: bytes = b""
     instances: dict[bytes, _Parsed] = field(default_factory=dict)
-    """By the checksum of their JSON, so that only changed ones are converted."""
+    """The node's instances by the checksum of their JSON, so that unchanged instances are not parsed again."""
     backoff: Backoff = field(default_factory=lambda: Backoff(2.0, 60.0))
     retry_at: float = float("-inf")
 
@@ -172,7 +172,7 @@ class EurekaAdapter(Adapter):
                 responding.append(url)
         if not responding:
             for node in self._nodes.values():
-                node.retry_at = float("-inf")  # the bridge backs off, and then any node will do
+                node.retry_at = float("-inf")  # the bridge backs off by itself, so try every node next time
             raise SourceError("; ".join(map(str, errors)), retry_after_s=min(each.retry_after_s for each in errors))
         return responding
 
@@ -182,7 +182,10 @@ class EurekaAdapter(Adapter):
             node.instances, node.checksum = await self._parse_all(response), checksum
 
     async def _find_departed(self, listed: Mapping[Key, _Parsed], nodes: Sequence[str]) -> set[Key]:
-        """Eureka's delta names the instances that were cancelled or evicted, but not those that a restart has lost."""
+        """Return the missing instances that Eureka has recently cancelled or evicted.
+
+        Eureka's delta lists those as deleted, but not the instances that a restart has lost.
+        """
         now = time.monotonic()
         for key, parsed in self._listed.items():
             if key not in listed and isinstance(parsed.value, Entry):
@@ -198,7 +201,7 @@ class EurekaAdapter(Adapter):
                 # Only deletions are needed, and a delta may be as large as the registry.
                 changes = await self._parse_all(response, containing=b'"DELETED"')
             except SourceError:
-                changes = {}  # without evidence, the bridge only waits longer
+                changes = {}  # the copies of departed instances then merely stay longer
             for parsed in changes.values():
                 if parsed.is_deleted and parsed.key not in listed:
                     self._missing.pop(parsed.key, None)
@@ -247,8 +250,8 @@ class EurekaAdapter(Adapter):
         elif MARKER in metadata:
             value = None
         else:
-            # Do not copy OUT_OF_SERVICE or an override. They would outlive the copy, and apply to the application once
-            # it registers in Artemis itself.
+            # Do not copy OUT_OF_SERVICE or a status override. Artemis would keep either after the copy is gone, and
+            # apply it to the application's own later registration.
             status = fields.reported_status if fields.reported_status in ("UP", "STARTING") else "DOWN"
             stored = replace(
                 fields, reported_status=status, override=None, last_dirty_timestamp=0, dated_by_server=False
@@ -318,18 +321,19 @@ class EurekaAdapter(Adapter):
         described["metadata"] |= {MARKER: self._name, DIGEST: digest}
         described["leaseInfo"] = {"renewalIntervalInSecs": RENEW_S, "durationInSecs": self._ttl_s}
         described["lastDirtyTimestamp"] = str(handle.dirty_ms)
-        self._remember(key, handle)  # first, because a request that fails may have been applied
+        self._remember(key, handle)  # before sending, because even a failed request may have been applied
         path = handle.path.rpartition("/")[0]
         responses, errors = await self._send_to_all("POST", path, {"instance": described}, accept=(400, 413, 415))
         if not responses:
             raise errors[0]
-        # If a node has missed the write, the next listings show that the nodes disagree.
+        # Ignore the nodes that failed. If one still has an older version, ``_merge`` marks the copy as outdated, and
+        # the bridge writes it again.
         return Copy(digest, handle) if responses[0].status < 400 else f"Eureka rejects it: {responses[0].summary}"
 
     async def _send_to_all(
         self, method: str, path: str, body: object, accept: Collection[int]
     ) -> tuple[list[Response], list[SourceError]]:
-        """Send a write to each responding node. Only the first that takes it replicates it."""
+        """Send a write to each responding node. After the first response, tell the other nodes not to replicate it."""
         responses: list[Response] = []
         errors: list[SourceError] = []
         for url in self._responding:

@@ -30,7 +30,7 @@ class Inbound:
         self._old = old
         self._status = status
         self._prepared: dict[Key, _Prepared] = {}
-        """The planned copies. A pass without a current listing leaves them as they are, and registers nothing."""
+        """The copies planned from the last listing. Not updated or written while the old registry is unreadable."""
 
     async def reconcile(self) -> None:
         """Make one pass. Raises ``ArtemisError``."""

@@ -81,7 +81,7 @@ class _NodeBody(Struct, rename="camel"):
 
 
 class _Server(NamedTuple):
-    """Which server this is."""
+    """The detected kind of the old server, with its path prefix, region and zone."""
 
     prefix: str
     region_id: str
@@ -111,7 +111,7 @@ class JavaAdapter(Adapter):
         self._server: _Server | None = None
         self._node: str | None = None
         self._parsed: dict[bytes, _Parsed] = {}
-        """By the checksum of their JSON, so that only changed instances are converted."""
+        """The listed instances by the checksum of their JSON, so that unchanged instances are not parsed again."""
         self._copies: Mapping[Key, Copy] = {}
 
     async def fetch(self) -> Listing:
@@ -249,7 +249,8 @@ class JavaAdapter(Adapter):
 
     async def remove(self, copies: Mapping[Key, Copy]) -> None:
         server = await self._identify()
-        # The last listing is up to an interval old. An application may have moved back since, and replaced its copy.
+        # List again, because an application may have replaced a copy with its own registration since the last poll, and
+        # the removal would delete that registration.
         current = (await self._list(server))[0].copies
         references = [each for key in copies if key in current for each in _references(current[key])]
         if references and (failed := await self._send(server, "unregister", references)):
@@ -313,7 +314,7 @@ def _add(listing: Listing, key: Key, value: Entry | Copy | str | None) -> None:
     if isinstance(value, Entry):
         if key in listing.originals:
             listing.skipped[key] = "several instances have this id, and only one is copied"
-        # The order of a listing changes, and the choice must not.
+        # Choose among duplicates by their content, because their order changes from one listing to the next.
         candidates = [value, *filter(None, [listing.originals.get(key)])]
         listing.originals[key] = value if len(candidates) == 1 else max(candidates, key=_preference)
     elif isinstance(value, Copy):
@@ -343,5 +344,5 @@ def _references(copy: Copy) -> tuple[Instance, ...]:
 
 
 def _rust_key(instance: Instance) -> dict[str, Any]:
-    """The Rust server stores the service id of a key in lower case, but does not convert the one that it is sent."""
+    """The key of an instance for the Rust server, which stores service ids in lower case but compares them as sent."""
     return {name: getattr(instance, name) or "" for name in _KEY_FIELDS} | {"service_id": instance.service_id.lower()}

@@ -20,7 +20,7 @@ from artemis.api.bridge.adapter import Adapter, Copy, Entry, Key, Listing, Sourc
 from artemis.api.bridge.settings import Settings
 
 READS_MAX = 50
-"""Direct reads for each poll."""
+"""The maximum number of keys that are read directly after each poll."""
 MOVE_S = 300.0
 """How long an instance that may be moving is read directly. Eureka evicts a killed instance within four minutes."""
 _OVERDUE = float("-inf")
@@ -120,7 +120,7 @@ class OldView:
         self._was_settling = self.is_settling
 
     async def read_doubtful(self) -> None:
-        """Read some of the keys whose listing cannot be trusted. Failures are ignored."""
+        """Directly read some of the keys whose listing may be outdated. If a read fails, its keys use the listing."""
         now = time.monotonic()
         self._moving = {key: until for key, until in self._moving.items() if until > now}
         overdue = (key for key, (_, since) in self._overrides.items() if since == _OVERDUE)

@@ -32,7 +32,7 @@ Action = Literal["register", "unregister"]
 
 class _Failure(NamedTuple):
     digest: str | None
-    """The digest of the original whose write failed, or None for a removal. Another version is tried at once."""
+    """Digest of the original whose write failed, or None for a removal. A changed original skips the backoff."""
     why: str
     backoff: Backoff
     retry_at: float
@@ -152,7 +152,7 @@ class Outbound:
         self._report()
 
     def _watch_moves(self) -> None:
-        """Have instances with an original on both sides read without the old registry's cache.
+        """Schedule uncached reads of the old registry for the instances that have an original on both sides.
 
         Their applications are migrating, and need a copy as soon as they leave the old registry.
         """
@@ -212,7 +212,7 @@ class Outbound:
                 else:
                     self._fail(key, result)
         if unwanted := self._needing("unregister", keys):
-            await old.read(unwanted)  # the application may have moved back, and replaced its copy
+            await old.read(unwanted)  # an original may have replaced the copy, and must not be removed
             for key in unwanted:
                 old.expect_move(key)
         if copies := {key: old.state.copies[key] for key in self._needing("unregister", unwanted)}:
@@ -232,7 +232,10 @@ class Outbound:
         self._failures[key] = _Failure(digest, why, backoff, time.monotonic() + backoff.delay_s())
 
     async def _renew(self, renew_s: float) -> None:
-        """Renew each copy every ``renew_s``, and an adopted copy at once, even while a registry cannot be read."""
+        """Renew each copy every ``renew_s``, even while a registry cannot be read.
+
+        A copy that an earlier leader has written is renewed at once.
+        """
         backoff = Backoff(renew_s / 10, renew_s / 2)
         while True:
             await self._wait_for_permission()
@@ -252,7 +255,7 @@ class Outbound:
                 await asyncio.sleep(min(1.0, renew_s / 10))
 
     def _renewable(self, key: Key) -> Copy | None:
-        # A copy whose change has failed is left to expire: it may say that the instance is up.
+        # Let a copy expire if its update or removal has failed, because it may wrongly show the instance as up.
         if key in self._failures or not self._may_write():
             return None
         return self._old.state.copies.get(key)

@@ -11,7 +11,7 @@ _NODE = (
 )
 
 MODULES = {"cli": _CLI, "server": _CLI + _NODE}
-"""The top-level modules that each extra installs. An application may have brought some of them, so all are checked."""
+"""The top-level modules that each extra installs. All are checked, since some may be installed without the extra."""
 
 
 class CannotRun(Exception):

@@ -50,9 +50,10 @@ def service_prefix(text: str) -> str:
 
 
 def single_option(*names: str, strict: bool = False, **attributes: Any) -> Callable[[F], F]:
-    """An option that people may expect to be repeatable. Click would silently keep only its last value.
+    """Define a single-valued option that detects repetition, where click would silently keep the last value.
 
-    Several values get a warning, because scripts override their defaults that way. With ``strict`` they are refused.
+    Different values cause only a warning, because scripts repeat an option to override their own default. With
+    ``strict`` they are an error.
     """
 
     def last_value(_context: click.Context, option: click.Parameter, values: tuple[object, ...]) -> object:

@@ -36,7 +36,10 @@ _CODES = {
 _FORBIDDEN = ("http-401", "http-403", "no-permission")
 _UNKNOWN_TO_NODE = ("unknown-route", "unknown-field", "unknown-parameter")
 _SELF_EXPLANATORY = ("http-401", "http-403", "http-409", "below-minimum")
-"""The node explains these refusals itself. Other HTTP statuses may come from a proxy, and say little without a code."""
+"""Error codes that are omitted from the output, because the node's message explains them.
+
+Other HTTP errors may come from a proxy, whose message says little without the status code.
+"""
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000))
 
 

@@ -14,7 +14,7 @@ from artemis.api.config.settings import Config
 
 MARKER_FILE = "legacy-access"
 TOKEN_FILE = "admin-token"
-"""Written at each start by every version after 0.1.0. Once it exists, only ``MARKER_FILE`` keeps the exception."""
+"""Written at each start by versions after 0.1.0. If it exists, the exception applies only with ``MARKER_FILE``."""
 ACCESS_WARNING = (
     'access is not set and data_dir comes from version 0.1.0, so this node runs as with access = "warn";'
     " set access to warn or enforce"

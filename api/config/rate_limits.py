@@ -20,7 +20,7 @@ DEFAULT_LIMITS: Mapping[str, int] = MappingProxyType(
         "up-registry-nodes": 10_000,
         "up-discovery-nodes": 10_000,
         "get-cluster": 30,
-        # As shipped with the Java server: below that server's default of 30, because the operation reads all leases.
+        # The Java server's shipped configuration lowers this limit from 30, because the operation reads all leases.
         "get-leases": 10,
         "get-legacy-leases": 30,
         "get-config": 30,

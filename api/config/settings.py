@@ -291,7 +291,8 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         Meta(ge=1, le=1 << 30),
         "Maximum size of a request body, before and after decompression. One write may take 1 MiB.",
     ] = 2 * 1024 * 1024
-    # A write is atomic, so each node applies it without yielding. Clients rely on the default: do not lower it.
+    # Bounds how long a write blocks the event loop, since each node applies it atomically. Clients rely on the default:
+    # do not lower it.
     items_max: Annotated[
         Count, "Maximum number of instances or keys in one request. A lookup may name as many services, or 5,000."
     ] = 5_000

@@ -76,7 +76,7 @@ DERIVED = {
     "sockets_max": "80 % of connections_max",
     "rate_limits": ", ".join(f"{operation}={limit}" for operation, limit in DEFAULT_LIMITS.items()),
 }
-"""Descriptions of the defaults that are not field defaults. ``sources.complete`` computes them."""
+"""Help texts for the defaults that are not field defaults. ``sources.complete`` computes all but ``rate_limits``."""
 
 UNITS = {"ms": "MS", "s": "SECONDS", "bytes": "BYTES", "percent": "PERCENT"}
 

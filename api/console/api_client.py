@@ -121,7 +121,7 @@ class ApiClient:
             CONNECTION: None,  # do not tie the call to one connection: other browsers may share the page
         }
         await self._app(scope, receive, send)
-        await pause()  # building the response may have used up this event-loop iteration
+        await pause()  # let other tasks run, since building the response may have blocked the event loop
         document = orjson.loads(b"".join(parts))
         content: Row = document if isinstance(document, dict) else {"found": document}
         if status != HTTPStatus.OK:

@@ -30,7 +30,10 @@ NAMED_KEYS_MAX = 10
 
 
 class ConsulAdapter(Adapter):
-    """Reads and writes Consul's catalog. A copy has no lease, and its own node, so it cannot replace an original."""
+    """Reads and writes Consul's catalog.
+
+    Copies have no lease. Each has a catalog node of its own, so writing a copy cannot replace an original.
+    """
 
     settle_s = 180.0
     """Agents sync with a server that has lost its data within a minute or two, later in large datacenters."""
@@ -95,7 +98,10 @@ class ConsulAdapter(Adapter):
         return listing
 
     async def _verify_absences(self, listing: Listing) -> Listing:
-        """Return the listing, or a newer one, in which ``absent`` has only originals that the token could have seen."""
+        """Return the listing, or a newer one, with ``absent`` set to missing originals that no ACL hides.
+
+        ``absent`` stays None if Consul has no ACLs.
+        """
         missing: dict[Key, Instance] = {}
         for key, copy in self.copies_in_artemis():
             if key not in listing.originals and key not in listing.skipped:

@@ -49,7 +49,7 @@ T = TypeVar("T")
 class Server:
     node_id: str
     joined_index: int
-    """Consul 1.7 also changes it when it loads a snapshot, as it may at any start."""
+    """The Raft index at which the server joined. Consul 1.7 also changes it on loading a snapshot, as at a restart."""
     version: str = field(compare=False)
 
 
@@ -61,7 +61,7 @@ class CachedService:
     copies: dict[Key, Copy] = field(default_factory=dict)
     foreign: set[Key] = field(default_factory=set)
     problem: str | None = None
-    """Why its instances cannot be read."""
+    """Why the service's instances cannot be read, or None."""
     is_filtered: bool = False
     """Whether Consul says that it has hidden instances."""
 
@@ -90,13 +90,13 @@ async def read_servers(http: Http) -> set[Server]:
 
 
 class Catalog:
-    """Not for concurrent use, except ``invalidate``."""
+    """The cached services of Consul's catalog. Only ``invalidate`` may be called concurrently with other methods."""
 
     def __init__(self, http: Http, copies: Copies) -> None:
         self._http = http
         self._copies = copies
         self.services: dict[str, CachedService] = {}
-        """By canonical name."""
+        """The cached services, by their name in lower case."""
         self.servers: set[Server] = set()
         """The last result of ``read_servers``."""
         self.known_servers: set[Server] = set()
@@ -129,7 +129,7 @@ class Catalog:
         self._indexes = (0, 0)
 
     async def refresh(self) -> None:
-        """Raises ``SourceError``. The next call then continues with the services that are left."""
+        """Read the changed services. After a ``SourceError``, the next call continues with those still unread."""
         await self._find_changes()
         probed = list(islice(self._to_probe, PROBES_PER_REFRESH))
         await for_each(probed, self._probe)
@@ -147,7 +147,7 @@ class Catalog:
         self.servers = await read_servers(self._http)
         self.is_filtered = is_filtered(listed)
         self._set_names(names)
-        # A new cluster may already have passed the index of the former one, but it has none of its servers.
+        # Detect a rebuilt cluster by its different servers too, because its index may already exceed the old index.
         has_other_servers = bool(self.known_servers) and self.known_servers.isdisjoint(self.servers)
         if indexes[0] < self._indexes[0] or (has_other_servers and (had_servers or self.servers)):
             self.note_reset()
@@ -269,7 +269,7 @@ class Catalog:
 
 
 def escape_path(text: str) -> str:
-    """Escape dots too, because httpx would resolve the segments ``.`` and ``..``."""
+    """URL-encode a path, including its dots, because httpx would resolve the segments ``.`` and ``..``."""
     return quote(text, safe="/").replace(".", "%2E")
 
 

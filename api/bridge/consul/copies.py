@@ -24,7 +24,7 @@ Json = dict[str, Any]
 
 CHECK_ID = "artemis-bridge"
 INSTANCE_ID = "artemis_instance_id"
-"""Key in the metadata of a copy's node. The id in Artemis may be longer than that of the service: ``ID@NODE``."""
+"""Metadata key of a copy's node: the instance id in Artemis, which may be Consul's service id plus ``@NODE``."""
 STATUS = "artemis_status"
 """Key in the metadata of a copy's node: the status that the bridge gave the copy's check."""
 META_PAIRS_MAX = 64
@@ -70,12 +70,12 @@ class Copies:
         self._tag = _hash(name)[:6]
 
     def node_name(self, key: Key) -> str:
-        """A valid DNS label, because Consul serves nodes over DNS."""
+        """The name of the copy's catalog node. It is a valid DNS label, because Consul serves nodes over DNS."""
         readable = re.sub(r"[^a-z0-9]+", "-", key.instance_id)[:30].strip("-")
         return f"artemis-{readable}-{self._tag}{_hash(repr(tuple(key)))[:16]}"
 
     def recognize(self, row: HealthJson) -> tuple[Key, Copy | None] | None:
-        """None for an original. Otherwise the key, and the copy unless it belongs to another bridge."""
+        """Return ``(key, copy)`` for our copy, ``(key, None)`` for another bridge's, and None for any other service."""
         meta, named = row.node.meta or {}, _NODE_NAME.fullmatch(row.node.node)
         if named is None:
             return None
@@ -88,7 +88,7 @@ class Copies:
         return key, Copy(valid_digest(meta.get(DIGEST)) if is_intact else "altered", row.node.node)
 
     def write_of(self, key: Key, entry: Entry, digest: str) -> CatalogWrite:
-        """Raises ``Unsupported``."""
+        """Build the catalog write that creates the copy of ``entry``. Raises ``Unsupported``."""
         instance, registration = entry.instance, decode(entry.native)
         if key.service_id == "consul":
             raise Unsupported("Consul lists its own servers under this service name")
@@ -119,7 +119,7 @@ class Copies:
 
 
 def _has_url(name: str) -> bool:
-    """Consul registers any name, but it rejects paths with unprintable characters, and redirects unclean ones."""
+    """Whether a service name works in a URL. Consul rejects unprintable characters, and redirects ``//`` or ``..``."""
     return name.isprintable() and {"", ".", ".."}.isdisjoint(name.removesuffix("/").split("/"))
 
 
@@ -128,7 +128,7 @@ def _hash(text: str) -> str:
 
 
 def _describe(instance: Instance) -> Service:
-    """An instance of another protocol, as Artemis shows it to Consul clients."""
+    """Convert an instance that was not registered through the Consul API, as Artemis does for Consul clients."""
     endpoint = endpoint_of(instance)
     if endpoint is None:
         raise Unsupported("has no address that is a host name or an IP address")

@@ -23,10 +23,10 @@ from artemis.api.bridge.consul.restores import RestoreWatch
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
 
 EXACT_KEYS_MAX = 20
-"""For how many keys of one listing the tombstone is located exactly, at about 300 requests each.
+"""Limit, per listing, on the checks that a tombstone belongs to exactly one path. Each takes about 300 requests.
 
-Beyond that, any tombstone that has a missing key as its prefix counts as that key's, since so many matches are no
-coincidence. Directories are always located exactly, because each stands for many keys.
+Beyond the limit, a missing key counts as deleted if it is a prefix of a tombstone's name, since that many matches are
+no coincidence. A directory's tombstone is always checked, because it stands for many keys.
 """
 _FIRST_BYTES = [f"%{byte:02X}" for byte in (*range(0x20, 0x7F), *range(0xC2, 0xF5)) if byte not in b"./"]
 _CONTINUATIONS = [*_FIRST_BYTES, *(f".{each}" for each in _FIRST_BYTES)]
@@ -36,7 +36,7 @@ A dot is paired with the byte after it, because a URL cannot have a segment that
 """
 
 Verdict = Literal["deleted", "hidden", "lost", "undecided"]
-"""Why a key is missing. ``undecided``: Consul's last write may have deleted it, which the next write will show."""
+"""Why a key is missing. ``undecided``: either lost, or deleted by Consul's last write; its next write shows which."""
 
 
 class Origin(NamedTuple):
@@ -80,7 +80,7 @@ class Deletions:
         self._prefix = prefix
         self._restores = restores
         self._seen: dict[str, _Sighting] = {}
-        """When each key was last listed."""
+        """For each key, the state of the restore watch and Consul's servers when the key was last listed."""
         self._undecided: dict[str, int] = {}
         """For each undecided key, the index of Consul's last write at the time of that verdict."""
 
@@ -103,8 +103,8 @@ class Deletions:
             if response.status == 403:
                 verdicts[key] = "hidden"
             elif response.status == 404:
-                # The 404 has the index of the last write of any key. A listing with a lower index must have got it from
-                # a key or a tombstone.
+                # The 404 has the index of the last write of any key. A prefix without keys or tombstones lists with
+                # that index too, so a lower index proves that the prefix has a key or a tombstone.
                 last_write = last_write or index_of(response)
                 is_watched = listing.period is not None and listing.period is self._restores.period
                 if is_watched and self._seen.get(key) == sighting:
@@ -216,7 +216,11 @@ class Deletions:
 
 
 def _is_one_deletion(keys: list[str], live_keys: list[str]) -> bool:
-    """Whether one request can have deleted these keys. The tombstone of ``a10`` also covers that of ``a1``."""
+    """Whether one tombstone can account for all ``keys``.
+
+    It can if their common directory is now empty, as after a recursive deletion. It also can if all are prefixes of the
+    longest key, because the tombstone of ``a10`` masks the tombstone of ``a1``.
+    """
     if all(map(max(keys).startswith, keys)):
         return True
     directory = _directory_of(keys[0])
@@ -246,7 +250,11 @@ def _directory_of(key: str) -> str:
 
 
 def _path_of(key: str) -> str:
-    """The URL path of a key, or of an unused sibling for a key such as ``a//b``, which only a transaction can write."""
+    """The URL path of a key.
+
+    A key such as ``a//b`` has no URL, and only a transaction can write it. An unused name below ``a/`` stands in for
+    it.
+    """
     segments = key.split("/")
     for position, segment in enumerate(segments):
         if segment in (".", "..") or (not segment and position < len(segments) - 1):

@@ -200,10 +200,11 @@ class KeyCopier:
         self._status.report(DIRECTION, source, problems)
 
     async def _plan(self, prefix: str, index: int = 0) -> _Plan:
-        """Compare both sides. With an ``index``, first wait a while for Consul to pass it."""
+        """Compare both sides. With an ``index``, first wait about ``WAIT_S`` at most for a later change in Consul."""
         listing, originals = await self._read_consul(prefix, index)
         plan = _Plan(prefix, listing.consul_index, listing.servers, listing.is_blind)
-        # Receipts first: a write whose response was lost may apply in between, and its receipt must not seem unused.
+        # Read the receipts before the keys. A write whose response was lost may apply between the two reads. In the
+        # other order, we would see its receipt without its keys, and delete the receipt as unused.
         receipts = await self._read_receipts()
         entries = await self._registry.client.keys.list(prefix)
         stored = {entry.key: entry for entry in entries if not entry.key.startswith(RECEIPTS)}
@@ -289,7 +290,7 @@ class KeyCopier:
         return KeyListing(index_of(response), servers, modify_indexes, is_blind, period, restore_count), wanted
 
     async def _apply(self, plan: _Plan) -> bool:
-        """Return False if Artemis has changed since the plan was made."""
+        """Write the plan to Artemis. Return False if one of its keys has changed there since the plan was made."""
         is_done = True
         for receipt_key, lost in plan.lost.items():
             put = {"op": "put", "key": receipt_key + LOST_SUFFIX, "value": _base64(msgspec.json.encode(sorted(lost)))}
@@ -340,7 +341,7 @@ def _source_of(prefix: str) -> str:
 
 
 def _batches(changes: Sequence[_Change]) -> Iterator[Sequence[_Change]]:
-    """One kind of change at a time, and new keys last, because a full quota refuses a transaction as a whole."""
+    """Batch deletions, then updates, then creations. A full quota would refuse a mixed transaction as a whole."""
     for verb in ("delete", "update", "create"):
         batch: list[_Change] = []
         size = 0

@@ -59,7 +59,7 @@ class ServiceJson(_Json):
 
 
 class CheckJson(_Json):
-    """Without the output, which changes by itself, and the definition, which may contain secrets."""
+    """A health check, without its output, which changes constantly, or its definition, which may contain secrets."""
 
     node: str
     id: str = field(name="CheckID")
@@ -105,7 +105,7 @@ class Original:
 
 
 def original_of(row: HealthJson) -> Original:
-    """Translate a service as Artemis would if it had been written to its catalog."""
+    """Translate a service as if it had been registered through Artemis's Consul catalog API."""
     registration = Registration(_node_of(row.node), _service_of(row.service), tuple(_checks_of(row.checks or ())))
     instance, native = instance_of(registration, row.service.id, None), registration.encode()
     reason = None
@@ -175,7 +175,8 @@ def identify(
 
     for original in [each for each in originals if not assign_known(each)]:
         if not assign(original, lambda key, holder: holder is None and key not in reserved):
-            # Consul allows ids that differ only in case. The number makes the key one that nothing else has.
+            # All candidate ids can be taken, because Consul's ids are case-sensitive and Artemis's are not. Report the
+            # original as skipped, under a key that the number makes unique.
             name = f"{original.consul_id}@{original.node_name}#{len(found)}"
             key = Key.of(original.entry.instance.service_id, name)
             found[key] = Original(original.entry, name, "", "has an id that other instances have taken")

@@ -24,10 +24,10 @@ ACLS_OFF_CACHE_S = 60.0
 
 _ACLS_OFF = 401
 _NO_SUCH_API = (403, 404, 405)
-"""Consul before 1.7, or a proxy that passes only the documented API."""
+"""Statuses of an unavailable ACL endpoint, as in Consul before 1.7, or if a proxy passes only the documented API."""
 _ANONYMOUS = "00000000-0000-0000-0000-000000000002"
 _DENY_RULE = re.compile(r'policy"?\s*[=:]\s*"deny"', re.IGNORECASE)
-"""In HCL or JSON."""
+"""Matches a deny rule in an ACL policy, written in HCL or JSON."""
 _READS = {"service": "/v1/config/service-defaults/", "node": "/v1/coordinate/node/"}
 """Reads that the servers refuse with 403 unless the token may read the service or node with the name."""
 
@@ -54,7 +54,7 @@ class _Transaction(Struct, rename="pascal"):
 
 
 class Permissions:
-    """The methods raise ``SourceError``."""
+    """Queries Consul for the permissions of the bridge's token. The methods raise ``SourceError``."""
 
     def __init__(self, http: Http) -> None:
         self._http = http
@@ -88,7 +88,7 @@ class Permissions:
             return False
         if response.status in (200, 404) and "x-consul-index" in response.headers:
             return True
-        # Coordinates are disabled, or the name has no URL.
+        # The read was inconclusive: Consul's network coordinates are disabled, or the name does not work in a URL.
         if resource == "node" and await self._is_hidden_node(name):
             return False
         return await self.agent_allows(resource, name) is not False

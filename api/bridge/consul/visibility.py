@@ -21,7 +21,7 @@ _Subject = tuple[Literal["service", "node"], str]
 
 
 class Visibility:
-    """The methods raise ``SourceError``. Call them after a refresh of the catalog."""
+    """Tracks what ACLs hide from the token. Refresh the catalog first. The methods raise ``SourceError``."""
 
     def __init__(self, permissions: Permissions, catalog: Catalog, settings: Settings) -> None:
         self._permissions = permissions
@@ -34,11 +34,11 @@ class Visibility:
 
     @property
     def has_lost_servers(self) -> bool:
-        """Whether Consul has stopped listing its servers: a sign of lost permissions that no agent's cache delays."""
+        """Whether Consul has stopped listing its servers. This shows lost permissions even while agents cache ACLs."""
         return bool(self._catalog.known_servers) and not self._catalog.servers
 
     async def missing_permissions(self) -> list[str]:
-        """Describe the permissions for all selected services, and for all nodes, that the token lacks."""
+        """Describe the read permissions that the token lacks for the selected services, nodes and Consul's servers."""
         if not await self._permissions.has_acls(cached=True):
             return []
         found = []

@@ -20,7 +20,7 @@ from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, InvalidInput
 
 _HARMLESS_FILE = re.compile(r".*\.(md|rst|bak|orig|rej|swp|tmp)|[^.]*|(?!.*\.(toml|ya?ml|json)).*\.txt", re.I | re.S)
-"""Names of files that nobody expects to be applied."""
+"""Names of files that are clearly not definitions, and are therefore ignored without a warning."""
 
 
 def _set_name(text: str) -> str:
@@ -103,7 +103,8 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
     if name is None:
         name = _default_name(Path(paths[0]))
         if flags["prune"]:
-            # Two teams may both have a directory named config.
+            # The default name is not unique: two teams may both have a directory named config, and would prune each
+            # other's objects.
             raise click.UsageError(
                 f"--prune requires the name of the set, in --set or in the field set of a file. Without one, these "
                 f"files were applied as the set {name!r}, like any others in a place of that name"

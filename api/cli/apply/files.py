@@ -43,7 +43,7 @@ class Source(NamedTuple):
     document: Document
     path: locations.Path
     variables: Mapping[str, str] = {}
-    """The variable of each field that refers to one, such as ``checks[0].url``."""
+    """Maps a field, such as ``checks[0].url``, to the environment variable from which it is read."""
 
     def error(self, field: str, message: str) -> FileError:
         """Return an error for a field such as ``checks[0].url``, or for the whole definition if ``field`` is empty."""
@@ -65,7 +65,7 @@ class FileSet:
     def __init__(self, paths: Sequence[Path], environment: Mapping[str, str]) -> None:
         self.definitions: dict[str, list[Definition]] = {section: [] for section in SECTIONS}
         self.sources: dict[str, Source] = {}
-        """By the path of the definition in the request, such as ``instances[3]``."""
+        """The source of each definition, by its path in the request, such as ``instances[3]``."""
         self.set_name: str | None = None
         self.set_source: Source | None = None
         scan = stable_scan(paths)

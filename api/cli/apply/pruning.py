@@ -90,7 +90,7 @@ def _ask(question: str) -> str | None:
         line: str = sys.stdin.readline()
     except (KeyboardInterrupt, UnicodeError):
         return ""
-    # An input that had ended before the question, as under ``script </dev/null``, has not answered it.
+    # End-of-file that was pending before the question, as under ``script </dev/null``, does not count as Ctrl-D.
     return None if was_readable and not line else line
 
 

@@ -36,14 +36,16 @@ def restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], 
         if with_values:
             del row[field]
             row[original["field"]] = original["value"]
-        elif variable and len(values[variable]) == 1:  # two sets may each have a PASSWORD of their own
+        elif variable and len(values[variable]) == 1:  # one variable cannot stand for different values
             row[field] = {"env": variable}
 
 
 def generated_variables(
     definition: Definition, variables: Mapping[str, str], environment: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the generated variable to read for each field, where it is set and the file names another variable.
+    """Return the fields to read from their generated environment variable, each with that variable's name.
+
+    A generated variable is used if it is set, and the definition does not already refer to it.
 
     ``variables`` maps the fields of ``definition`` to the variables that the file names.
     """
@@ -54,8 +56,9 @@ def generated_variables(
         for position in range(INSTANCE_CHECKS_MAX):
             names[f"checks[{position}].url"] = url_reference(definition, position + 1).env
     found = {field: name for field, name in names.items() if environment.get(name) and name not in variables.values()}
-    # Generated names depend on a check's position. If they no longer fit the fields, checks were removed or moved after
-    # the export, and one check could get the URL of another.
+    # Generated names depend on a check's position. If a field in ``found`` has no variable, or has the generated name
+    # of another field, checks were removed or moved after the export. Use no generated name then, because one check
+    # could get the URL of another.
     if all(field in variables and variables[field] not in names.values() for field in found):
         return found
     return {}

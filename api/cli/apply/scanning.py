@@ -17,12 +17,16 @@ from artemis.api.cli.apply.formats import SUFFIXES
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
 ENTRIES_MAX = 100_000
-"""Files and directories that are looked at. It ends the search of a mistyped directory, such as ``/``."""
+"""Limit on the files and directories in a scan, so that a mistyped path such as ``/`` fails quickly."""
 ATTEMPTS_MAX = 20
 RETRY_DELAY_S = 0.1
 
 _EDITOR_FILE = re.compile(r"\..*|#.*#|.*~|.*\.schema\.json", re.S)
-"""Also matches ``..data`` and the dated directory of a mounted ConfigMap, whose files have links at the top."""
+"""Names to skip: hidden files, editor backups and schemas.
+
+This includes ``..data`` and the timestamped directory of a mounted ConfigMap. Its files are read through the symlinks
+in the mount's top directory.
+"""
 
 
 class Content(NamedTuple):
@@ -119,7 +123,8 @@ def _children(directory: Path) -> list[Path]:
     children = {child.name: child for child in directory.iterdir()}
     config_map = directory / "..data"
     if config_map.is_dir():
-        # The kubelet replaces this link first. Only then does it create the links of new files.
+        # The kubelet switches ``..data`` before it creates the top-level symlinks of new files. So also take the files
+        # that have no symlink yet.
         for child in config_map.iterdir():
             children.setdefault(child.name, child)
     return [children[name] for name in sorted(children) if not _EDITOR_FILE.fullmatch(name)]

@@ -90,13 +90,13 @@ class Validator:
             return value
         value = Secret(env=self._renamed.get(path, value.env))
         self.variables[path] = value.env
-        # CI systems set a secret that does not exist to the empty string.
+        # Treat an empty variable as unset, because CI systems expand an undefined secret to the empty string.
         if not (text := self._environment.get(value.env)):
             return value
         return self._error(path, f"the variable {value.env} is not UTF-8") if _SURROGATE.search(text) else text
 
     def _scalar(self, value: object, kind: inspect.Type, path: Path) -> object:
-        """Messages quote no text, because it may be a secret."""
+        """Validate and convert a scalar. Errors never quote the value of a string field, which may be a secret."""
         if is_null(value):
             return self._error(path, 'has no value; for empty text, write ""')
         match kind:

@@ -34,7 +34,7 @@ def _past_time(text: str) -> int:
 
 
 def end_time(text: str) -> int:
-    """Parse an inclusive end time like ``_past_time``. A whole second, as tables print it, extends to its .999."""
+    """Parse an inclusive end time like ``_past_time``. A time without milliseconds includes its whole second."""
     at_ms = _past_time(text)
     is_exact = at_ms % 1000 or (len(text) == 13 and text.isdigit())
     return at_ms if is_exact else at_ms + 999
@@ -141,7 +141,7 @@ def why(service: str, instance: str, **place: str | None) -> None:
 
 def hint_other_spelling(service: str) -> None:
     """Say so if a list is empty only because the name of its service is misspelled."""
-    with suppress(ArtemisError):  # the list is shown already, and nodes before 0.3.0 require an instance
+    with suppress(ArtemisError):  # the hint is optional, and nodes before 0.3.0 reject this query
         for reason in read("why", service=service)["reasons"]:
             if reason["code"] == "other-spelling":
                 hint(printable(reason["text"]))

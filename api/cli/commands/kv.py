@@ -187,7 +187,7 @@ def list_keys(prefix: str) -> None:
 def _readable_keys(prefix: str) -> dict[str, Any]:
     result = read_permitted("keys", prefix=prefix, values="false")
     if "limited_to" in result:
-        result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # each page has them
+        result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # every page repeats the prefixes
     return result
 
 

@@ -97,7 +97,8 @@ def _fields(row: object) -> dict[str, object]:
         raise InvalidInput("entry", "must be an object with key and value")
     fields: dict[str, object] = {}
     for name, value in row.items():
-        # Consul ignores unknown fields. A misspelled "value" would then overwrite the key with an empty one.
+        # Reject unknown fields, unlike Consul. A misspelled "value" would otherwise overwrite the key with an empty
+        # value.
         if name.lower() not in _FIELDS:
             raise InvalidInput(name, "is not a field; there are key, flags and value")
         if value is None:

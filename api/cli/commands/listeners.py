@@ -52,7 +52,7 @@ def listeners(service: str, all_members: bool, readers: bool) -> None:
 def _show_with_readers(service: str) -> None:
     from artemis.client import Refused
 
-    allow_long_requests()  # the node waits for a silent member for longer than an ordinary attempt lasts
+    allow_long_requests()  # the node's wait for an unresponsive member exceeds the default request timeout
     found = read("status/readers", service=service or None)
     try:
         watchers = read("status/listeners", service=service or None, members="all")

@@ -87,7 +87,7 @@ def lock(
         with connect() as client, ExitStack() as stack:
             warn_of_expiry(client)
             programs.show_client_log()
-            signals.ensure_witness()  # for Ctrl-C during the wait
+            signals.ensure_witness()  # starts the helper process that detects Ctrl-C during the wait
             acquired = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)
             signals.start()
             with GuardedProgram(command, acquired, ttl, signals) as program:
@@ -103,7 +103,10 @@ def lock(
 def _wait_for_lock(
     client: ArtemisClient, stack: ExitStack, name: str, ttl_ms: int, wait_s: float | None, limit: int
 ) -> Lock:
-    """Acquire a lock until ``stack`` is closed. Unlike the client, wait also while its queue cannot be joined."""
+    """Acquire a lock, and hold it until ``stack`` is closed.
+
+    Unlike ``client.lock``, this retries while an outage or a full quota prevents joining the lock's queue.
+    """
     from artemis.api.cli.wrapper import programs
     from artemis.client import ClusterUnavailable, LockTimeout, Refused
 

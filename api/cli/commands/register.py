@@ -205,7 +205,10 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
 
 
 def _lost_last(service: str, instance: str) -> list[Mapping[str, Any]]:
-    """Return the service's entry in ``lost-services`` if ``instance`` was its last. Unregistering dismisses it."""
+    """Return the service's row in ``lost-services``, if ``instance`` was the last instance that it lost.
+
+    Unregistering that instance, although it is already gone, dismisses the report of the loss.
+    """
     with connect() as client:
         log_format = client.request("/api/status/report").content.get("log_format", 0)
     if log_format < formats.STORED_LOSSES:

@@ -144,7 +144,7 @@ def _is_registered(service: str) -> bool:
 
 
 def fail_not_found(service: str, instance: str) -> NoReturn:
-    """Raise ``CommandError`` with the registry's explanation of a missing instance, or of a service if it is "-"."""
+    """Raise ``CommandError`` with the reason why an instance is missing. ``instance="-"`` asks about the service."""
     reasons = read("why", service=service, instance=instance)["reasons"]
     if instance == "-" and not any(reason["code"] == "other-spelling" for reason in reasons):
         remote = [
@@ -217,7 +217,7 @@ def _fields(row: Row) -> Iterator[str]:
     lease = {"lease_epoch", "lease_ttl_ms", "lease_left_ms", "permanent", *times}
     for name, value in row.items():
         if name in lease and "imported_from" in row:
-            continue  # only its own region has a lease
+            continue  # an imported instance has its lease in the exporting region
         if isinstance(value, dict):
             yield from (printable(f"{name}.{key}: {text}") for key, text in value.items())
         elif name == "tags":

@@ -42,7 +42,7 @@ access = "enforce"
 
 {peers}
 """
-"""``peers`` has dotted keys and no ``[peers]`` header, so that a setting which is appended does not become a member."""
+"""Template of ``member.toml``. It has no ``[peers]`` header, below which an appended setting would become a peer."""
 
 STAGGER_DAYS = 21
 """Days between the expiries of the members' certificates, so that a forgotten renewal does not cost the quorum."""

@@ -304,7 +304,7 @@ def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[s
     """Scripts rely on the first six columns. The others appear if any token has a value for them."""
     details = list(map(_details, tokens))
     columns = [name for name in _details({}) if any(each[name] for each in details)]
-    if not creators:  # every token has these, so they would change what existing scripts read
+    if not creators:  # these columns are rarely empty, so they would change the output that scripts parse
         columns = [name for name in columns if name not in ("CREATED", "CREATED_BY", "UPDATED_BY", "ROTATED_BY")]
     rows = []
     for each, detail in zip(tokens, details, strict=True):

@@ -142,7 +142,8 @@ class Draft:
         tables = {key: line for key, line in self.settings.items() if isinstance(line.value, Mapping)}
         for key, line in self.settings.items():
             if key not in tables:
-                # Only the node can tell whether a comma in the path separates two files.
+                # Write secret_file unparsed: whether a comma separates two paths depends on the files that exist on the
+                # node's machine.
                 lines.append(f"{key} = {_toml(secret_file if key == 'secret_file' else line.value)}  # {line.origin}")
         for key, line in tables.items():
             # Dotted keys: below a [table] header, a setting that is appended later would become an entry of the table.

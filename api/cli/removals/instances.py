@@ -144,7 +144,8 @@ def _register_flags(instance: Row) -> list[Flag] | None:
     address, checks = _address_flags(instance), _check_flags(instance)
     if address is None or checks is None:
         return None
-    # Without the option, the command would take the value from the environment.
+    # Pass an empty region or zone explicitly if its environment variable is set, because ``artemis register`` would
+    # otherwise use the variable's value.
     region, zone = (
         instance.get(f"{name}_id") or ("" if os.environ.get(f"ARTEMIS_{name.upper()}") else None)
         for name in ("region", "zone")

@@ -41,7 +41,7 @@ class Loss(NamedTuple):
     """A noun phrase, such as "the token shop"."""
     commands: Sequence[str] = ()
     document: Row | None = None
-    """For ``artemis apply``, if no flags can express the object."""
+    """A document that restores the object through ``artemis apply``, if no command-line flags can express it."""
     notes: Sequence[str] = ()
     """Sentences about what the commands or the document cannot restore."""
     warning: str | None = None
@@ -91,7 +91,8 @@ def announce_replacement(subject: Subject) -> None:
 
 def _read_durable(subject: Subject) -> Rows:
     given = options()
-    # A pipe, as from --token-file <(…), can be read only once, and the write needs it.
+    # Skip the optional read if a credential comes from a pipe, as with --token-file <(…). A pipe can be read only once,
+    # and the write needs the credential.
     has_pipe = any(
         path and not os.path.isfile(path) for path in (given.token_file, given.cacert, given.cert, given.key)
     )

@@ -20,7 +20,7 @@ Flag = tuple[str, object]
 _SECRET_WORDS = "pass|pwd|secret|token|jwt|credential|(?:api|access|private)[_.-]?key"
 _SECRET_NAME = re.compile(_SECRET_WORDS, re.IGNORECASE)
 _SECRETS = (
-    # A password in a URL may have an unescaped /, unless what precedes that is a port.
+    # A URL's password, which may contain an unescaped /. The lookahead keeps ``host:8080/a@b`` from matching.
     re.compile(r"(://[^/?#:\s]*:)(?!\d+[/?#])\S+(?=@)"),
     re.compile(r"(?i)(https?://)[^/?#:\s]+(?=@)"),  # a token in place of the user
     re.compile(r"^([\w.-]+:)(?!//)\S+(?=@\w+\()"),  # user:password@tcp(host), for Go's MySQL driver

@@ -39,7 +39,7 @@ class Candidate:
     _leftovers: flags.LeftoverPolicy | None = None
     _registration: Registration = field(init=False)
     _terms: SimpleQueue[threading.Event] = field(default_factory=SimpleQueue)
-    """One event for each election, which the main thread sets when the program of that term is gone."""
+    """One event per election won. The main thread sets it once all processes of that term's program have ended."""
 
     def run(self) -> int:
         """Compete until the program exits by itself or a signal ends the wait. Return the exit code."""
@@ -118,7 +118,7 @@ class Candidate:
 
     def _unlist(self, campaign: Campaign) -> None:
         try:
-            run_sync(detach_instance(campaign))  # first, or unregistering would revoke the lock
+            run_sync(detach_instance(campaign))  # unlink lock and instance, or unregistering would revoke the lock
             self._registration.unregister()
         except ArtemisError as exc:
             if campaign.is_primary:  # otherwise the leftovers have ended meanwhile

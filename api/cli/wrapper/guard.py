@@ -63,7 +63,7 @@ class GuardedProgram:
         self.exit_code: int | None = None
         """The program's exit code in the shell's convention, or None until it has exited."""
         self.received: dict[int, bool] = {}
-        """The signals so far, and whether the last of each kind was for the whole process group."""
+        """Maps each signal received so far to whether it was last sent to the whole process group."""
 
     def __enter__(self) -> Self:
         self._is_subreaper = watchdog.become_subreaper()
@@ -117,8 +117,8 @@ class GuardedProgram:
         self._forward_signal()
         self._read_reports(0)
         if self.has_leftovers and not had_exited:
-            # The signal that ended the program may not have reached us yet. The same goes for the watchdog's report
-            # that no process is left. So poll once more.
+            # Poll once more, because two things may still be on their way: our copy of the signal that ended the
+            # program, and the watchdog's report that no process is left.
             self._group.poll()
             self._forward_signal()
             self._read_reports(0)

@@ -21,7 +21,7 @@ from artemis.api.cli.wrapper.watchdog import Channel
 
 START_S_MAX = 30.0
 FIRST_DESCRIPTOR = 10
-"""Lowest descriptor that we pass on. Scripts use the lower ones, and 0 to 2 may be closed."""
+"""Lowest descriptor number passed to a child. Shell scripts use the lower numbers, and 0 to 2 may be closed."""
 
 SOURCES = {name: Path(__file__).with_name(name).read_bytes() for name in ("watchdog.py", "witness.py")}
 _BASE_INTERPRETER = os.path.realpath(getattr(sys, "_base_executable", sys.executable))
@@ -56,12 +56,12 @@ def start(name: str) -> tuple[subprocess.Popen[bytes], Channel]:
 
 
 def _spawn(name: str, connection: socket.socket) -> subprocess.Popen[bytes]:
-    # The environment may have been rebuilt on another Python, and the former one removed.
+    # Fall back to ``sys.executable`` if the virtual environment was rebuilt and its former base Python removed.
     interpreter = _BASE_INTERPRETER if os.path.exists(_BASE_INTERPRETER) else sys.executable
     descriptor = inheritable_copy(connection.fileno())
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        # The program is not among the arguments, so that ``pkill -9 -f`` for it spares the helpers.
+        # Keep the user's command out of the arguments, so that ``pkill -9 -f COMMAND`` does not kill the helpers.
         command = [interpreter, "-I", "-S", "-c", _LOADER, name, str(descriptor), str(len(SOURCES[name]))]
         return subprocess.Popen(command, close_fds=False)
     finally:

@@ -61,7 +61,10 @@ class SharedGroup:
         """React to the signals that the program's group has received."""
 
     def relay(self, received: Received) -> Received:
-        """Pass a signal on to the program's group if it was sent to the job. ``is_for_group`` of the result says so."""
+        """Make sure that a signal for the job also reaches the program's group. A stop signal suspends the wrapper.
+
+        In the result, ``is_for_group`` is true if the program's group has the signal.
+        """
         if received.number in STOPPING:
             self._suspend(received.number, os.getpid())
         return received
@@ -124,7 +127,7 @@ class OwnGroup(SharedGroup):
         if self._foreground() != os.getpgrp() or not os.isatty(0) or _is_pipe(1) or _is_pipe(2):
             return False
         if "ARTEMIS_LOCK_NAME" in os.environ:
-            return False  # an outer wrapper has to get Ctrl-C from the terminal, or it would not repeat it
+            return False  # an outer wrapper repeats Ctrl-C for its job only if our group keeps the terminal
         if signal.SIGINT in self._signals.ignored:
             return False  # probably started with a script's ``&``, so the script may still use the terminal
         return _job_waits_for_us() if has_proc() else os.getpgrp() == os.getpid()
@@ -154,7 +157,7 @@ class OwnGroup(SharedGroup):
     def close(self) -> None:
         if self._is_closed:
             return
-        # A Ctrl-C that has ended the program concerns the caller too.
+        # Poll a last time, so that a Ctrl-C that has ended the program is repeated for the job (rule 2).
         self._react(self._ask_witness(LAST_RESPONSE_S_MAX))
         self._is_closed = True
         if self._foreground() == self.id:
@@ -184,7 +187,7 @@ class OwnGroup(SharedGroup):
         for number, is_from_terminal in signals:
             if self._terminal is None:
                 break
-            # Editors and shells send stop signals to their group themselves, in place of the terminal.
+            # Handle stop signals from any sender, because editors and shells suspend by signalling their own group.
             if number in STOPPING:
                 if not self._grant_terminal(number, self.id):
                     self._suspend(number, 0)
@@ -205,7 +208,7 @@ class OwnGroup(SharedGroup):
         if number == signal.SIGTSTP or self._foreground() not in (self.id, os.getpgrp()):
             return False
         self._set_foreground(group)
-        time.sleep(MERGE_S)  # a process that catches the signal stops itself a moment later
+        time.sleep(MERGE_S)  # a process that catches the signal stops itself later, and must not miss SIGCONT
         _signal_group(group, signal.SIGCONT)
         return True
 

@@ -95,7 +95,11 @@ def _settle(program: GuardedProgram) -> None:
 
 
 def _wait(program: GuardedProgram, *, limit_s: float = math.inf, idle_s_max: float = math.inf) -> None:
-    """Hold the lock until the leftovers have ended, a limit is reached, or a signal ends the wait."""
+    """Hold the lock until the leftovers have ended, a limit is reached, a signal ends the wait, or the lock is lost.
+
+    If the program was given a marker pipe to inherit, the wait also ends once only daemons remain and all have closed
+    it.
+    """
     program.received.clear()  # the program has survived the earlier signals, so they must not end the wait
     began = clock.now()
     active_at = began

@@ -54,7 +54,8 @@ def is_temporary(error: ArtemisError) -> bool:
 
 def show_client_log() -> None:
     """Print the client's warnings, such as a lost lease, unless ``--quiet`` is set."""
-    # The program shares stderr and may fill it. No message of ours may then delay a renewal or a signal.
+    # The program shares stderr and may fill its pipe. Make our writes non-blocking, so that they cannot delay a lease
+    # renewal or the forwarding of a signal.
     stderr.install()
     if not options().quiet:
         log = logging.StreamHandler()

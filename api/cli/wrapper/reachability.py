@@ -10,7 +10,7 @@ from artemis.api.cli.wrapper.listeners import listening_ips
 from artemis.client import Instance
 
 CONNECT_S = 0.1
-"""An address of this machine refuses at once. A longer wait would only delay the registration and signals."""
+"""Timeout of the test connection. A local address refuses at once, and waiting delays registration and signals."""
 
 
 def warn_if_refused(instance: Instance, open_ip: str, open_port: int) -> None:
@@ -51,7 +51,7 @@ def _has_listener(ip: str, port: int, open_ip: str) -> bool:
 
 
 def _refuses(ip: str, port: int) -> bool:
-    """Try a connection, because NAT can forward a port on which nothing listens."""
+    """Whether a connection is refused. The socket table cannot tell, since NAT can forward a port with no listener."""
     try:
         socket.create_connection((ip, port), CONNECT_S).close()
     except OSError as exc:

@@ -31,7 +31,7 @@ class ProgramPort(NamedTuple):
     """0 if the program has no port."""
     hosts: Sequence[str]
     is_ip_detected: bool
-    """Whether the registered address was detected. Only then is it tested for reachability."""
+    """Whether the registered IP was auto-detected, not given by the user. Only then is it tested for reachability."""
 
 
 def program_port(
@@ -45,7 +45,8 @@ def program_port(
     if ip not in hosts and is_local_ip(ip):
         hosts.append(ip)
     elif own_ip := local_address(nodes):
-        # The registered address may be that of the container's host, where another program can have this port.
+        # Use our own address instead of the registered one. That may belong to the container's host, where an unrelated
+        # program can listen on this port.
         hosts.append(own_ip)
     return ProgramPort(listen_port, hosts, is_ip_detected)
 
@@ -107,7 +108,10 @@ class Readiness:
         return self._open_address() is None
 
     def announce_drain(self) -> None:
-        """Tell the next ``artemis run`` on this port that it is about to close, if our program owns the socket."""
+        """Mark the port as draining if our program owns the listening socket.
+
+        The next ``artemis run`` on this port then does not mistake that socket for its own program being ready.
+        """
         opened = set(listening_sockets(self.port)) - self._foreign
         if not opened:
             return

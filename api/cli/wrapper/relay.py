@@ -39,7 +39,7 @@ STOPPING = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 """Signals that end the command while it has no program. Others, such as SIGHUP, ask a program to do something."""
 MERGE_S = 0.02
-"""``timeout`` and systemd signal us first and the other processes a moment later. That counts as one signal."""
+"""Delay before handling a signal. ``timeout`` and systemd signal us, then the other processes; both count as one."""
 WITNESS_EXIT_S = 0.5
 WAIT_S_MAX = 0.25
 """Longest single wait. Only the main thread runs handlers, and a signal delivered to another does not wake it."""
@@ -70,12 +70,15 @@ class SignalRelay:
         self._is_under_nohup = is_background and signal.SIGHUP in self.ignored
         restored = (signal.SIGINT, signal.SIGQUIT) if is_background and not self._is_under_nohup else ()
         self.inherited = [number for number in self.ignored if number not in restored]
-        """Ignored signals that the program ignores too."""
+        """The signals in ``ignored`` that stay ignored in the program."""
         self.children: WeakSet[subprocess.Popen[bytes]] = WeakSet()
-        """Child processes whose exit code somebody needs."""
+        """Child processes that ``reap_orphans`` collects through their ``Popen``, so that their exit code is kept."""
         self._queue = deque[int]()
         self._wakeup = threading.Lock()
-        """Released by each signal. ``SimpleQueue.get`` can block for ever on a short timeout in Python 3.11."""
+        """Released by each signal, to wake ``receive``.
+
+        ``SimpleQueue`` is not used, because its ``get`` can block for ever on a short timeout in Python 3.11.
+        """
         self._queued = set[int]()
         self._witness: subprocess.Popen[bytes] | None = None
         self._was_interrupted = False
@@ -146,7 +149,7 @@ class SignalRelay:
         return bool(self._queued - {signal.SIGCHLD})
 
     def ignores(self, received: Received) -> bool:
-        """Whether the wrapper must not act on a signal. One that was sent to its process alone always counts."""
+        """Whether to ignore a signal: it is in ``inherited``, and was sent to the group, not to this process alone."""
         return received.is_for_group and received.number in self.inherited
 
     def reap_orphans(self) -> None:
@@ -173,8 +176,8 @@ class SignalRelay:
     def ensure_witness(self) -> None:
         """Start a witness unless one is running.
 
-        Call this after starting a program too. The program may have missed earlier signals for the group.
-        The new witness has not seen them either, so they are forwarded.
+        Call this after starting a program too. A signal sent to the group before that start has killed the old witness,
+        but has not reached the program. With a new witness it counts as sent to us alone, and is forwarded.
         """
         if self._witness is None or self._witness.poll() is not None:
             self._replace_witness(_start_witness())
@@ -219,7 +222,8 @@ def _is_pending(pid: int, number: int) -> bool:
 
 def _start_witness() -> subprocess.Popen[bytes] | None:
     """Start a process that waits for the end of its input. None if that fails: every signal is then forwarded."""
-    # If Ctrl-Z stopped the child before its ``exec``, we would wait for it here, and never stop ourselves.
+    # Block the stop signals: if Ctrl-Z stopped the child before its ``exec``, ``Popen`` would hang, and this process
+    # could not suspend itself. SIGWINCH is blocked so that it stays pending in the witness.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, (*STOPPING, signal.SIGWINCH))
     try:
         witness = subprocess.Popen(

@@ -80,7 +80,7 @@ class ProcessTree:
         self._outside &= entries
         listed = _read_proc(entries - self._outside) if entries else _list_with_ps()
         processes = {each.pid: each for each in listed if each.pid not in self._unrelated}
-        if not processes:  # ``kill`` takes the negative id of a group
+        if not processes:  # no process list: use negative group ids as pids, so ``kill`` signals the groups
             groups = filter(_group_exists, self.groups)
             return [Process(-group, 0, group, "a process group", "", is_zombie=False) for group in groups]
 
@@ -263,7 +263,10 @@ class Sentinel:
         self.pid = _fork_idle(channel)
 
     def repeat(self, status: int) -> None:
-        """Send the group the signal that has caused this ``waitpid`` status. All other signals are blocked."""
+        """Send the program's group the signal that has caused the sentinel's ``waitpid`` status.
+
+        The sentinel blocks all signals that it can, so the cause is SIGSTOP, SIGCONT or SIGKILL.
+        """
         if os.WIFSTOPPED(status):
             number = signal.SIGSTOP
         elif os.WIFCONTINUED(status):
@@ -309,8 +312,8 @@ class Watchdog:
             self._channel.send("terminating")
             began = self._now()
             if began < self._kill_at:
-                self._tree.scan()  # the next scan is faster, and so misses less
-                self._tree.send(signal.SIGTERM, signal.SIGCONT)  # a stopped process would not handle it
+                self._tree.scan()  # fill the cache, so that the scan in ``send`` is fast and misses fewer processes
+                self._tree.send(signal.SIGTERM, signal.SIGCONT)  # a stopped process needs SIGCONT to handle SIGTERM
             # Finding the processes takes a while on a large machine, and has to be finished by the deadline.
             lead_s = 2 * (self._now() - began)
             is_empty = self._wait(wakeup, lambda: self._kill_at - lead_s)
@@ -355,8 +358,8 @@ class Watchdog:
                 )
         except OSError as exc:
             self._channel.send("failed", exc.errno)
-        # Signals for the job or its session must spare the watchdog. This also has to precede the sentinel's exit:
-        # the kernel could take that for the orphaning of the job, and send it SIGHUP.
+        # Start a new session, so that signals for the job or its session miss the watchdog. Do so before the sentinel
+        # exits: otherwise its exit could make the job a newly orphaned process group, to which the kernel sends SIGHUP.
         os.setsid()
         if self._program is None:
             self._close_sentinel()

@@ -127,7 +127,7 @@ def xds_bootstrap(
 
 
 def _service_config(path: Path | None, retries: int | None, timeout_s: float | None) -> str | None:
-    """Return the caller's service config in JSON, if it has one. The options change its entry for all methods."""
+    """Return the caller's service config in JSON, or None. ``retries`` and ``timeout_s`` set its default entry."""
     config = ServiceConfig() if path is None else read_option_file("--service-config", path, parse_service_config)
     for part in dict.fromkeys(config.unsupported()):
         warn(f"{path}: xDS does not support {part}; it is ignored")

@@ -41,7 +41,7 @@ def xds_servers(members: dict[Url, Settings], caller: Caller, address: str | Non
         credentials = _credentials(url, settings, caller)
         if not settings.get(setting):
             missing[url] = setting
-            if address is None:  # otherwise it may be a proxy that adds the credentials
+            if address is None:  # --address may name a proxy that adds the credentials
                 continue
         used[url] = setting
         uri = address or _address_of(url, Address(settings[setting]), has_tls=credentials != PLAINTEXT)
@@ -140,7 +140,7 @@ def _explain_server_verification(caller: Caller, address: str | None) -> None:
 
 
 def _with_failover(entries: list[Entry], language: str | None) -> list[Entry]:
-    """Prepend one entry with all addresses, if the library can use it.
+    """Combine all addresses in one entry, if the library supports that. Without ``language``, append ``entries``.
 
     A running channel moves only among the addresses of one entry. Further entries serve only new channels (gRFC A71).
     """
@@ -204,7 +204,8 @@ def xds_members(order_by: str) -> dict[Url, Settings]:
             hint(f"{node_id} is left out, because it has no xds_listen.")
     if not members:
         raise CommandError("no member that responds serves xDS; set xds_listen, for example to 127.0.0.1:8502")
-    # The file outlives an outage, so a member that is down now is assumed to be like the others.
+    # Include the members that are down, because the file is used after they return. Assume that they have the settings
+    # and ports of the first member that serves xDS.
     example = next(iter(members.values()))
     settings_of_ports = ("xds_listen", "xds_tls_listen", "xds_plain_listen")
     ports = {setting: Address(example[setting]).port for setting in settings_of_ports if example.get(setting)}
