@@ -101,7 +101,7 @@ class ServiceAdapter(HTTPAdapter):
         self._router = ServiceRouter(prefer_zone, strategy, rule, error_statuses)
         self._pid = os.getpid()
         self._inherited_pools: list[object] = []
-        """The parent process's pools.
+        """The parent process's pools, which a forked child keeps referenced so that they are never closed.
 
         Closing them, even by garbage collection, takes locks that may have been held at the fork.
         """
@@ -215,7 +215,7 @@ class ServiceAdapter(HTTPAdapter):
 
 
 class _Connection(HTTPConnection):
-    """Adds what urllib3 lacks: an idle timeout, and a clear line between connecting and sending.
+    """Adds what urllib3 lacks: an idle timeout, and a distinction between the connect and send phases.
 
     urllib3 uses the connect timeout for sending the body as well, and raises the same errors for a failed TLS handshake
     as for a failure after the request was sent.
@@ -276,7 +276,7 @@ class _Body(urllib3.HTTPResponse):
         self.service_call.completed()
 
     def read(self, *arguments: Any, **options: Any) -> bytes:
-        """Observe a caller that reads ``response.raw``."""
+        """Read the body, and report its end or failure if the application reads ``response.raw`` directly."""
         if self._is_reading:
             return super().read(*arguments, **options)
         self._is_reading = True
@@ -337,7 +337,8 @@ def _connect_timeout_s(timeout: object) -> float | None:
 def _explicit_proxies(url: str, proxies: Mapping[str, str]) -> dict[str, str]:
     """Return the proxy that the application has set for ``url``, without those from the environment.
 
-    The session has merged the two, and has compared ``NO_PROXY`` with the service name, not the instance's address.
+    The session has merged both kinds into ``proxies``. The environment's proxies are dropped because the session
+    checked ``NO_PROXY`` against the service name, not the instance's address.
     """
     if not select_proxy(url, proxies):
         return {}

@@ -83,7 +83,7 @@ class Service(Provenance):
     """The groups of each route rule, by the name of the rule in lower case."""
     held: frozenset[InstanceKey] = frozenset()
     """Instances that have stopped renewing and may be gone. Self-preservation keeps them for some minutes, because too
-    many stopped at once. Imported instances are held while their link is stale."""
+    many stopped at once. Instances imported from another region are also held while the link to that region is down."""
     imports: Mapping[str, ImportStatus] = field(default_factory=dict, hash=False)
     """The status of each imported region that the result depends on.
 

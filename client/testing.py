@@ -94,7 +94,8 @@ class MemoryRegistry:
         """For subclasses: runs in the caller's thread after each request or method that may have changed the state."""
 
     def in_this_process(self) -> MemoryRegistry:
-        """For subclasses: return the registry that handles requests here. Its thread does not survive a fork."""
+        """For subclasses: return the registry that handles this process's requests. A forked child needs a new one,
+        because the registry's thread does not survive a fork."""
         return self
 
     def new_client(self, kind: type[ClientT], **options: Any) -> ClientT:
@@ -117,7 +118,7 @@ class MemoryRegistry:
         self.after_operation()
 
     def set_health(self, instance: Instance, verdict: ReportedVerdict, *, name: str | None = None) -> None:
-        """Give the probed check ``name`` of an instance this verdict, or all its probed checks.
+        """Set the verdict of the instance's HTTP, TCP or gRPC check ``name``, or of all such checks if it is None.
 
         Raises ``InvalidInput`` if there is no such check.
         """

@@ -222,7 +222,8 @@ class MinimumWait:
         self.is_waiting = False
         """Whether an attempt was refused.
 
-        Each further one then starts with a dry run, whose failure cannot leave the outcome of the pull-out unknown.
+        Later attempts start with a dry run. It changes nothing, so if it fails during an outage, the pull-out is known
+        not to have applied.
         """
 
     def pause_s(self, error: ArtemisError) -> float | None:

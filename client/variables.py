@@ -13,7 +13,7 @@ _logged: set[str] = set()
 
 
 def read_variable(name: str) -> str | None:
-    """Return a variable, after ``warn_about``."""
+    """Return an environment variable, or None. Logs a warning if its value looks malformed (``warn_about``)."""
     value = os.environ.get(name)
     warn_about(name, value or "")
     return value

@@ -23,6 +23,8 @@ not vote in the highest of those terms.
 An empty node cannot know which cluster it belongs to. It joins the cluster that has added it, and accepts state from
 one cluster only. It stops because of data loss only if a configured peer reports the loss and all reachable peers are
 in one cluster.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations
@@ -47,7 +49,8 @@ log = logging.getLogger("artemis.consensus")
 RETRY_SECONDS: Final = 0.1
 
 DISCOVERY_SECONDS: Final = 2.5
-"""How long an empty node waits for members that have not replied. Members redial at least once per second."""
+"""How long an empty node waits for members that have not replied. Running members redial at least once per second, so
+they connect within this time."""
 
 GENERATIONS: Final = 1 << 20
 """Number of distinct generations. Keeps terms below 2**53, the largest integer that JavaScript reads exactly."""
@@ -182,7 +185,8 @@ class Bootstrap:
         self._introduced_at = self.clock()
         self._bootstrap_if_complete()
         self._stop_if_unwanted()
-        # The configured peers may have been removed since. The current members know this node and connect to it.
+        # Include every connected node, because the peers in the settings may no longer be members. The current members
+        # know this node and connect to it.
         for peer in dict.fromkeys((*self.core.peers(), *sorted(self.outbox.links_up))):
             self.outbox.send(peer, Introduction(self.core.journal.journal_id, self._wants_state(peer)))
 
@@ -197,7 +201,8 @@ class Bootstrap:
         return reply.status == "added"
 
     def _is_source(self, peer: str) -> bool:
-        # An empty id belongs to a cluster that is being upgraded, which may get its id at any moment.
+        # Accept any peer if no source cluster is chosen yet, or if its id was empty: such a cluster is being upgraded,
+        # and may get its id at any moment.
         return not self._source or self._source == self.identities.of(peer).cluster_id
 
     # -- replies -------------------------------------------------------------------------------------------------------

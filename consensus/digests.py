@@ -51,7 +51,8 @@ CHECKPOINTS_KEPT = 64
 """A member that lags by more checkpoints than this is not compared until it has caught up."""
 
 REPORT_SECONDS = 0.5
-"""Shortest time between two reports. A node that replays its log passes an hour of checkpoints in a second."""
+"""A checkpoint triggers no report within this time of the previous report. A node that replays its log would otherwise
+flood its peers, because it passes an hour of checkpoints in a second."""
 
 IDLE_REPORT_SECONDS = 2.0
 """Longest time between two reports. Versions up to 0.1.0 send none while there are no leases."""
@@ -60,7 +61,7 @@ SERVING_SECONDS = 5.0
 """A member counts as serving if it has reported within this time and lags this node by no more than this time."""
 
 MISMATCH_GRACE_SECONDS = 2.0
-"""How long digests may differ without a quorum. The third digest normally arrives within milliseconds."""
+"""How long digests may differ without a quorum. The tie-breaking digest normally arrives within milliseconds."""
 
 SCRUB_BATCH_SIZE = 1_000
 """Maximum number of records scrubbed per event loop iteration: about 1 ms."""
@@ -199,7 +200,7 @@ class StateDigests:
         self._scrub = MemoryScrub(self.state.registry)
 
     def on_applied(self) -> None:
-        """Send a digest if the entry that was just applied is a checkpoint."""
+        """If the entry just applied is a checkpoint, record a digest, and send it unless one was sent very recently."""
         checkpoint = self.state.registry.clock_ms // CHECKPOINT_MS
         if checkpoint == self._checkpoint:
             return

@@ -7,6 +7,8 @@ sent immediately.
 A node that cannot write its journal acknowledges nothing, steps down, and reports not ready until the disk recovers. A
 slow disk does not count as failed, because the disks of the other members may be just as slow. A write that hangs does
 count as a failure.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ TYPICAL_SAMPLES = 5
 
 HUNG_SECONDS = 5.0
 HUNG_SYNCS = 5
-"""A write hangs once it has taken ``HUNG_SECONDS``, and ``HUNG_SYNCS`` times as long as any recent one. A write that
-starts a new segment needs four fsyncs."""
+"""A write hangs once it has taken ``HUNG_SECONDS``, and ``HUNG_SYNCS`` times as long as any recent one. The factor
+allows for a write that starts a new segment, which needs four fsyncs."""
 
 
 class Outbox:

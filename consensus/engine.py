@@ -6,6 +6,8 @@ Messages, timers and disk completions come in; messages, disk jobs and outcomes 
 proposals become one log entry, waiting reads share one ReadIndex round, and the journal starts one sync. The requests
 of one event-loop iteration share a step, so batching needs no timer. Incoming messages and completed syncs trigger a
 step only if they leave work to do. That step runs immediately if there are too few requests to batch.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations
@@ -298,7 +300,7 @@ class Engine:
         )
 
     def _build_entry_points(self) -> None:
-        """Build the two components that see all others: the status report and the message dispatcher."""
+        """Build the components that depend on most others: the status report, join handling and message dispatch."""
         self.readiness = Readiness(
             core=self.core,
             state=self.state,
@@ -522,7 +524,7 @@ class Engine:
         self._seen_leadership = term, leader = self.core.term, self.core.leader_id
         if leader is not None:
             log.info("term %d: leader is %s", term, leader)
-        # A ReadIndex request may have been lost with the previous connection.
+        # Repeat the pending ReadIndex requests, which the previous leader may never answer.
         self.reads.barriers.restart()
 
     def _guarded(self, call: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:

@@ -69,7 +69,8 @@ class Identities:
         )
 
     def _own_incarnation(self) -> int:
-        # Found by journal id, not by name: a replaced member may receive the entry that names its successor.
+        # Match the journal id (the id of the data directory) as well as the name. A replaced member may receive the
+        # configuration in which its name belongs to its successor.
         core = self.core
         for config in reversed(core.possible_configurations()):
             member = config.find(core.node_id)

@@ -48,7 +48,8 @@ class Joins:
         self.outbox.send_when_durable(peer, JoinReply(self.core.term, founders, status))
         if member is None or not message.rejoin or self.membership.change_blocker() is not None:
             return
-        # An empty node started elsewhere under a member's name must not evict a member that is merely down.
+        # The sender must be the node that listens at the member's address. Otherwise an empty node started elsewhere
+        # under that name could evict a member that is merely down.
         if self.membership.transport.listener(peer).journal_id != message.journal_id:
             return
         if status == "lost":

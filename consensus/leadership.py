@@ -52,7 +52,7 @@ class LeadershipTransfer:
     deadline: Deadline
     done: Callable[[], None]
     successors: list[str]
-    """The first of these voters that has the whole log takes over."""
+    """The preferred voters. Whichever is first to have the whole log takes over."""
     anyone_from: float
     """From this monotonic time any voter will do, because the preferred ones may just have failed."""
     chosen: bool
@@ -117,7 +117,8 @@ class Leadership:
         """True if this leader's process stalled, in which case it must step down even if no one has replaced it.
 
         Forwarded proposals in its socket buffers may be as old as the stall. The lease clock was paused too, so their
-        deadlines would not reject them. A new term voids them, and their origins resend only those that have time left.
+        deadlines would not reject them. A new term voids them, and the followers resend only those that have not timed
+        out.
         """
         return self.timer.stalls.count > self._stalls_before and bool(self.core.peers())
 
@@ -195,10 +196,11 @@ class Leadership:
         return since + step_ms / 1000
 
     def advance(self) -> None:
-        """Run the leader's part of a step: advance a transfer, append queued proposals, and inform the followers."""
+        """Do the leader's pending work: advance a transfer, append queued proposals, and inform the followers."""
         core, appended = self.core, False
         if not core.peers():
-            # Nothing was forwarded during these stalls, so they must not end the term when a member is added.
+            # A leader without peers gets no forwarded proposals, so its stalls are harmless. Discount them, or
+            # ``was_stalled`` would make it step down as soon as a member is added.
             self._stalls_before = self.timer.stalls.count
         if core.leader_ready and self._lease_clock is None:
             # Everything that earlier leaders committed is applied, so this node may stamp entries.

@@ -75,7 +75,8 @@ class LeaseClock:
     def scheduled_from(self) -> float:
         """The time from which the interval until the next step counts.
 
-        A step does not follow a slow commit at once, or a client's next write would always find the disk busy.
+        A slow commit moves this time forward. Otherwise the next step would be due as soon as the previous one is
+        committed, and client writes would always find the disk busy.
         """
         return max(self.counted_to, self._committed_at - STAMP_ERROR_MS / 1000)
 

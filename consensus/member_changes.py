@@ -105,7 +105,8 @@ class MemberChanges:
 
     @property
     def awaits_promotion(self) -> bool:
-        """True while a rejoined member is still a learner. A rolling restart must not stop the next voter yet."""
+        """True while this node has rejoined after data loss and waits to become a voter again. It is not ready until
+        then, so that a rolling restart does not stop the next voter."""
         if not self.bootstrap.rejoined or self.timing.promotion_ms is None:
             return False
         return self.core.node_id not in self.core.possible_configurations()[0].voters
@@ -135,7 +136,8 @@ class MemberChanges:
                 request.sent = True
                 self.on_reply(self.handle_request(number, request.change))
             elif core.leader_id is not None and (request.sent or core.elections.has_live_leader):
-                # While the leader is silent, hold a new request back, so that it can still fail as not applied.
+                # While the leader is silent, hold a new request back, so that a timeout can report it as definitely not
+                # applied.
                 request.sent = True
                 self.membership.outbox.send(core.leader_id, ChangeMembers(core.term, number, request.change))
 

@@ -5,8 +5,8 @@
 A node connects to the members of every configuration that may still take effect: the last committed one and all later
 ones. The newest entry may be truncated, and a member that it removes may then be the only possible leader. A node that
 is in none of these configurations may also be the leader, if this node's log is too short to name it. So each member
-advertises its address on every new connection. It also lists the members, because with TLS nothing else distinguishes
-such a leader's certificate from a client's.
+advertises its address on every new connection. It also sends the names of the members, so that the receiver accepts
+such a leader's TLS certificate and does not take it for a client's.
 """
 
 from __future__ import annotations
@@ -74,7 +74,8 @@ class Membership:
             address = member.address or self.address_of(member.node_id)
             if address is not None:
                 wanted[member.node_id] = address
-        # This node's log may still have the address, or the removal, of an earlier member with the same name.
+        # If a peer has replaced a member of the same name, use its advertised address. This node's log may still have
+        # the old member's address, or list the name as removed.
         wanted |= {peer: address for peer, address in self._advertised.items() if self.identities.is_successor(peer)}
         if self.core.configuration.find(self.core.node_id) is None:
             # This node was removed, or was added and its log does not show that yet. All members in its log may be

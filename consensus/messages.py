@@ -182,7 +182,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
 
 class IntroductionReply(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    """Reply to an ``Introduction`` from a node that is empty too, or whose cluster has no id."""
+    """Reply to an ``Introduction``, sent by a node that has no data either, or whose cluster has no id."""
 
     term: int
     journal_id: bytes
@@ -193,9 +193,9 @@ class IntroductionReply(msgspec.Struct, frozen=True, array_like=True, tag=18):
 class RejoinIndex(msgspec.Struct, frozen=True, array_like=True, tag=19):
     """The receiver may take part only with a log that reaches entry ``index`` (``bootstrap``).
 
-    With a ``journal_id``, a confirmed leader announces a snapshot for the joining node that has this journal. The id
-    matters because the confirmation is void if the node has lost its data again since. With an empty ``journal_id``,
-    the sender reports how much of the log the receiver had stored (``rollback_detection``).
+    With a ``journal_id``, a leader that a quorum has just confirmed announces a snapshot for the joining node that has
+    this journal. The id matters because the confirmation is void if the node has lost its data again since. With an
+    empty ``journal_id``, the sender reports how much of the log the receiver had stored (``rollback_detection``).
     """
 
     term: int
@@ -314,7 +314,7 @@ class Measurements(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """Like ``sync_ms``, but of a shorter period."""
     typical_sync_ms: int = 0
     lag_ms: int = 0
-    """A delay that the event loop has reached in two of the last five seconds."""
+    """Event-loop lag: the second highest of the per-second maxima of the last five seconds."""
     round_trips_ms: dict[str, tuple[int, int]] = {}
     """The typical and the second longest recent round trip to each responsive peer."""
     unresponsive: tuple[str, ...] = ()
@@ -400,7 +400,8 @@ Message = (
 )
 
 DEPTH_MAX = 64
-"""Maximum nesting of arrays and maps in a message. The interpreter's recursion limit varies with its version."""
+"""Maximum nesting of arrays and maps in a message. The limit is explicit because the depth at which decoding raises
+``RecursionError`` varies between Python versions."""
 _FIXARRAY = 0x90
 """In msgpack, an array of up to 15 elements begins with this byte plus its length. A longer array begins with a higher
 byte."""

@@ -164,8 +164,8 @@ class RegistryNode:
                             log.warning("this member changed a setting of the cluster: %s", command)
                 except Unavailable as exc:
                     log.debug("not announced yet: %s", exc)
-                # Cleared even after a failure: a setting that an older member does not support cannot be stored until
-                # that member is upgraded.
+                # Cleared even after a failure. Otherwise a setting that an older member does not support would keep
+                # this node in the "starting" state until that member is upgraded.
                 self._first_announcement_pending = False
                 if not wanted:
                     return

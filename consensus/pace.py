@@ -44,7 +44,8 @@ class Pace:
     grace: float = 0.0
     """How long a commit may take before the clock for lease expiry pauses. Expiry is delayed by the same time."""
     distance: float = 0.0
-    """This node's round trip to the leader, plus the leader's to a quorum. The applied state is always this old."""
+    """This node's round trip to the leader, plus the leader's to a quorum. Network latency alone makes the applied
+    state this stale."""
     _updated_at: float = -inf
     _entry_slack: float = 0.0
     _entry_slack_until: float = -inf
@@ -62,7 +63,7 @@ class Pace:
         if now >= self._entry_slack_until:
             self._entry_slack = 0.0
         core.set_slack(self._slack(estimate) + self._entry_slack)
-        # A vote may wait for a running sync, and then needs its own.
+        # Allow two commit latencies: a voter may have to finish a running fsync before it can fsync its vote.
         own_commit = self.commit_seconds(estimate, core.node_id, estimate.longest)
         core.elections.vote_seconds = _extra(2, own_commit) if own_commit < inf else 0.0
         decay = DECAY * (now - self._updated_at)
@@ -128,7 +129,8 @@ class Pace:
         slack = self.commit_seconds(estimate, core.node_id, delay)
         if slack == inf:
             slack = max(delay(core.node_id, name) for name in estimate.members)
-        # A distant leader's first heartbeat follows the vote by a round trip, and jitter delays later ones.
+        # Also cover the round trip to the leader. Its first heartbeat arrives a round trip after this node's vote, and
+        # jitter on a long link delays later heartbeats.
         leader = core.leader_id or core.voted_for
         if leader in estimate.members:
             slack = max(slack, estimate.link(core.node_id, leader))

@@ -279,9 +279,9 @@ class ProposalBatcher:
     def is_due(self) -> bool:
         """Whether the queued proposals need an entry now.
 
-        The fixed cost of an entry on each member is that of ten writes. So while an entry is in flight, the queue waits
-        for its commit, unless the queue holds at least as many proposals as that entry. Single writes never wait for
-        each other.
+        An entry's fixed overhead on each member equals the cost of ten writes. So while an entry is in flight, the
+        queue waits for its commit, unless the queue holds at least as many proposals as that entry. An entry with a
+        single write therefore never delays the next write.
         """
         if self._gather_steps or (self._in_flight and len(self._queue) < self._last_entry_size):
             return False
@@ -455,7 +455,8 @@ class Proposals:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the last ``forward`` could not send the pending proposals. Any event may have removed the cause."""
+        """Whether the last ``forward`` could not send the pending proposals. The engine then retries after every event,
+        because any event may have removed the cause."""
         return not self._has_reached_leader and len(self.pending) > 0
 
     def forward(self) -> None:

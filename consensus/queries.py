@@ -1,8 +1,9 @@
 """Lets the API layer ask the other members for what only they know, such as their watchers.
 
-HTTP would not do: a member's own admin token and a client's certificate are valid only where they were presented. The
-connections between members are authenticated already. Queries share them with Raft, so their size, number and rate are
-limited. They need no leader and change no state.
+Queries do not use HTTP, because a node cannot pass on its caller's credentials: a node-local admin token or a client
+certificate is valid only at the node to which it was presented. The connections between members are authenticated
+already. Queries share them with Raft, so their size, number and rate are limited. They need no leader and change no
+state.
 """
 
 from __future__ import annotations

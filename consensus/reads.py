@@ -33,7 +33,8 @@ Done = Callable[[ArtemisError | None], None]
 """Called once, with None when the read may proceed or with an error. Must not raise."""
 
 ROUNDS_IN_FLIGHT_MAX = 4
-"""With one round in flight, each read would wait for the previous round; with many, messages multiply."""
+"""Maximum number of concurrent rounds. With 1, each read would wait for the previous round to finish. A high limit
+would batch fewer reads per round, and so send more messages."""
 
 RESEND_SECONDS = 0.1
 """Resend interval of probes and ReadIndex requests, in case a request or its reply was lost."""

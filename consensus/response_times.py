@@ -179,8 +179,8 @@ class ResponseTimes:
             self.ping()
 
     def ping(self) -> None:
-        """Ask all peers for their measurements. A member whose disk has failed is of no use to a quorum, and stays
-        silent."""
+        """Ask all peers for their measurements. Sends nothing while this node's disk is unhealthy, so that peers do not
+        count this node towards a quorum when they estimate response times."""
         if not self.durability.healthy:
             return
         message = Ping(self.stamp_base + ceil((self.clock() - self._started_at) * 1e6), self.own())
@@ -199,7 +199,8 @@ class ResponseTimes:
         if not self._started_at <= sent_at <= now:
             return
         peer = self._record(name, pong.measurements, SILENT_SECONDS)
-        # Pongs that arrive much closer together than their pings left are the backlog of one pause or partition.
+        # Pongs that arrive much closer together than their pings were sent were held up by the same pause or partition.
+        # Replace the previous sample, so that the incident counts only once.
         if now - peer.pong_at < (sent_at - peer.measured_after) / 2:
             peer.round_trips_ms.pop()
         peer.round_trips_ms.append(int((now - sent_at) * 1000))

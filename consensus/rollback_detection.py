@@ -107,7 +107,8 @@ class RollbackDetector:
         self._stored = dict(self.indexes)
 
     def recover(self) -> None:
-        """Restore the commit index known before this start. Raises ``DataDamaged`` if the log ends before it."""
+        """Restore the commit index that the previous run persisted. Raises ``DataDamaged`` if the log ends before
+        it."""
         index, last = self.indexes.get(self.core.node_id, 0), self.core.journal.last_index
         if index > last:
             raise DataDamaged(f"the log ends at entry {last}, and this member had stored entry {index}: {REPLACE}")

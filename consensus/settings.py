@@ -89,9 +89,9 @@ class Limits:
     ``TransportSettings.queued_bytes_max``, or a follower that is catching up would be disconnected."""
     snapshot_log_entries: int = 50_000
     snapshot_log_bytes: int = 16 * 1024 * 1024
-    """A snapshot is taken when the log exceeds this size or ``snapshot_log_entries``. The size must also exceed that of
-    the last snapshot, so that a large state is not written too often. The log is held in memory and replayed at
-    startup. 16 MiB is about 130,000 registrations, or one second of replay."""
+    """A snapshot is taken when the log exceeds this size or ``snapshot_log_entries``. If the last snapshot is larger
+    than this, its size is the threshold instead, so that a large state is not written too often. The log is held in
+    memory and replayed at startup. 16 MiB is about 130,000 registrations, or one second of replay."""
     snapshot_trailing_entries: int = 5_000
     """Entries retained before a snapshot, for followers that were briefly away. Their size is capped at a quarter of
     ``snapshot_log_bytes``."""

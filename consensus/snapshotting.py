@@ -6,6 +6,8 @@
   snapshot.
 - Installing: only after every byte is verified and on disk, and never over a newer state. The reply waits until the
   reset journal is on disk too (hazard E).
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations
@@ -247,8 +249,8 @@ class SnapshotManager:
     def on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         """Store a chunk. Install the snapshot after the last one."""
         if self._has_entry(chunk.index, chunk.index_term):
-            # Installing an older snapshot would undo applied entries (hazard E4). A rejoining member may have installed
-            # this snapshot before it was restarted.
+            # Installing an older snapshot would undo applied entries (hazard E4). Still report it as installed: a
+            # rejoining member that restarted after installing this snapshot has yet to complete its join.
             self.on_installed(chunk.index)
             self.outbox.send_when_durable(peer, SnapshotReply(self.core.term, chunk.index, chunk.total))
             return

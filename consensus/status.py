@@ -100,7 +100,8 @@ class ServingStatus(msgspec.Struct, frozen=True, kw_only=True):
     apply_lag_ms: int
     """Upper bound on the staleness of the applied state, proven by round trips. ``UNKNOWN_MS`` without a proof."""
     ready: bool
-    """True if the node has caught up with a leader since it started, and nothing has failed since."""
+    """True if the node has caught up with a leader since it started, can write its journal, and is not stopped,
+    quarantined, or waiting for promotion after a rejoin."""
     allowance_ms: int = 0
     """The extra time that requests need because the quorum is slow. 0 if it is fast, or does not respond."""
     distance_ms: int = 0
@@ -143,7 +144,7 @@ class NodeStatus(ServingStatus, frozen=True):
     sync_ms: int = 0
     """The longest journal sync of the last 15 s, including one that is still running."""
     slow_disk: bool = False
-    """True if ``sync_ms`` is 250 or more, and a shortage of CPU does not explain that."""
+    """True if ``sync_ms`` is at least 250, or at least 500 while the node is ``short_of_cpu``."""
     short_of_cpu: bool = False
     """True if the event loop has stalled repeatedly in the last 5 s, so that election timeouts are longer."""
     slow_links: tuple[SlowLink, ...] = ()

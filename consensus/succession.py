@@ -44,7 +44,8 @@ class Succession:
     _slower_since: float | None = None
     _retry_at: float = -inf
     _accepted_distance: float = 0.0
-    """The round trip to a quorum at the time when an operator chose this node to lead."""
+    """The round trip to a quorum when an operator chose this node to lead. It is discounted in comparisons with other
+    members, so that it does not trigger a transfer that undoes the operator's choice."""
 
     def reset(self) -> None:
         """Start afresh, at a role change."""

@@ -64,7 +64,8 @@ class Lease:
     shared: bool = False
     """Registered with ``shared=True``: renewals are unconditional, and it is never unregistered."""
     workers: WorkerDetector | None = None
-    """Set while other processes at the same address may share this registration, without ``shared=True``."""
+    """Detects *workers*: other processes that register this instance at the same address, without ``shared=True``. None
+    unless there may be such a process."""
     version: InstanceVersion | None = None
     """The version that the registry returned. None if it is unknown."""
     replaces: Lease | None = None
@@ -74,7 +75,8 @@ class Lease:
     registration_done: Event | None = None
     """With ``wait=False``, an event that is set when the first registration succeeds or is abandoned."""
     is_abandoned: bool = False
-    """Permanently lost: a successor replaced it, or its precondition no longer holds."""
+    """The lease is permanently lost: another process's registration replaced it, or its precondition no longer
+    holds."""
     is_refused: bool = False
     """The registry is refusing this lease, and a ``refused`` event has been emitted. The next success resets this."""
     was_logged: bool = False
@@ -161,7 +163,7 @@ class HeartbeatScheduler:
     def add(self, lease: Lease, registered_at: float) -> None:
         """Keep ``lease`` alive. Its registration began at ``registered_at``.
 
-        It replaces an earlier lease of the same key, as in the registry. Closing the earlier one has no effect then.
+        ``lease`` replaces any earlier lease with the same key, after which closing the earlier lease has no effect.
         """
         self._schedule_renewal(lease, registered_at, self._jitter())
         lease.state = "active"
@@ -335,7 +337,8 @@ class HeartbeatScheduler:
                 lease.due_at = math.inf
         budget_s = min(lease.ttl_s for lease in taken) / 6
         if all(lease.failures for lease in taken):
-            # An overloaded cluster needs longer attempts. They must not delay other leases, or the report of a loss.
+            # Give a retry more time, in case the cluster is overloaded. The extension ends when another lease is due,
+            # or a lease has to be reported as lost.
             next_at = min([min(lease.due_at, lease.lost_at) for lease in self._leases.values()], default=math.inf)
             budget_s = max(budget_s, min(1.5 * budget_s, next_at - now))
         return HeartbeatBatch(kind, taken, min(budget_s, self.slack_s(now)))
@@ -357,10 +360,11 @@ class HeartbeatScheduler:
         lease.due_at = now
 
     def _complete_closed(self, lease: Lease, batch: HeartbeatBatch, now: float) -> None:
-        """Handle a lease that was closed while its registration was in flight and may have been applied last.
+        """Handle a lease closed during its registration, which the registry may have applied after the unregistration.
 
-        It is unregistered again, or its instance would stay listed for a TTL without an owner. If a new lease has the
-        same key, that lease is registered again instead, because the registry may hold the old data.
+        Unless other processes may share the instance, it is unregistered again. Otherwise it would stay listed for a
+        TTL without an owner. If a new lease has the same key, that lease is registered again instead, because the
+        registry may hold the old data.
         """
         if batch.kind != "register":
             return
@@ -387,7 +391,8 @@ class HeartbeatScheduler:
         lease.due_at = began_at + lease.ttl_s / 3 * jitter
 
     def _jitter(self) -> float:
-        """Drawn once per batch, so that the leases of a batch stay together."""
+        """Return a random factor for the renewal interval. A batch shares one factor, so that its leases are renewed
+        together again."""
         return self._rng.uniform(0.8, 1.0)
 
     def _mark_refused(self, lease: Lease, reason: str) -> list[LeaseEvent]:
@@ -414,7 +419,7 @@ def match_failures(failed: Sequence[FailedInstance], leases: Sequence[Lease]) ->
     """Map each failed lease to its failure.
 
     Regions are compared only if both sides have one, because a node may fill in its own. A failure that matches no
-    lease counts for all leases without a failure: it must not pass for success.
+    lease is assigned to every lease without a failure of its own, because any of them may be the one that failed.
     """
     by_ids: dict[tuple[str, str], list[Lease]] = {}
     for lease in leases:

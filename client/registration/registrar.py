@@ -43,9 +43,9 @@ class Registrar:
     ) -> tuple[Sequence[FailedInstance], float]:
         """Register ``leases``. Return the rejected instances and the earliest time at which the write can have applied.
 
-        An unconditional registration is first sent with the condition that no other process has the instance. Only a
-        conflict reveals that it is about to replace another process's registration, also when two workers start at the
-        same moment.
+        An unconditional registration is first sent with the condition that no other process has the instance. A
+        conflict then reveals the other process, even if both start at the same moment. After a conflict the
+        registration is resent without the condition, unless a successor has replaced the lease.
         """
         deadline = self._clock() + (budget_s or self._connection.factory.policy.budget_s)
         interrupt = None if budget_s is None else self._runtime.stopping
@@ -164,7 +164,7 @@ class Registrar:
     ) -> None:
         """Read the leases that other workers may renew, and pass each to its detector."""
         watched = [lease for lease in leases if lease.workers is not None]
-        # A third of a heartbeat's budget, because the renewal has to wait for this.
+        # This read delays the renewal, so it gets only a third of a heartbeat's timeout (TTL / 6).
         budget_s = min([lease.ttl_s / 18 for lease in watched] + [self._connection.factory.policy.budget_s])
         for lease, stored in (await self._try_read_stored(watched, self._clock() + budget_s)).items():
             if (workers := lease.workers) is not None:
@@ -194,8 +194,8 @@ class Registrar:
                 lease.version = stored.version
                 last.append(lease)
             elif lease.workers is not None and short_ttl_ms < stored.lease_ttl_ms == lease.ttl_ms:
-                # A longer TTL is not ours to shorten: it may come from ``artemis register``. Send the stored instance
-                # data, which after a rolling restart is newer than ours.
+                # Release only a registration with our own TTL: a longer TTL may come from ``artemis register``. Send
+                # the stored instance data, which after a rolling restart is newer than ours.
                 releases.append((from_wire(stored), short_ttl_ms, Precondition(epoch=stored.lease_epoch), lease.checks))
         await self.remove(last, deadline)
         if releases:
@@ -224,7 +224,8 @@ class Registrar:
             )
 
     async def remove(self, leases: Sequence[Lease], deadline: float) -> list[Lease]:
-        """Unregister ``leases``. Return the unconditional ones that another process has registered meanwhile."""
+        """Unregister ``leases``. Return those whose instance another process has registered meanwhile, except
+        conditional and abandoned leases."""
         if not leases:
             return []
         call = self._calls.unregister(leases, self._remaining_s(deadline))

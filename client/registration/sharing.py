@@ -103,8 +103,8 @@ class WorkerDetector:
 
     @property
     def is_done(self) -> bool:
-        """True if observing can stop. This takes longer than ``is_alone`` because it is final, and a renewal that
-        coincides with our own goes unnoticed."""
+        """True if the client can stop looking for other workers. The threshold is higher than for ``is_alone`` because
+        this decision is final, and another worker's renewal goes unnoticed if it coincides with ours."""
         return self._quiet_ttls >= 3
 
     def set_baseline(self, stored: StoredRegistration, now: float) -> None:

@@ -1,8 +1,9 @@
 """What the parts of a client need from their process, whether they run on threads or in an event loop.
 
 Background tasks, connections and locks belong to one *context*: a process, or an event loop. Every operation first
-calls ``check_usable``. If that finds a new context, the runtime calls the parts back, and each drops what it cannot use
-there. Nothing is restarted before it is needed, so a forked child that never uses the client does no work.
+calls ``check_usable``. If that finds a new context, the runtime runs the ``on_reset`` callbacks, in which each part
+drops the state of the old context. Nothing is restarted before it is needed, so a forked child that never uses the
+client does no work.
 """
 
 from __future__ import annotations
@@ -74,9 +75,10 @@ class Runtime(ABC):
         self._reset_callbacks: list[ResetCallback] = []
         self.is_closed = False
         self.is_exiting = False
-        """Whether the interpreter exits, so that only daemon threads still run."""
+        """True during interpreter exit, when all other non-daemon threads have ended."""
         self.owner: object = None
-        """Keeps the client from being collected, and thereby closed, while its handles or tasks are in use."""
+        """A reference to the client. Garbage collection would otherwise close it while its handles or tasks are in
+        use."""
         self.pid = os.getpid()
         self._begin_context()
 
@@ -131,7 +133,7 @@ class Runtime(ABC):
     def start(self, name: str, work: Work, *, is_joined: bool = True, needs_os_thread: bool = False) -> Task:
         """Run ``work`` in the background. Raises ``RuntimeError`` if no thread or task can be started now.
 
-        ``is_joined``: ``join_all`` waits for it. That is pointless if it blocks in a request that cannot be aborted.
+        ``is_joined``: ``join_all`` waits for the task. Pass False if it blocks in requests that cannot be aborted.
         ``needs_os_thread``: the task has to run even if gevent has patched ``threading`` and the application never
         yields to gevent.
         """
@@ -160,15 +162,15 @@ class Runtime(ABC):
 
     @abstractmethod
     def may_be_working(self, task: object) -> bool:
-        """Whether the work that ``task``, a result of ``current_task``, has begun may be running concurrently with the
-        caller."""
+        """Whether work begun by ``task`` may still be running concurrently with the caller. ``task`` is a result of
+        ``current_task``."""
 
     @abstractmethod
     async def run_file_io(self, work: Callable[[], T]) -> T:
         """Run ``work`` without blocking an event loop."""
 
     async def attempt(self, work: Awaitable[T]) -> T | BaseException:
-        """Run one step of a background task. Return its result or its exception, unless that must end the task.
+        """Run one step of a background task. Return its result or its exception, but re-raise a cancellation.
 
         The application's transport and callbacks may raise anything, and no lease, lock or view may be lost as a
         result.

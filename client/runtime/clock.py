@@ -19,7 +19,8 @@ WAKE_CHECK_S = 0.25
 """Timers stop during a suspend too. A wait that must not miss a deadline reads the clock at this interval."""
 
 _SUSPEND_S_MIN = 0.05
-"""A smaller difference between the two clocks comes from reading them one after the other."""
+"""The smallest difference between ``now`` and ``time.monotonic`` that counts as a suspend. Smaller differences come
+from reading the clocks one after the other."""
 
 _suspended_s = 0.0
 

@@ -59,7 +59,7 @@ class EventLoopRuntime(Runtime):
     def check_context(self) -> None:
         pid = os.getpid()
         if pid != self.pid and self._loop is not None:
-            # The inherited caches cannot be refreshed before their first read, because reading is synchronous.
+            # A forked child would get stale data: cache reads are synchronous, so they cannot await a refresh.
             raise ClientClosed("the client belongs to the parent process; create a new one after the fork")
         try:
             loop = asyncio.get_running_loop()
@@ -120,7 +120,8 @@ class EventLoopRuntime(Runtime):
         return lambda: task is not None and task.done()
 
     def may_be_working(self, task: object) -> bool:
-        # A finished task counts as idle: ``asyncio.wait_for`` and ``gather`` run a coroutine in a short-lived task.
+        # A finished task counts as idle. It may just be the short-lived task in which ``asyncio.wait_for`` or
+        # ``gather`` ran a coroutine for the caller.
         return isinstance(task, asyncio.Task) and not task.done() and task is not asyncio.current_task()
 
     async def run_file_io(self, work: Callable[[], T]) -> T:

@@ -37,7 +37,7 @@ def socket_patcher() -> str | None:
 
 
 def _gevent(module: str = "") -> Any:
-    """gevent is not a dependency, and is used only if the application has imported it."""
+    """Import gevent or a submodule lazily: it is not a dependency, and is needed only if the application uses it."""
     return importlib.import_module(f"gevent.{module}" if module else "gevent")
 
 
@@ -118,7 +118,7 @@ def start_os_thread(run: Callable[[], None]) -> GeventEvent:
 
 @atexit.register
 def _join_os_threads() -> None:
-    """Wait for the last requests of the clients, which the exit handler of ``sync`` has closed by now.
+    """At exit, wait for the OS threads to finish their requests. The ``sync`` module has already closed the clients.
 
     A thread that wakes up inside a greenlet while the interpreter shuts down crashes the process.
     """
@@ -140,7 +140,7 @@ def is_in_hub() -> bool:
 
 
 def is_deferred_handler() -> bool:
-    """Whether this is a greenlet of ``run_before_exit``, which stands for a signal handler of the main thread."""
+    """Whether the caller is a greenlet that ``run_before_exit`` started on behalf of a main-thread signal handler."""
     return _is_deferred_handler.get()
 
 

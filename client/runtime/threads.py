@@ -39,7 +39,8 @@ _blocked_tasks: list[threading.Event] = []
 They keep the greenlets referenced. A greenlet that nothing refers to is unwound, which would run its cleanup.
 """
 _context_locks: dict[int, _thread.RLock] = {}
-"""Serializes the first use in each process. A lock of the parent may be held by a thread that the child lacks."""
+"""The locks that serialize ``check_context``, by process id. A forked child needs its own, because the parent's lock
+may be held by a thread that does not exist in the child."""
 
 
 class _ThreadTask:
@@ -116,7 +117,7 @@ class ThreadRuntime(Runtime):
                 # Events from before the monkey-patching would block all greenlets, so replace them. That is possible
                 # only while no running task uses them.
                 self._reset()
-            # Last, so that other threads wait for the reset.
+            # Set these last: until then, other threads miss the early return above and wait for the reset.
             self._socket_type = socket.socket
             self.pid = pid
 
@@ -187,7 +188,8 @@ class ThreadRuntime(Runtime):
         return type(exc).__name__ == "GreenletExit"
 
     async def run_callback(self, callback: Callable[[], object]) -> None:
-        # A callback may fork, for example with ``multiprocessing``. The child must be able to use the client.
+        # A callback may fork, for example with ``multiprocessing``. Clear ``_task_pid`` so that ``stop_if_inherited``
+        # does not block the child when it uses the client.
         token = _task_pid.set(None)
         try:
             result = callback()
@@ -214,7 +216,7 @@ class ThreadRuntime(Runtime):
 
 
 def _may_run_application(thread: threading.Thread) -> bool:
-    """Whether work under a lock may run on ``thread``.
+    """Whether ``thread`` may run application code, and so may be doing work that a distributed lock protects.
 
     Of the client's own threads, only a campaign's thread does, because it runs the application's election callbacks.
     """

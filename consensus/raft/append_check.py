@@ -4,6 +4,8 @@ PySyncObj deletes everything after ``prev_index`` and appends the message's entr
 C). A repeated batch can thus delete acknowledged entries: the leader resends 4 to 6 after 7 and 8 were acknowledged,
 the follower's log then ends at 6, the leader dies, and 7 and 8 are lost. So only new and conflicting entries are passed
 on, and the reply claims only what this message verified.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations

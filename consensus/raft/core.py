@@ -213,7 +213,8 @@ class RaftCore(TypedSyncObj):
             return True
         if self.role != "leader" or self.journal.last_index <= commit_index:
             return False
-        # This only saves ticks. Whether the acknowledgements form a quorum is for the library to decide.
+        # One acknowledgement is enough here, because this check only avoids needless ticks. The library decides whether
+        # there is a quorum.
         for node in self._SyncObj__otherNodes:
             if self._SyncObj__raftMatchIndex[node] > commit_index:
                 return True

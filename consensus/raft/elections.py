@@ -10,6 +10,8 @@ An election takes as long as the disks and links need. A pre-vote counts however
 collecting votes until a quorum grants it the next pre-vote. Two rules keep a new election from interrupting a slow one.
 A node neither requests nor grants pre-votes while its vote is being written to disk. A candidate also does neither
 while votes for it may still be in transit.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations
@@ -112,7 +114,8 @@ class Elections:
             self._votes_requested_at = self.clock()
 
     def _has_prevotes(self) -> bool:
-        """Return True once per granted round. Until then, start a round or repeat its request."""
+        """If a quorum has granted pre-votes, end the round and return True. Otherwise start a round or repeat its
+        request."""
         now = self.clock()
         # Ignore old grants. Requests are repeated and a voter grants each of them, so a voter without a recent grant
         # has found a leader or is unreachable.
@@ -149,7 +152,8 @@ class Elections:
             self.campaign_now()
 
     def begin_transfer(self) -> None:
-        """Act on an accepted transfer just before a tick, because any heartbeat in between restarts the timeout."""
+        """Expire the election deadline if a leadership transfer was accepted. Call this just before the library's tick,
+        because a heartbeat since ``on_timeout_now`` would have reset the deadline."""
         if self._transfer_term == self.raft.term:
             self.transfer = True
             self.campaign_now()
@@ -175,7 +179,8 @@ class Elections:
     # -- voting ------------------------------------------------------------------------------------------------------
 
     def on_prevote_request(self, peer: str, request: PreVoteRequest) -> None:
-        """Grant a pre-vote if no leader is alive and the sender's log is at least as up to date as ours."""
+        """Grant a pre-vote if no leader is alive, no election is under way, and the sender's term and log are at least
+        as up to date as ours."""
         if self._is_election_under_way():
             return
         if request.term < self.raft.term:
@@ -184,7 +189,8 @@ class Elections:
         last = (self.journal.last_term, self.journal.last_index)
         if self.has_live_leader or (request.last_term, request.last_index) < last:
             return
-        # Two nodes that campaign together split the votes. If their requests cross, exactly one of them continues.
+        # Two nodes that campaign together split the votes. If both request pre-votes with equal logs, only the one with
+        # the lower id continues.
         is_tie = self._prevote_term == request.term and (request.last_term, request.last_index) == last
         if not is_tie or peer < self.raft.node_id:
             self._yield_to(peer, request)
@@ -198,13 +204,13 @@ class Elections:
         self._yielded_to[peer] = request.term
         self._end_prevote()
         self._yielded_at = self.clock()
-        # The wait is random, or all voters would start together if the sender's disk delays its request.
+        # The wait is random. Otherwise all voters would campaign at once if a slow disk delays the peer's vote request.
         wait = (self.raft.random_timeout() - self.slack) / 4
         self.raft.election_deadline = max(self.raft.election_deadline, self.clock() + wait)
 
     def on_vote_request(self, peer: str, message: VoteRequest) -> None:
-        """Pass a vote request to the library unless a leader is alive. Even its term is ignored then, or a returning
-        node would depose the leader (hazard G2)."""
+        """Pass a vote request to the library if no leader is alive, or if it is part of a leadership transfer.
+        Otherwise even its term is ignored, so that a returning node cannot depose the leader (hazard G2)."""
         if message.transfer or not self.has_live_leader:
             self.raft.step_vote_request(peer, message.term, message.last_index, message.last_term)
 
@@ -229,7 +235,7 @@ class Elections:
         """Enter ``term`` with the vote already cast.
 
         Lost data may have included a vote in this term, and voting again could elect a second leader. ``voted_for``
-        must no longer need the vote: it is the leader or this node.
+        must be the term's leader or this node, so that the recorded vote cannot help elect anyone.
         """
         if term > self.raft.term:
             self.raft.enter_term(term, voted_for)

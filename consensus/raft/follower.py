@@ -2,6 +2,8 @@
 
 ``append_check`` decides which part of a leader's message is safe, and the library (PySyncObj) gets exactly that part.
 The library's reply is replaced, because it claims more than the message verified.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations

@@ -48,14 +48,14 @@ class StalenessBound:
         """Record, as leader, a reply from ``peer`` in this term. ``votes`` is False for a learner."""
         self._stamps[peer] = proof.stamp
         if self._is_own_stamp(proof.echo, now):
-            # A reply that waited for the disk arrives after later ones that did not.
+            # Keep the highest echo: a reply that waited for fsync can arrive after newer replies.
             self._echoes[peer] = max(self._echoes.get(peer, 0), proof.echo)
             if votes:
                 self._confirmed[peer] = max(self._confirmed.get(peer, 0), proof.echo)
 
     def heard_until(self, peers: tuple[str, ...]) -> float:
-        """Return, as leader, a time before which everything that ``peers`` sent has arrived. This relies on connections
-        preserving order."""
+        """Return, as leader, a time t such that every message that ``peers`` sent before t has arrived. This relies on
+        connections preserving order."""
         echo = min((self._echoes.get(peer, self._base) for peer in peers), default=float("inf"))
         return self._started + (echo - self._base) / 1e6
 

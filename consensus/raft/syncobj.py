@@ -8,6 +8,8 @@ Three globals of the library's module are replaced:
 - ``createJournal`` accepts our ``Journal``, so that the constructor recovers term, vote and log from it.
 - ``monotonicTime`` and ``random`` are those of the running engine (``activate``). A thread runs one engine at a time,
   even in a simulation of many nodes.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations

@@ -5,10 +5,12 @@ then writes all queued records with one fdatasync, outside the event loop (group
 sequence number, ``lsn``. A vote or acknowledgement is held back until ``synced_lsn`` has reached its ``lsn``
 (``durability``), so a crash loses only what no other node has been told.
 
-Limits: the journal stores no commit index, because one that is ahead of the log would let a node commit alone. At
-start, only ``rollback_detection`` notices that the newest segment was deleted by hand. A *mark* is a record that proves
-that everything before it was synced. One is written with the next batch, or after one to two idle seconds. Until then,
-a flipped bit in the last batch looks like a torn write, and is truncated.
+Limits: the journal stores no commit index, because one that is ahead of the log would let a node treat new entries as
+committed without a quorum. At start, only ``rollback_detection`` notices that the newest segment was deleted by hand. A
+*mark* is a record that proves that everything before it was synced. One is written with the next batch, or after one to
+two idle seconds. Until then, a flipped bit in the last batch looks like a torn write, and is truncated.
+
+The lettered *hazards* are known failure modes of PySyncObj, listed in ``consensus/DESIGN.md``.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ SEGMENT_BYTES: Final = 64 * 1024 * 1024
 
 SLICE_ENTRIES_MAX: Final = 4096
 """Most entries in an open-ended slice. PySyncObj reads ``log[n:]`` for each batch and uses only its start. Copying all
-of it would make the catch-up of a follower quadratic (0.8 ms per batch with 100,000 entries). Its other open-ended
-slice needs the first two entries."""
+of it would make the catch-up of a follower quadratic (0.8 ms per batch with 100,000 entries). The cap is also safe for
+PySyncObj's only other open-ended slice, of which it uses the first two entries."""
 
 FREE_ENTRIES_MAX: Final = 8192
 """Dropped entries freed at a time. Freeing 100,000 at once would stall the loop for 12 ms."""
@@ -128,7 +130,7 @@ class Journal:
                 disk, cluster=cluster, node_id=node_id, new_journal_id=random_bytes, precheck=precheck
             )
             writer = SegmentWriter(disk, recovered.state, segment_bytes)
-            # Above every earlier start, also when the wall clock was set back.
+            # The new incarnation must exceed those of all earlier starts, even if the wall clock was set back.
             start = _next_start(max(recovered.state.incarnation, wall_ms << _START_RANDOM_BITS), random_bytes)
             # This sync includes bytes that a killed process had written but not synced.
             writer.append((start,))

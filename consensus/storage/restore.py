@@ -89,7 +89,8 @@ def read_survivor(
             try:
                 registry.apply(at, decode_entry(payload))
             except Exception as exc:
-                # A newer version or a larger machine can apply this entry, so it need not be given up.
+                # ``EntryFailed`` would suggest discarding the entry, but a newer version or a machine with more memory
+                # can apply it.
                 if payload[0] > LOG_FORMAT or isinstance(exc, MemoryError):
                     raise
                 raise EntryFailed(at, exc, [(at, payload), *entries]) from exc

@@ -195,7 +195,8 @@ class SegmentWriter:
         segment.size += len(data)
 
     def _rotate(self, version: int) -> None:
-        # The new header confirms the full size of the old segment, which may not be synced after a start.
+        # Sync first, because the new header declares the whole old segment durable. Right after a start, that segment
+        # may hold unsynced bytes.
         self._file.sync()
         self._file.close()
         old = self.state.segments[-1]

@@ -217,7 +217,8 @@ class SnapshotStore:
         receiver.queue.submit(job, finished)
 
     def _publish(self, temporary: str, header: SnapshotHeader) -> bool:
-        """Disk job: give a synced file its final name. Returns False if the newest snapshot is not older."""
+        """Disk job: give a synced file its final name. If it is not newer than the newest snapshot, delete it instead
+        and return False."""
         if header.index <= self._newest_index:
             self._disk.remove(temporary)
             return False

@@ -124,14 +124,14 @@ class Certificates:
         before, after = _problems(self.current, self.policy), _problems(candidate, policy)
         for check, problem in after.items():
             # Behind a proxy, or with a CA that only the clients know, a working certificate fails the ``host`` or
-            # ``chain`` check too, and it must remain renewable. An existing problem must not block a change of settings
-            # either.
+            # ``chain`` check. Tolerate such a failure if the active certificate has it too, so that it can be renewed.
+            # If only the settings change, tolerate every existing problem.
             tolerated = check == "host" or (check == "chain" and before.get(check) == problem) or not files_changed
             if not (tolerated and check in before):
                 raise InvalidInput("tls_cert_file", problem)
         if self.policy.node_id is None or policy.node_id is None or "link" in before:
             return
-        # The other members probably still have files like the ones being replaced.
+        # The other members probably still use the old CAs, so the old and the new files must trust each other.
         old, new = self.current, candidate
         for server, cas in ((new.server, old.cas), (old.server, new.cas)):
             if old.cas != new.cas and (error := client_error(server, cas)):
@@ -144,7 +144,7 @@ def _problems(contexts: Contexts, policy: TlsPolicy) -> dict[str, str]:
     found: dict[str, str] = {}
     if policy.node_id is not None and (error := link_error(contexts.dialer, contexts.listener, policy.node_id)):
         found["link"] = f"other members would reject it: {error}"
-    # Trusting the certificate itself separates its dates, usage and names from the question of who signed it.
+    # Use the certificate as its own trust anchor, to check its dates, usage and names regardless of who signed it.
     if error := client_error(contexts.server, [contexts.leaf]):
         found["leaf"] = f"clients would reject it: {error}"
     elif policy.host is not None and client_error(contexts.server, [contexts.leaf], host=policy.host):
@@ -169,7 +169,7 @@ def _load(files: TlsFiles, contents: list[bytes], clients: ClientCertificates) -
     try:
         contexts = _build_contexts(files, contents, clients)
     except InvalidInput as exc:
-        # OpenSSL reports a certificate that it cannot read like a key that does not match.
+        # OpenSSL reports an unreadable certificate like a mismatched key, so check both files after a key error.
         suspects = ("tls_cert_file", exc.field) if exc.field == "tls_key_file" else (exc.field,)
         for field, content in zip(files._fields, contents, strict=True):
             if f"tls_{field}" in suspects and (problem := pem_problem(content)):

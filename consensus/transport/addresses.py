@@ -63,7 +63,7 @@ class PeerAddresses:
         return self._lookup is not None
 
     def start_lookup(self) -> None:
-        """Look the name up, unless a lookup is under way. An unanswered one blocks a thread, so it is not repeated."""
+        """Look the name up, unless a lookup is under way. Each pending lookup blocks a thread, so only one may run."""
         if self._is_name and self._lookup is None:
             self._lookup = asyncio.create_task(self._look_up(), name=f"lookup of {self.host}")
 

@@ -155,8 +155,8 @@ def unpack_credentials(data: bytes) -> Credentials:
 
 def mac(secret: bytes | None, label: bytes, transcript: bytes) -> bytes:
     """Return the HMAC-SHA256 of ``label`` and ``transcript``."""
-    # Labels have no common prefix and HELLO starts with MAGIC, so two uses never have the same input. Without a secret
-    # the key is empty and this is a checksum. A node with a secret refuses such a peer earlier.
+    # No label is a prefix of another and HELLO starts with MAGIC, so two uses never have the same input. Without a
+    # secret the key is empty and this is a checksum. A node with a secret refuses a peer without one at HELLO.
     return hmac.digest(secret or b"", label + transcript, "sha256")
 
 

@@ -20,7 +20,7 @@ HANDSHAKE_BYTES_MAX = 1024
 """Maximum bytes read from a connection before its handshake has succeeded."""
 LARGE_FRAME_BYTES = 32 * 1024
 LARGE_FRAME_FACTOR = 3
-"""A frame of which ``LARGE_FRAME_BYTES`` have arrived gets this multiple of ``frame_s``. In slow start, TCP needs about
+"""Multiplies the timeout ``frame_s`` once ``LARGE_FRAME_BYTES`` of a frame have arrived. In slow start, TCP needs about
 ten round trips for the largest messages."""
 
 

@@ -20,7 +20,7 @@ class TransportSettings:
     """Timeouts, in seconds, and limits of the connections between members."""
 
     connect_s: float = 2.0
-    """How long a peer may be silent before it is dialed again. The earlier attempt continues."""
+    """How long a connection attempt may go unanswered before another one is started in parallel."""
     attempt_s: float = 10.0
     """How long an attempt waits for its TCP connection, and then for the challenge. The challenge takes one round trip,
     one more with TLS, and one more behind a proxy that accepts before it has connected."""
