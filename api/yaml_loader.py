@@ -52,7 +52,8 @@ class YamlLoader(yaml.SafeLoader):
 
     def scan_block_scalar(self, style: str) -> yaml.ScalarToken:
         token: yaml.ScalarToken = super().scan_block_scalar(style)
-        # A block that ends at a tab stays an error: that line may be meant as content, and would be lost as a comment.
+        # If a tab-indented line ends the block, keep the tab visible, so that the scanner raises an error. The line may
+        # be meant as content, and could otherwise be dropped silently as a comment.
         if self.peek() != "\t":
             self._visible = self._spaced
         return token

@@ -197,7 +197,7 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     at_ms: int = 0
     native: NativeRegistration | None = None
     health: InstanceHealth | None = None
-    """Since format 6, like ``native``. Both are left out if both are None."""
+    """Since format 6, like ``native``. The two fields are left out if they and ``actor`` are all None."""
     actor: Actor | None = None
     """Since format 9. Left out if it is None."""
 

@@ -57,8 +57,8 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
             yield ALL
         for origin in self.origins:
             yield "origin", origin
-        # Instances whose client address is unknown could belong to any of these origins, so include them. Not for
-        # throttling, though: a client that floods a healthy member must not keep them from expiring.
+        # Instances whose client address is unknown could belong to any of these origins, so include them. The exception
+        # is throttling: otherwise a client could keep those instances from expiring by flooding a healthy member.
         if self.origins and self.cause != "throttled":
             yield "origin", None
         for renewal in self.renewals:

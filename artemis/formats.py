@@ -42,7 +42,7 @@ MEMBER_CHANGES: Final = 4
 # Format 5 spreads a pull-out of very many instances over several entries (``management.sweep``).
 
 HIDDEN_IN_SNAPSHOT: Final = 5
-"""A snapshot stores which records are hidden. Before, loading it derived that from the pull-outs."""
+"""A snapshot stores which records are hidden. Earlier formats recompute this from the pull-outs on load."""
 BATCHED_PULL_OUT_EXPIRY: Final = 5
 """One entry ends a limited number of expired pull-outs."""
 
@@ -110,7 +110,7 @@ COPIES_REWRITTEN: Final = 8
 (``keys.model.RECEIPTS``)."""
 
 # Format 9, written by version 0.6.0, adds:
-# - ``Detach``: a tenure that outlasts the registration of its instance;
+# - ``Detach``: a lock holder can keep its lock after its instance unregisters;
 # - ``ExtendedToken``, and the issuers of JWTs;
 # - the versions of keys, with their undo and purge;
 # - the lost services, and their dismissal;

@@ -5,8 +5,8 @@ can flush it. Here every write leaves a ``Version`` for each of its keys. ``keys
 ``keys.past`` reads them, and ``keys.reversals`` plans undos and restores.
 
 Versions never cause a write to be refused. Versions beyond the memory budget are dropped at the end of the log entry.
-Each write's versions are charged to an *account*, usually the writer's token, and the largest account is evicted from
-first.
+Each write's versions are charged to an *account*, usually the writer's token, and the versions of the largest account
+are evicted first.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ about this many."""
 _SMALL_WRITE_KEYS = 128
 """Writes of at most this many keys are exempt from ``ENTRY_VERSIONS_MAX``."""
 PURGE_VERSIONS_MAX = 80_000
-"""Versions below a prefix that one purge may visit. The default budget holds fewer."""
+"""Maximum number of versions that one purge may visit. The default memory budget holds fewer than this."""
 SESSION_KEYS_NAMED = 100
 """The outcome of a restore names this many of the keys that it has skipped."""
 _WRITE_BYTES = 750
@@ -145,7 +145,7 @@ class KeyVersions(Part):
         self._entry_versions = 0
         """Versions that the current entry has made. 0 between entries."""
         self._payer: str | None = None
-        """The account that pays for the restore that is being written. None at any other time."""
+        """While ``RestoreKeys`` writes its keys, the account to charge for the new versions. Otherwise None."""
         self._has_begun = False
         """Whether an entry was applied in a format that has versions."""
         self._restores: list[tuple[int, int]] = []

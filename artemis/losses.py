@@ -84,7 +84,8 @@ class ServiceLoss(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
 class _Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A service's first registration, last sign of life and peak size. Times are on the lease clock.
 
-    Updated when one of the service's instances is replaced, is removed or fails a check.
+    Updated when one of the service's instances is replaced, is removed or fails a check, and when a loss begins or
+    ends.
     """
 
     since_ms: int
@@ -104,7 +105,7 @@ class _LeaseTimes(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 
 class Losses(Part):
-    """The part that holds the losses. It decides at the end of each entry, when the health of all records is final."""
+    """The part that holds the losses. It detects them at the end of each entry, when all verdicts are final."""
 
     name = "losses"
     since_format = DismissLosses.since_format

@@ -6,8 +6,8 @@ have no lower case here.
 
 Letters are mapped one at a time, so a capital sigma always becomes σ, also at the end of a word.
 
-``str.lower`` is ten times faster than a table, and a request may have two megabytes of identifiers. So it does the work
-wherever it agrees with the table.
+``str.lower`` is ten times faster than a table, and a request may have two megabytes of identifiers. So ``str.lower`` is
+used wherever it agrees with the table.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ a7c7:a7c9:2:1 a7d0:a7d0:1:1 a7d6:a7d8:2:1 a7f5:a7f5:1:1 ff21:ff3a:1:20 10400:104
 10570:1057a:1:27 1057c:1058a:1:27 1058c:10592:1:27 10594:10595:1:27 10c80:10cb2:1:40 118a0:118bf:1:20 16e40:16e5f:1:20
 1e900:1e921:1:22
 """
-"""Upper-case letters as ``first:last:step:distance`` in hexadecimal. The distance leads to the lower-case letter."""
+"""Upper-case letters as ``first:last:step:distance`` in hexadecimal. Adding the distance to a code point gives its
+lower-case letter."""
 
 
 def _table() -> dict[int, int | str]:

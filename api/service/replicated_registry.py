@@ -24,8 +24,8 @@ JOB_EXTENSION_MS_MAX = 30_000
 class ReplicatedRegistry(Protocol):
     """One node's view of the registry, with methods to propose a change and to wait for a current state.
 
-    Each method waits for ``timeout_ms``, plus the current ``ServingStatus.allowance_ms`` up to ``extension_ms_max``.
-    With an extension, ``timeout_ms`` may be zero or negative.
+    Each method waits for ``timeout_ms``, plus an extension while the cluster is slow (``ServingStatus.allowance_ms``,
+    capped at ``extension_ms_max``). With an extension, ``timeout_ms`` may be zero or negative.
     """
 
     @property

@@ -45,7 +45,10 @@ def weight(row: object) -> int:
 
 
 def total_weight(records: Sequence[Record]) -> int:
-    """The sum of the weights of ``records``. Counting stops once they cannot fit into any slice."""
+    """The sum of the weights of ``records``.
+
+    Only the first ``LIGHT_BATCH_SIZE + 1`` records count, because they already exceed any slice.
+    """
     return sum(map(weight, records[: LIGHT_BATCH_SIZE + 1]))
 
 

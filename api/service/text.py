@@ -46,7 +46,7 @@ def counted(number: int, noun: str) -> str:
 
 
 def percent(share: float) -> str:
-    """Format a share between 0 and 1. One that is not exactly 0 or 1 is never rounded to that."""
+    """Format a share between 0 and 1 as a percentage, adding digits to avoid rounding it to 0% or 100%."""
     value = 100 * round(share, 9)  # sums of shares have rounding errors
     digits = next((digits for digits in range(1, 8) if 0 < round(value, digits) < 100), 0)
     return f"{value:.{digits}f}".removesuffix(".0") + "%"

@@ -139,7 +139,7 @@ class WritePolicy(Struct, frozen=True, kw_only=True):
     clamp_ttl: bool = False
     """Move a TTL into the allowed range instead of rejecting the instance."""
     unchecked_permanent: Literal["operate", "register"] = "operate"
-    """The permission for a permanent instance without a check, whose death nothing would notice."""
+    """The permission needed to register a permanent instance without a check, which stays listed even if it dies."""
     ttl_field: str = "lease_ttl_ms"
     """The protocol's name for the TTL, for error messages."""
 
@@ -327,7 +327,10 @@ def _invalid_check(spec: InstanceSpec, field: str, rule: str) -> ItemFailure:
 
 
 def _invalid_field(spec: InstanceSpec, policy: WritePolicy) -> str | None:
-    """The messages are those of the Java server. ``is_blank`` is inlined because this runs for every heartbeat."""
+    """The error message for the first invalid field, worded as in the Java server, or None.
+
+    ``is_blank`` is inlined because this runs for every heartbeat.
+    """
     if not spec.service_id or spec.service_id.isspace():
         return "instance.serviceId is blank"
     if not spec.instance_id or spec.instance_id.isspace():

@@ -59,7 +59,7 @@ class WaiterIndex(Generic[Topic, Waiter]):
         return self.by_topic.pop(topic, ())
 
     def match_now(self) -> None:
-        """Match the changes that were applied since the last time."""
+        """Call ``match`` for the changes applied since ``revision``, which queues their waiters for waking."""
         before = self.revision
         self.revision = self._node.registry.revision
         if before != self.revision:
@@ -81,8 +81,8 @@ class WaiterIndex(Generic[Topic, Waiter]):
             self.loop.call_soon(self._account.run_or_queue, self._wake_batch)
 
     def _wake_batch(self) -> None:
-        # Delivering a change costs several times as much as a keep-alive. When CPU is scarce, a full batch would delay
-        # Raft.
+        # Use smaller batches when CPU is scarce. Delivering a change costs several times as much as a watch keep-alive,
+        # so a full batch would delay Raft.
         size = ITEMS_PER_STEP // 4 if self._account.queue.cpu_share.is_scarce else ITEMS_PER_STEP
         try:
             self.match_now()
@@ -122,8 +122,8 @@ class SharedTimers:
             return
         _, callbacks = self._timers[when]
         try:
-            # Use large steps: a CPU-starved process runs few of them, so one step has to send the watch keep-alives of
-            # a whole timer.
+            # Run many callbacks per step of the work queue. A CPU-starved process gets through few steps, so one step
+            # should send all watch keep-alives that share this timer.
             for callback in list(islice(callbacks, 4 * ITEMS_PER_STEP)):
                 self.cancel(when, callback)
                 callback()

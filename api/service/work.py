@@ -23,8 +23,8 @@ POLL_S = 0.5
 WAIT_S_MIN = 1.0
 """A longer interval between two calls of ``pause`` counts as waiting, as in a long poll, and restarts the deadline."""
 HALF_CLOSED_S = 1.0
-"""How long work continues for a client that has closed its sending side. It has nearly always left, but TCP does not
-tell that apart from a client that still waits for its response."""
+"""How long work continues for a client that has closed its sending side. Such a client has nearly always disconnected,
+but TCP cannot distinguish it from a client that still waits for its response."""
 HOLD_STEP_BYTES = 64 * 1024
 """Memory is reserved in steps of this size, and the first step is free. So ordinary requests cost no accounting."""
 
@@ -141,7 +141,8 @@ async def wait_for(future: asyncio.Future[T]) -> T:
 def hold(size: int, *, is_input: bool = False) -> None:
     """Count ``size`` more bytes for the current request until its response is sent. Raises ``LimitReached``.
 
-    Of a write, only the input counts, because a write must not be refused after it has been proposed.
+    For a write request, only bytes marked ``is_input`` count, because a write must not be refused after it has been
+    proposed.
     """
     work = _current_work()
     if work is not None:

@@ -26,8 +26,10 @@ class Setup(Struct, frozen=True):
 
 
 class Settings(Struct, frozen=True):
-    """The settings that a reload may change. Workers do not read the files, whose contents the node may have
-    rejected."""
+    """The settings that a reload may change.
+
+    Workers do not read the configuration files themselves, because the node may have rejected their contents.
+    """
 
     http: HttpSettings
     log_level: str
@@ -41,7 +43,7 @@ class Settings(Struct, frozen=True):
 
 
 class Tick(Struct, frozen=True, array_like=True):
-    """Status that the consensus process sends periodically, because a worker's copy may be slightly stale."""
+    """Node status that the consensus process sends to its workers periodically. Their copy may be slightly stale."""
 
     number: int
     at: float

@@ -211,13 +211,13 @@ class WorkerPool(Processes):
             raise StartError(self._start_error)
 
     def tick(self) -> Tick:
-        # The time is read before the status: a pause between them must make the state older, not younger.
+        # Read the clock before the status, so that a pause between the two overestimates the age of the status.
         children, findings = self._deployment.children, self._deployment.collect_job_findings()
         return Tick(self.ticks, CLOCK(), self.node.status(), self.node.members(), children, findings)
 
     def end_frame(self, channel: Channel) -> None:
-        # The node may have just recovered. Send the current status, so that a worker does not refuse the request after
-        # a successful one because of an outdated status.
+        # The node may have just recovered. Send the current status now. Otherwise a worker could complete one request,
+        # and then refuse the next because it still has the unhealthy status.
         if not self._was_healthy:
             channel.notify("on_tick", self.tick())
         registry = self.node.registry

@@ -33,8 +33,8 @@ from artemis.part import Command
 from artemis.registry import Registry
 
 REPLY_SECONDS = 0.25
-"""How long after a deadline a worker still waits for the reply. Only the consensus process can tell whether a timed-out
-write was sent to the leader."""
+"""How long after a deadline a worker still waits for the reply. The reply is worth waiting for, because only the
+consensus process knows whether a timed-out write was sent to the leader."""
 SILENT_SECONDS = 1.0
 """If the consensus process has not run for this long, the worker reports that no leader is known."""
 SILENT = "the consensus process of this node does not respond"
@@ -182,7 +182,11 @@ class Replica:
     def _call(
         self, name: str, args: tuple[object, ...], result: Decoder[Any], left: Deadline, *, writes: bool = False
     ) -> Awaitable[Any]:
-        """The call carries a deadline, because it may wait in the channel while either process is stopped."""
+        """Call a procedure of the consensus process.
+
+        Sends an absolute deadline instead of a timeout, so that time spent in the channel counts if either process
+        stalls.
+        """
         started_at = CLOCK()
         timeout_s = left.timeout_ms / 1000
 

@@ -51,12 +51,13 @@ class SharedMemory:
         return self.cells[row * ROW_CELLS : (row + 1) * ROW_CELLS]
 
     def clear(self, row: int) -> None:
-        """Release everything that an ended process held."""
+        """Zero the row of a process that has exited, so that its usage no longer counts towards the limits."""
         start = row * ROW_BYTES
         try:
             self._memory.madvise(mmap.MADV_REMOVE, start, ROW_BYTES)
         except OSError:
-            # The file system cannot punch holes. Unused pages are not written, so that they still take no space.
+            # The file system cannot punch holes, so write zeros. Skip pages that are zero already, because writing
+            # would allocate them.
             zeros = bytes(mmap.PAGESIZE)
             for page in range(start, start + ROW_BYTES, mmap.PAGESIZE):
                 if self._memory[page : page + mmap.PAGESIZE] != zeros:

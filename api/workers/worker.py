@@ -144,7 +144,7 @@ class Worker(Processes):
         try:
             return await serve(parts)
         except StartError as exc:
-            # A replacement would fail too. The node stops, and this process with it.
+            # A restarted worker would fail too, so ask the consensus process to stop the whole node.
             self._channel.notify("fail_start", str(exc))
             await self.close()
             return EXIT_START
@@ -240,8 +240,8 @@ def _now_ms() -> int:
 
 
 async def main(stream: int, memory: int, row: int) -> None:
-    # A worker ends when its channel closes. Request SIGCONT at the parent's death, so that a suspended worker notices
-    # that too.
+    # A worker ends when its channel closes. Request SIGCONT at the parent's death, so that a suspended worker resumes
+    # and sees the closed channel.
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)
     connection = socket.socket(fileno=stream)
     try:

@@ -53,7 +53,7 @@ class Issuer(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """None for fixed keys."""
     keys: tuple[SigningKey, ...]
     keys_at_ms: int = 0
-    """When the keys last changed, in milliseconds since 1970."""
+    """When the issuer or its keys were last stored, in milliseconds since 1970."""
     version: int = 0
     """Assigned by the state machine on every change. Never reused, even if the issuer is deleted and added again."""
 
@@ -66,7 +66,7 @@ class PutIssuer(Command, frozen=True, tag=171):
 
 
 class DeleteIssuer(Command, frozen=True, tag=172):
-    """Delete an issuer, if it exists. Its tokens stay, and match no JWT."""
+    """Delete an issuer, if it exists. Tokens bound to the issuer are kept, but no longer match any JWT."""
 
     since_format = 9
     name: str

@@ -71,7 +71,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 class PrefixToken(Token, frozen=True):
     """A token with prefixes of keys and locks.
 
-    A subclass, because log formats before 7 fix the encoding of ``Token``.
+    A subclass, because log formats before 7 do not allow more fields in ``Token``.
     """
 
     read_keys: tuple[str, ...] = ()
@@ -103,7 +103,10 @@ class FormerSecret(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 class ExtendedToken(PrefixToken, frozen=True):
-    """A token with the fields of format 9. A subclass, because formats 7 and 8 fix the encoding of ``PrefixToken``."""
+    """A token with the fields of format 9.
+
+    A subclass, because log formats 7 and 8 do not allow more fields in ``PrefixToken``.
+    """
 
     exact_services: tuple[str, ...] = ()
     """Exact canonical service ids that the token may change. If set, an empty ``services`` no longer means all
@@ -199,7 +202,10 @@ class TokenIs(Precondition, frozen=True, tag=60):
 
 
 class TokenEquals(Precondition, frozen=True, tag=170):
-    """The condition that a token has exactly these values. Only for transactions with a step of format 9."""
+    """The condition that a token has exactly these values.
+
+    Use it only in a transaction with a step that requires log format 9, because older members cannot decode it.
+    """
 
     token: ExtendedToken
 

@@ -100,8 +100,8 @@ class Quota(
 ):
     """Limits of the registry. Replicated, because all nodes must refuse the same registrations.
 
-    Sizes are those of encoded instances; in memory, each instance takes about 0.4 kB more. Each field is a setting of
-    the node as well, as in ``artemis.leases.protection.ProtectionSettings``.
+    Sizes are those of encoded instances; in memory, each instance takes about 0.4 kB more. Each field also defines the
+    node setting ``quota_<field>``, with the annotation as its help text.
     """
 
     instances: Annotated[

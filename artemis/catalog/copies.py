@@ -151,7 +151,10 @@ class Copies:
         _notify(key, state)
 
     def refresh_import(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
-        """Hide or show an imported record, as ``Catalog.refresh`` does."""
+        """Hide or show an imported record according to ``State.hides``.
+
+        ``causes``: the cause to publish if the record becomes hidden, and the cause if it becomes visible.
+        """
         key, index = record.key, self.index_of(record.service_id)
         hidden = state.hides(instance, key)
         if hidden == index.hides(record):

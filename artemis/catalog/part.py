@@ -100,7 +100,8 @@ class Catalog(Part):
         self._machines = LeaseLists()
         """Lease ids by ``machine_bucket``. Searching 100,000 records for an address would take 100 ms."""
         self._derived_machines = LeaseLists()
-        """Lease ids by the bucket of ``machine_of``, for instances whose ``ip`` is in another bucket."""
+        """A second index by normalized address or URL host (``machine_of``), for the instances where that hashes to
+        another bucket than the raw ``ip``."""
         self.roles = Roles()
         self.alarms = Alarms()
         self.other_bytes = 0
@@ -239,7 +240,7 @@ class Catalog(Part):
     def refresh(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
         """Hide or show a record according to ``State.hides``.
 
-        ``causes``: the cause to publish if hidden, and if shown.
+        ``causes``: the cause to publish if the record becomes hidden, and the cause if it becomes visible.
         """
         if record.source == "import":
             self.copies.refresh_import(record, instance, causes, state)
@@ -257,12 +258,12 @@ class Catalog(Part):
         self.index.hide(record, publish(kind, key, record.encoded, cause, False, state, record.native), hidden=hidden)
 
     def set_verdicts(self, record: Record, checks: tuple[CheckStatus, ...], state: State) -> Record:
-        """Publish a transition of a record's checks. The record keeps its own revision."""
+        """Store and publish new statuses of a record's checks. ``Record.revision`` does not change."""
         health = InstanceHealth(checks, self.is_pulled_out(record), record.node_verdict)
         return self._amend(record, replace(record, health=health), _cause_of(record, health), state)
 
     def set_node_verdict(self, record: Record, verdict: NodeVerdict | None, state: State) -> Record:
-        """Publish a change of a record's node. The record keeps its own revision."""
+        """Store and publish the verdict of a record's Consul node. ``Record.revision`` does not change."""
         health = InstanceHealth(record.health.checks if record.health else (), self.is_pulled_out(record), verdict)
         return self._amend(record, replace(record, health=health), _cause_of(record, health), state)
 

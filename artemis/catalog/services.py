@@ -170,8 +170,8 @@ class ServiceIndex:
     The digest is the sum of the records' checksums modulo 2**64. A write updates it with its own record only, and the
     order of records does not matter. It detects accidental differences, not deliberate collisions.
 
-    ``freeze`` hands out the views and gives the index a new owner. The next write to a service then copies its view, so
-    a freeze costs one reference per service.
+    ``freeze`` hands out the views and replaces the index's owner token, which makes them read-only. The next write to a
+    service then copies its view, so a freeze costs one reference per service.
     """
 
     __slots__ = ("_digest", "_owner", "_services", "hidden_count", "instance_count", "size_bytes")
@@ -182,7 +182,7 @@ class ServiceIndex:
         self.instance_count = 0
         self._digest = 0
         self.size_bytes = 0
-        """Size of all encoded instances. Read only."""
+        """Sum of ``Record.size``: the encoded instances, plus their Consul or Eureka data. Read only."""
         self.hidden_count = 0
         """Number of instances that lookups do not list. Read only."""
 

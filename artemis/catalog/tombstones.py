@@ -75,8 +75,9 @@ class Tombstones(Part):
         """Wall clock from which every removal is known. 0: since the cluster was created."""
         self.size_bytes = 0
         self.losses: dict[str, Loss] = {}
-        """The services whose latest removal was a loss, the oldest first. It is derived from the tombstones, and the
-        same on every node for the services that have no instances. From format 9, ``artemis.losses`` replaces it."""
+        """The services whose latest removal was a loss, the oldest first. Derived from the tombstones. Only the entries
+        of services without instances are sure to be the same on every node. From log format 9, ``artemis.losses`` is
+        used instead."""
 
     def on_register(self, key: InstanceKey) -> None:
         self.losses.pop(key.service_id, None)

@@ -71,10 +71,11 @@ class Release(Command, frozen=True, tag=94):
 
 
 class Detach(Command, frozen=True, tag=100):
-    """Separate a session's tenure from its instance, unless it belongs to a later attempt. 0 stands for any attempt.
+    """Keep a session's lock, but stop tying it to the instance that ``Acquire`` named.
 
     The instance stops being the primary, and unregistering it no longer revokes the lock. So a holder that has stopped
-    serving can finish its work before the successor starts.
+    serving can finish its work before the successor starts. Ignored if the claim's attempt is later than ``attempt``; 0
+    matches any attempt.
     """
 
     since_format = 9
@@ -84,7 +85,10 @@ class Detach(Command, frozen=True, tag=100):
 
 
 class Revoke(Command, frozen=True, tag=95):
-    """Stop extending the tenure of the holder with ``token``, or of all holders if that is 0."""
+    """Make a holder lose the lock at its session's current deadline, even if the session is renewed.
+
+    ``token`` is the holder's fencing token. 0 selects all holders.
+    """
 
     since_format = 7
     lock: str

@@ -4,9 +4,10 @@ A lease or check is *held* if it has timed out, but self-preservation or a membe
 Listing a dead instance only costs callers a retry, whereas a dead lock holder blocks all waiters. Coordination
 therefore ignores holds: a held lease counts as expired, and a held check as failed.
 
-A held instance may still be alive, though. So it can keep or acquire a lock or the primary role until a successor
-passes a liveness test that the held instance failed. A network fault that blocks all probes thus does not replace a
-primary with an equally unreachable standby. A dead lock holder still loses the lock when its session expires.
+A held instance may still be alive, though. As an exception, it can therefore keep or acquire a lock or the primary role
+until a successor passes a liveness test that the held instance failed. A network fault that blocks all probes thus does
+not replace a primary with an equally unreachable standby. A dead lock holder still loses the lock when its session
+expires.
 """
 
 from __future__ import annotations
@@ -102,7 +103,8 @@ def _node_statuses(record: Record, state: State) -> list[CheckStatus]:
 def changed_instances(state: State) -> list[InstanceKey]:
     """The instances whose lease became held, or was renewed while held, in the current entry.
 
-    These events get no revision, so the change history lacks them. It does record when a check becomes held.
+    These events get no revision, so the change history lacks them. Held checks need no such list, because the change
+    history records them.
     """
     if state.log_format < formats.LOCKS_NEVER_HELD:
         return []

@@ -354,7 +354,7 @@ class Locks(Part):
             return False
         free = lock.limit - len(lock.holders)
         for claim in list(islice(self.eligible_waiters(lock, state), free)):
-            # An overdue session is about to expire, unless its renewal is still to come in this entry.
+            # Defer the grant to an overdue session: it is about to expire, but may still be renewed in this entry.
             if self._sessions.by_id[claim.session_id].deadline_ms <= state.expiry_clock_ms:
                 return False
             with state.acting_as(None):  # do not attribute the grant to the client whose command triggered it

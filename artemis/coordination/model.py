@@ -47,7 +47,7 @@ class CoordinationQuota(
     forbid_unknown_fields=True,
     rename=lambda name: f"quota_{name}",
 ):
-    """Limits of keys and sessions. Replicated, and settings of the node as well, like the quota of instances."""
+    """Limits of keys and sessions. They are replicated, and each field defines the node setting ``quota_<field>``."""
 
     keys: Annotated[int, Meta(ge=1, le=1_000_000), "Maximum number of keys."] = 200_000
     key_bytes: Annotated[int, Meta(ge=1, le=1 << 32), "Maximum total size of all keys and their values."] = 64 << 20
@@ -86,7 +86,10 @@ class SessionTerms(msgspec.Struct, frozen=True, kw_only=True, array_like=True, g
 
 
 class Session(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A lease that belongs to no instance. Only its deadline changes in place, so snapshots can share the object."""
+    """A lease that belongs to no instance.
+
+    Only ``deadline_ms`` is modified in place, so a snapshot copies the deadline and shares the rest of the object.
+    """
 
     id: str
     name: str

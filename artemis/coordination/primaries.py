@@ -70,7 +70,7 @@ class Primaries(Part):
     def as_registered(self, record: Record) -> Instance:
         """The instance of a record with the metadata that its client sent.
 
-        Partial updates must start from this value.
+        Partial updates must start from this value, because an election changes the tags and metadata of the record.
         """
         return self._roles.as_registered(record)
 

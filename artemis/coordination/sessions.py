@@ -25,8 +25,8 @@ from artemis.ring import Ring
 from artemis.sorted_names import SortedNames
 
 EXPIRY_WORK_MAX = 1_000
-"""Work budget for ending sessions in one log entry. Each session, lock claim and key costs 1. Part of the log
-format."""
+"""Work budget per log entry for ending expired sessions, and separately for sessions whose checks failed. Each session,
+lock claim and key costs 1. Part of the log format."""
 REVIEW_WORK = 2
 """Cost of evaluating one health check of a session, counted against ``EXPIRY_WORK_MAX``."""
 RESTORED_TTL_MS = 60_000

@@ -18,7 +18,7 @@ def is_silence(reason: str | None) -> bool:
 
 
 class Census:
-    """The ``Population`` of checked instances. It must be told of every record that is stored or dropped."""
+    """Counts the instances with checks. Call ``add`` for every stored record, and ``remove`` for every dropped one."""
 
     def __init__(self) -> None:
         self.held = HeldLeases()

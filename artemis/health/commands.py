@@ -56,7 +56,7 @@ class CheckResult(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
 
 
 class Report(Command, frozen=True, tag=18):
-    """Results of one member's probes. With or without results, it counts the member as a prober for a while."""
+    """Results of one member's probes. Even an empty report marks the member as an active prober for a while."""
 
     since_format = 6
     is_renewal = True

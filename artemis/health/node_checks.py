@@ -30,7 +30,7 @@ class NodeChecks:
     def copy(self, check: Check, name: str, definition: CheckDefinition, state: State) -> CheckStatus:
         """Copy a stored check to a node under a new id.
 
-        The copy keeps the verdict and, if ``held``, its expiry time.
+        The copy keeps the verdict and, if self-preservation holds the check, the time at which that hold ends.
         """
         status = replace(check.status, id=self._verdicts.new_id())
         key, held = node_key(name), self._verdicts.census.held

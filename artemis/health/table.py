@@ -1,4 +1,4 @@
-"""All health checks, by id and by instance, with their timers and their digest."""
+"""All health checks by id, with their timers and their digest."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from artemis.leases.queues import LeaseQueue
 from artemis.model import CheckStatus, InstanceKey, Verdict
 
 JOURNAL_MAX = 10_000
-"""Changes that ``CheckTable.changed_since`` remembers."""
+"""Number of changes that ``CheckTable.changed_since`` remembers."""
 
 RATE_UNIT = 1_000_000
 """``probe_rate`` of one probe per second. Rates are integers, so that their sum does not depend on their order."""
@@ -78,7 +78,7 @@ def _probe_rate_of(definition: CheckDefinition) -> int:
 
 
 class CheckTable:
-    """Checks by id, in order of their ids. Digests are sums of checksums, as in ``ServiceIndex``."""
+    """Checks by id, in order of their ids. Digests are sums of checksums, so they update incrementally."""
 
     def __init__(self) -> None:
         self.by_id: dict[int, Check] = {}

@@ -78,7 +78,7 @@ class Verdicts:
             self.census.held.discard(check_id, check.key.service_id)
 
     def restart_timer(self, check: Check, state: State) -> None:
-        """Give a TTL check the timer that its verdict needs."""
+        """Set a TTL check's timer: to its removal time (if any) if failing, to none if held, else to a full TTL."""
         definition = check.definition
         if definition.type != "ttl":
             return
@@ -103,9 +103,9 @@ class Verdicts:
         """Whether silent instances are exempt from removal.
 
         True if more instances are silent than protection allows, and at least one of their checks has been held.
-        Applications that rely on checks do not register again, so after a long network fault they would stay missing.
-        Instances that died one by one were never held and do not suspend removal; otherwise they could accumulate and
-        never be removed.
+        Applications that rely on checks do not register again, so instances removed during a long network fault would
+        stay missing. Instances that died one by one were never held and do not suspend removal; otherwise they could
+        accumulate and never be removed.
         """
         census, settings = self.census, self.protection.settings
         return settings.enabled and self.table.outage_count > 0 and census.silent > settings.allowance(census.checked)
@@ -194,7 +194,8 @@ class Verdicts:
         if check.verdict == "failing":
             self._on_removal_due(check, state)
             return
-        # As with leases, instances that never report must not be able to start protection.
+        # A check that never got a report does not count towards protection. Otherwise anyone could start protection by
+        # registering many instances and never reporting.
         verdict = self._verdict_of_silence(check, state) if check.reported else "failing"
         until_ms = self._overload_until_ms(check, state.expiry_clock_ms, state)
         if verdict == "failing" and until_ms > state.expiry_clock_ms and check.verdict not in HIDING_VERDICTS:

@@ -28,9 +28,9 @@ class LockDelays:
         return clock_ms < self.until_ms.get(key, 0)
 
     def begin(self, key: str, delay_ms: int, clock_ms: int) -> None:
-        # ``deadline_after`` adds a safety margin for clock error. Skip it for tiny delays, by which clients mean no
-        # delay: the next client tries once when it sees the key released, and would fail and have to wait for its
-        # retry.
+        # ``deadline_after`` adds a safety margin for clock error. Omit the margin for tiny delays, which clients send
+        # to mean no delay. The next client tries to lock as soon as it sees the key released; with the margin, that
+        # attempt would fail, and the client would have to wait for its retry.
         if delay_ms > LEASE_STAMP_ERROR_MS:
             self._put(key, deadline_after(clock_ms, min(delay_ms, LOCK_DELAY_MS_MAX)))
         elif delay_ms > 0:

@@ -35,7 +35,7 @@ class Gaps:
 
     def __init__(self, rows: Iterable[tuple[str, tuple[int, int]]] = ()) -> None:
         self.by_prefix = dict(rows)
-        """Plain tuples, because nearly every write adds one. Read only."""
+        """Gaps as plain tuples, which are cheaper than ``Moment``: nearly every write adds a gap. Read only."""
 
     def of_key(self, key: str) -> Moment:
         """The moment after which every write of ``key`` has a version."""
@@ -68,7 +68,8 @@ class Gaps:
     def compact(self, *, spare_recent: bool) -> None:
         """Merge the most similar neighbours until at most ``GAPS_MAX`` remain. Unrelated keys are merged last.
 
-        ``spare_recent``: merge only the older half, so that a busy key does not make its neighbours' gap recent.
+        ``spare_recent``: merge only the older half of the gaps. A merged gap takes the latest revision of its group, so
+        merging a busy key would make the history of its neighbours look incomplete until now.
         """
         while len(self.by_prefix) > GAPS_MAX:
             names = sorted(self.by_prefix)

@@ -13,7 +13,8 @@ from artemis.auth.actor import Actor
 from artemis.part import Command, Precondition
 
 SESSION_KEYS_MAX = 1_000
-"""Keys that one session may own. They are deleted in one entry. Part of the log format."""
+"""Maximum number of keys per session, because one log entry deletes them all when the session ends. Part of the log
+format."""
 RECEIPTS = "_bridge/"
 """Prefix of the *receipt* keys that ``artemis bridge`` writes in the same transaction as the keys it copies from
 Consul. A key with the same revision as a receipt is an unmodified copy, which the bridge may replace or delete. Part of

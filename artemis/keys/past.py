@@ -4,8 +4,9 @@ A *version* records the entry that one write replaced in one key. It proves the 
 revision until that write, even if other versions were dropped. A *gap* records that a version of a key, or of some key
 under a prefix, was not retained.
 
-Two inferences are valid only if the key has no gap after the requested revision: that the key did not exist then, and
-that it already had the same content before an identical put (one that changed nothing) whose version was dropped.
+If a key has no gap after the requested revision, two more conclusions are safe. The key did not exist then if its next
+write created it, or if it has neither a later version nor a current entry. And the key's next known entry has the right
+content even if it was written later, because only identical puts (which changed nothing) can be missing in between.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ RETENTION_MS = RETENTION_DAYS * 86_400_000
 DROPS_MAX = 20_000
 """A log entry stops dropping writes once it has dropped this many rows. The next entry continues."""
 SERIES_MS = 3_600_000
-"""Writes of one account within this time may be parts of one import or script."""
+"""``drop_undone`` treats writes of one account within this time as parts of one bulk change, such as an import."""
 VERSION_BYTES = 400
 """The memory that a version takes in addition to its key and value."""
 
@@ -286,7 +286,7 @@ class VersionTable:
             self._drop_version(write, key)
 
     def _drop_version(self, write: Write, key: str) -> None:
-        """Remove a version from its write, and the write with its last version. The caller updates ``by_key``."""
+        """Drop a version and record its gap. Drop the write too if it is now empty. The caller updates ``by_key``."""
         version = write.versions.pop(key)
         self._count(write, version, -1)
         recorded = self.gaps

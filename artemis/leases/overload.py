@@ -67,7 +67,8 @@ class Overload(Part):
 
     def __init__(self, state: State) -> None:
         self._reports: dict[str, int] = {}
-        """The end of each member's latest report, until it has passed. The lease clock must run until then."""
+        """When each member's latest report expires. Expired reports are removed; the lease clock must keep running
+        while any remain."""
         self._until_ms: int | None = None
         """The end of the latest ``ReportOverload``, which may be long past."""
         self._clear()

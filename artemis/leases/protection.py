@@ -18,7 +18,8 @@ makes it a normal lease again. Registering and unregistering work as always.
 - if a scope's held leases stay within its ``allowance`` for ``window_ms``, protection ends and they expire.
 
 Past renewal rates are not used. The Java and Rust servers compared with a remembered maximum, and stayed protected
-forever after a real loss. Held leases that expire do not count either, because they would start protection again.
+forever after a real loss. Held leases that expire do not count towards the threshold, because they would start
+protection again.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class ProtectionSettings(
 ):
     """Thresholds of protection. Replicated, because all nodes must expire the same leases.
 
-    Each field is a setting of the node as well, under the name that ``rename`` makes and with this text as its help.
+    Each field also defines a node setting. ``rename`` gives its name, and the field's annotation its help text.
     """
 
     enabled: Annotated[

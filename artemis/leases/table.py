@@ -17,13 +17,13 @@ LEASE_STAMP_ERROR_MS = 200
 """Added to every deadline, because the lease time of an entry may lag behind the moment the leader appended it.
 
 While an entry that advances the clock (a step) is uncommitted, the leader gives later entries the same lease time and
-catches up with the next step. Without the addition, that shortens a lease (TTL 1000)::
+catches up with the next step. Without this margin, the lag would shorten a lease (TTL 1000)::
 
     true lease time 10000   step to 10000 sent to the followers
     true lease time 10150   a renewal arrives, is stamped 10000: deadline 11000
     true lease time 11000   the next step stamps 11000: evicted 850 ms after the renewal began
 
-The leader discards any lag beyond 200 ms, so no entry's lease time is older than that.
+The leader discards any lag beyond 200 ms, so an entry's lease time is never more than 200 ms behind.
 """
 
 NONE_HELD: frozenset[int] = frozenset()
@@ -368,7 +368,7 @@ class LeaseStats:
         self.renewals = 0
         self.evictions = 0
         self.held = 0
-        """Number of times that protection held a lease instead of letting it expire."""
+        """Number of times that protection or an overload report held a lease instead of letting it expire."""
         self.held_ended = 0
         """Number of held leases that eventually expired."""
         self.lateness_ms = [0] * (len(LATENESS_BUCKETS_MS) + 1)

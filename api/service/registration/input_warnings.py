@@ -22,7 +22,7 @@ from artemis.management.routes import WEIGHT_MAX
 from artemis.model import Instance, NativeRegistration, Record
 
 WARNINGS_MAX = 8
-"""Per request, and stored per instance."""
+"""Maximum number of warnings per request and kind (fields, values), and of ignored field names stored per instance."""
 NAME_CHARACTERS_MAX = 64
 PROTOCOL = "ignored"
 """``NativeRegistration.protocol`` under which the names of ignored fields are stored."""
@@ -92,7 +92,10 @@ _STATUS_SPELLINGS = spellings_of(STATUSES, _STATUS_SYNONYMS)
 
 @lru_cache(maxsize=256)
 def likely_field(sent: str) -> str | None:
-    """The field of an instance that a client probably meant. ``sent`` has at most ``NAME_CHARACTERS_MAX``."""
+    """The field of an instance that a client probably meant.
+
+    The caller truncates ``sent`` to ``NAME_CHARACTERS_MAX`` characters.
+    """
     return likely_spelling(sent, _FIELDS)
 
 
@@ -153,7 +156,7 @@ def value_warnings(instance: InstanceSpec | Instance) -> Iterator[InputWarning]:
 
 
 def remember_ignored(spec: InstanceSpec, names: Sequence[str]) -> NativeRegistration | None:
-    """The names of ignored fields in the form that is stored with an instance, so that every node can explain them."""
+    """Encode the names of ignored fields for storage with the instance, so that any node can repeat the warnings."""
     if spec.metadata and (EUREKA_FIELDS in spec.metadata or LEASED in spec.metadata):
         return None  # a ``NativeRegistration`` would hide that this is a Eureka or Consul instance from version 0.2.0
     return NativeRegistration(PROTOCOL, msgspec.msgpack.encode(names))

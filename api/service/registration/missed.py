@@ -43,8 +43,8 @@ class MissedRenewals:
         timeout_ms = call.deadline.timeout_ms
         if timeout_ms < TIMEOUT_MS_MIN:
             return
-        # A request is queued up to three times, each possibly as long as the first. If that would use up its timeout,
-        # attribute the failure to queueing delay.
+        # A request waits in up to three queues, and ``waited_s`` measures only the first wait. If three such waits
+        # would use up the timeout, attribute the failure to queueing delay.
         pressure = self._resources.pressure
         failures = pressure.delayed if 3 * waited_s * 1000 >= timeout_ms else pressure.failed
         origin = origin_of(call.address)

@@ -1,7 +1,8 @@
 """Renews leases, combining the heartbeats of all protocols into few commands.
 
 Heartbeats are proposed by lease id, which is far smaller than an instance key. But this node may lag and know an
-outdated id. So if any id of a heartbeat is gone, none of its leases is renewed, and it is proposed again by key.
+outdated id. So if any id of a heartbeat is gone, none of its leases is renewed, and the heartbeat is proposed again by
+key.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class RenewedLeases(NamedTuple):
 
 
 class RenewalResult(Struct, frozen=True, gc=False):
-    """The result of one heartbeat. Instances that it does not list were renewed."""
+    """The result of one heartbeat. Instances in neither ``missing`` nor ``refused`` were renewed."""
 
     revision: int
     missing: Sequence[int] = ()
@@ -58,7 +59,7 @@ class RenewalResult(Struct, frozen=True, gc=False):
 class RenewalBatcher:
     """The heartbeat batcher of a node. Its methods raise ``ArtemisError``.
 
-    ``left`` is the result of ``Deadline.remaining``.
+    Their argument ``left`` is the time that the request has left, from ``Deadline.remaining``.
     """
 
     def __init__(self, node: ReplicatedRegistry) -> None:
@@ -75,7 +76,10 @@ class RenewalBatcher:
         *,
         may_repeat: bool = False,
     ) -> RenewalResult:
-        """Renew the leases of instances. ``idle_s`` and ``may_repeat``: see ``CallContext``.
+        """Renew the leases of instances.
+
+        ``idle_s``: how long the client's connection was idle, which limits the delay for batching. ``may_repeat``: fill
+        in ``RenewalResult.leases``, so that the connection can cache the heartbeat.
 
         Renewals have no request id. Renewing twice is harmless, but a cached outcome would acknowledge a renewal that
         did not extend the lease.
@@ -108,14 +112,17 @@ class RenewalBatcher:
             raise Unavailable(exc.message, definite=False) from exc  # the other leases are renewed already
 
     async def renew_session(self, lease_id: int, expires_at_ms: int, left: Deadline, idle_s: float = 0.0) -> bool:
-        """Renew the lease of a session, which never gets another id. Returns whether it still exists."""
+        """Renew a session's lease, and return whether the session still exists.
+
+        A session's lease id never changes, so no retry by key is needed.
+        """
         patience = patience_s(idle_s, left.timeout_ms, expires_at_ms - self._node.registry.clock_ms)
         # Batch sessions separately from instances, whose command may be RenewGroups, which cannot renew sessions.
         outcome, position = await self._batcher.commit([lease_id], left, patience, kind="sessions")
         return all_renewed(outcome, position, 1)
 
     def open_batch(self, left: Deadline, loop: asyncio.AbstractEventLoop) -> Batch[int, Renewed]:
-        """A batch with room, for heartbeats that ``Pacer.defer`` adds just before the proposal."""
+        """Return a batch with room. Deferred heartbeats (``Pacer.defer``) join it just before it is proposed."""
         return self._batcher.open_batch(left, loop)
 
     def _shared_command(self, lease_ids: tuple[int, ...], sizes: list[int]) -> Renew | RenewGroups:
@@ -147,7 +154,8 @@ class RenewalBatcher:
         self, keys: list[InstanceKey], conditions: Sequence[Condition], deadline: Deadline
     ) -> RenewalResult:
         """Renew instances in a command of their own, which tells exactly which of them are missing."""
-        # A copy counts as missing unless its renewal is conditional. "Must not exist" keeps it from being renewed.
+        # A copy renewed without a condition counts as missing. Give each such copy the condition ``epoch=0`` ("must not
+        # exist"), which fails, so that it is not renewed.
         copies = {position for position, key in enumerate(keys) if _is_copy(self._node.registry.find(key))}
         copies -= {condition.position for condition in conditions}
         absent = [Condition(position, epoch=0) for position in sorted(copies)]

@@ -140,7 +140,7 @@ class RegistrationService:
         slicer = Slicer(HEAVY_BATCH_SIZE)
         for position, spec in enumerate(specs):
             if spec.metadata and (eureka_fields := spec.metadata.get(EUREKA_FIELDS)):
-                # Each virtual address in the entry has to be authorized.
+                # Count a long entry as more work, because each Eureka virtual address in it has to be authorized.
                 await slicer.spend(len(eureka_fields) // INSTANCE_BYTES)
             validated = self._registration_of(call, spec, policy, ignored.get(position))
             if isinstance(validated, ItemFailure):
@@ -170,7 +170,10 @@ class RegistrationService:
     async def renew(
         self, call: CallContext, items: Sequence[WriteItem], policy: WritePolicy, expected_revision: int | None = None
     ) -> WriteResult:
-        """Renew the leases of instances. ``not-found`` always comes from the log, never from this node's state."""
+        """Renew the leases of instances.
+
+        ``not-found`` is reported only after a commit, because this node's state may lag.
+        """
         accepted, failures = self._validator.partition(items, policy, call.principal, renewal=True)
         if not accepted:
             return self._nothing_accepted(failures)
@@ -240,7 +243,9 @@ class RegistrationService:
         return updated
 
     def locate(self, service_id: str, instance_id: str) -> tuple[InstanceKey, Record | None]:
-        """Find an instance whose client names no region: it has the region of whichever member registered it.
+        """Find an instance for a client that names no region, by trying the region of each member.
+
+        Such an instance was stored under the region of the member that received its registration.
 
         Returns its key and its record. The key of an unknown instance has the region of this node.
         """
@@ -259,8 +264,8 @@ class RegistrationService:
     ) -> Register | RegisterChecked:
         """The command for these registrations. A plain ``Register`` if that is enough, because older members read it.
 
-        Until all members are upgraded, a native registration is left out rather than refused. Its protocol then shows
-        the instance as it shows those that earlier releases stored.
+        Until all members are upgraded, a native registration is left out rather than refused. The Eureka or Consul API
+        then presents the instance like one stored by an earlier release, without the protocol-specific data.
         """
         items = [
             each if isinstance(each, CheckedRegistration) else CheckedRegistration(each.instance, each.ttl_ms)

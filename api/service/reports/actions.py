@@ -103,7 +103,7 @@ class Actions:
         return action
 
     def absorb(self, change: InstanceChange, at_ms: int) -> bool:
-        """Count a change towards the action that caused it. False if there is none."""
+        """Count a change in ``Action.instances`` of the action that caused it. Returns False if no action matches."""
         if not self._by_target or change.because not in ("pulled-out", "brought-back"):
             return False
         targets = self._management.targets(change.instance, change.key)
@@ -128,8 +128,9 @@ async def collect_actions(
     routing, actions = registry.management.routing, Actions(registry)
     rules = {rule.id: rule async for chunk in slices(list(routing.rules.values())) for rule in chunk}
     names = {each.id: each.key.name async for chunk in slices(list(routing.groups.values())) for each in chunk}
-    # A change is attributed to the nearest action. It may be one window away from an action in the period, and a nearer
-    # action may be another window beyond it, so the margin is two windows.
+    # Widen the period by two ``EFFECT_WINDOW_MS``. An action in the period can cause a change up to one window outside
+    # it. A change is attributed to the nearest action, so competing actions within a window of that change are needed
+    # too.
     period = range(since_ms - 2 * EFFECT_WINDOW_MS, until_ms + 2 * EFFECT_WINDOW_MS + 1)
     async for rows in slices(log[start:], MEDIUM_BATCH_SIZE):
         for index, row in enumerate(rows, start):
@@ -168,5 +169,5 @@ def _continues(action: Action, row: LogRow, rule: RouteRule | None) -> bool:
         return target is not None and (target, row.complete) == (_target_of(first), first.complete)
     if rule is not None:
         return rule.id == action.rule.id
-    # A rollback also pulls groups out, and a new weight brings them back.
+    # A rule action can include rows about targets: a rollback pulls groups out, and a new weight brings them back.
     return target is not None and canonical(target.service_id) == canonical(action.rule.service_id)

@@ -38,9 +38,9 @@ from artemis.worker_ids import configured_id, worker_prefix
 
 FINDINGS_MAX = 100
 OMISSIONS_MAX = 5
-"""How many instances are named that some discovery protocols omit.
+"""Maximum number of instances for which a service's report says that some discovery protocols omit them.
 
-All instances of a service may be omitted for having host names, and must not crowd out the other findings.
+This can apply to every instance, for example if all have host names, and would crowd out the other findings.
 """
 
 
@@ -369,7 +369,10 @@ class Diagnosis:
         return findings
 
     async def _removals(self, wanted: Callable[[InstanceKey, str | None], bool], service_id: str = "") -> list[Finding]:
-        """Why instances are gone. ``service_id`` is canonical, and selects the imports if it names a region."""
+        """Why instances are gone.
+
+        If the canonical ``service_id`` ends in ``@region``, search the changes of imported instances.
+        """
         findings: dict[InstanceKey, Finding] = {}
         region = self._registry.reserved.region_of(service_id)
         async for chunk in slices(self._registry.history(IMPORTED if region else OWN)):

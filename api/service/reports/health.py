@@ -182,10 +182,11 @@ def warning_texts(findings: list[HealthFinding], node_id: str) -> list[str]:
     """The findings as the plain warnings of one node. They name no service, because ``/readyz`` needs no token."""
     texts = []
     for finding in findings:
-        # Readiness and regions have fields of their own. The problem of an xDS client may quote a service.
+        # Skip readiness and regions, which the response reports in other fields, and xDS client problems, whose text
+        # may name a service.
         if finding.service is not None or finding.code in ("not-ready", "import-stale", "failover", "xds-client"):
             continue
-        # Tokens and subjects are usually named after services.
+        # Skip these too: they name tokens or JWT subjects, which are usually named after services.
         if finding.code in ("token-expiring", "token-rotated", "issuer-keys", "jwt-expired"):
             continue
         if finding.member in (None, node_id):

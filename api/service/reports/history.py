@@ -200,7 +200,7 @@ class _Page:
         ``identify`` maps an index and its row to source, number and actor.
         """
         slicer = Slicer(MEDIUM_BATCH_SIZE)
-        # The newest first, so that the page soon is full and the remaining chunks are skipped by their times.
+        # Visit the newest rows first. The page then fills early, and chunks that are too old for it are skipped.
         for start in reversed(range(0, len(rows), MEDIUM_BATCH_SIZE)):
             times = list(map(time_of, rows[start : start + MEDIUM_BATCH_SIZE]))
             await slicer.spend(1 + len(times) // 16)
@@ -262,7 +262,8 @@ class _Search:
             await self._search_log(page, lambda row: _operation(row, self._query, self._places))
             return page
 
-        # Grouping rows into actions is slow, and the newest rows usually fill the page.
+        # Grouping rows into actions is slow, so try the newest rows first, which usually fill the page. Use the whole
+        # log only if an older row could still affect the page.
         start = max(0, len(self._log) - ROWS_MAX)
         page = await self._collapsed(start)
         async for rows in slices(self._log[:start]):

@@ -362,7 +362,7 @@ class InventoryService:
         return state is not State.PULLED_OUT and not state.is_up
 
     def _held(self, service_id: str) -> Set[int]:
-        """The overdue leases of a service that protection keeps."""
+        """The lease ids of a service's instances that protection holds, or whose import is stale."""
         view = self._node.registry.whole_service(service_id)
         return NONE_HELD if view is None else view.held
 

@@ -94,7 +94,8 @@ async def availability_of(
 ) -> list[Availability]:
     """The availability of a service's registered, failover and logical instances, with ``assumed`` applied.
 
-    ``may_refuse``: raise ``LimitReached`` if memory is short. False once the request has proposed its write.
+    ``may_refuse``: raise ``LimitReached`` if memory is short. Pass False once the request has proposed its write,
+    because it is then too late to refuse the request.
     """
     rows = SlowlyFreedList[Availability]()
     async for (batch,) in availability_batches(registry, filters, service_id, assumed, with_failover=True):
@@ -111,10 +112,10 @@ async def availability_batches(
     *assumptions: Assumed,
     with_failover: bool = False,
 ) -> AsyncIterator[list[list[Availability]]]:
-    """Yield the registered and logical instances of a service in batches, each once for every assumption.
+    """Yield the availability of a service's instances in batches. Each batch has one list per assumption.
 
-    Other tasks run between batches. A caller that only counts should not keep them: freeing 100,000 rows at once takes
-    about 50 ms.
+    Other tasks run between batches. A caller that only counts should not keep the batches: freeing 100,000 rows at once
+    takes about 50 ms.
     """
     management, view = registry.management, registry.whole_service(service_id)
     assumptions = tuple(

@@ -63,7 +63,11 @@ def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
 
 
 def check_cost(command: Manage, management: Management) -> None:
-    """Raise ``Rejected`` if ``command`` would write too much in the current state. A single removal always passes."""
+    """Raise ``Rejected`` if ``command`` would write too much in the current state.
+
+    Also rejects logical instances beyond ``LOGICAL_MAX``. A single removal is not charged for its row or its service's
+    routes.
+    """
     logical = management.routing.logical
     put = [edit for edit in command.edits if isinstance(edit, PutLogical)]
     added = sum(_row_of(edit, management)[0] not in logical for edit in put)

@@ -224,7 +224,7 @@ def _next_primary(registry: Registry, service_id: str, pulled_out: Target) -> st
     election = primaries.elections.get(service_id)
     if election is None or election.kind != "lock":
         return None
-    # The successor may already hold the lock when the effect is measured.
+    # Include the current primary: if the pull-out is already applied, the successor may hold the lock by now.
     candidates = primaries.candidates(service_id, registry)
     for key in islice(chain([election.primary], candidates), HEAVY_BATCH_SIZE):
         record = None if key is None else catalog.find_own(key)
@@ -253,7 +253,7 @@ def _failover_clause(registry: Registry, service_id: str) -> str:
 
 
 def bounded(warnings: Iterable[TrafficWarning]) -> list[TrafficWarning]:
-    """The first warnings, and a last one that says if there are more."""
+    """The first ``WARNINGS_MAX`` warnings, followed by a ``more`` warning if any were left out."""
     first = list(islice(warnings, WARNINGS_MAX + 1))
     if len(first) > WARNINGS_MAX:
         first[-1] = TrafficWarning("more", "Further warnings are omitted.")

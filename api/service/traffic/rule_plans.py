@@ -113,7 +113,8 @@ class Planner:
         names = Counter(key.name for key, weight in exact.items() if weight)
         # Zones that the operator left out need a weight of 0 to stay without requests.
         excluded = [key for key in self.registered if key.name in names and key not in exact]
-        # Several weights for one group are unambiguous only as percentages; see ``weights_by_name``.
+        # If a group has weights in several zones, scale the total to 100. With another total, ``weights_by_name`` could
+        # mistake them for weights written by version 0.3.0, and leave some zones out.
         scale = 100 / sum(exact.values()) if max(names.values()) > 1 else 1
         return {key: exact.get(key, 0.0) * scale for key in (*exact, *excluded)}
 
@@ -134,7 +135,7 @@ class Planner:
         """Divide a weight among the zones of a group, in proportion to their instances.
 
         The parts of the zones with available instances add up to ``weight``, because clients skip the other zones. In
-        the canary rule, the parts of all zones do.
+        the canary rule, the parts of all zones add up to ``weight``.
         """
 
         def in_zone(key: GroupKey) -> bool:

@@ -129,7 +129,7 @@ class RuleService:
         return await self._on_current_rules(call, service_id, intent, attempt)
 
     async def release(self, call: CallContext, service_id: str, name: str, intent: Intent) -> RuleEffect:
-        """Activate the staged weights of a rule. In a dry run, ``rule`` in the result is the unchanged rule."""
+        """Activate the staged weights of a rule. In a dry run, the result's ``rule`` shows them as still staged."""
 
         async def attempt(expected: RoutesAre) -> RuleEffect:
             rule = await self._require(call, service_id, name)

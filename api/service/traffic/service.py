@@ -114,7 +114,7 @@ class TrafficService:
     async def bring_back(
         self, call: CallContext, target: Target, by: Author, *, operation: str | None = None, request: object = None
     ) -> int:
-        """End one ``operation`` on a target, or all of them whoever began them, and return the revision."""
+        """End the target's pull-out named ``operation``, or all its pull-outs if None, and return the revision."""
         return await self._commit(call, Manage((End(target, operation),), by), request)
 
     async def change(
@@ -190,7 +190,8 @@ class TrafficService:
         self._authorizer.require_service(call.principal, service_id)
 
     def _authorize_target(self, call: CallContext, target: Target) -> None:
-        # Even if only the caller's services are on a machine or in a zone now, a pull-out covers later arrivals.
+        # A machine or a whole zone requires permission for all services, even if only the caller's services run there
+        # now: the pull-out also covers instances that register later.
         if target.kind == "server":
             self._authorizer.require_all_services(call.principal, "pull out or bring back a machine")
         elif target.is_whole_zone:
@@ -201,7 +202,7 @@ class TrafficService:
     def _authorize_edits(self, call: CallContext, edits: Sequence[Edit]) -> None:
         """Authorize every service and target that ``edits`` change.
 
-        The request alone does not tell them: the Java API names rows by numeric id, or selects them across all
+        The services cannot be read from the request: the Java API names rows by numeric id, or selects them across all
         services.
         """
         for edit in edits:
@@ -284,7 +285,8 @@ class TrafficService:
 
     @asynccontextmanager
     async def _editing_lock(self, call: CallContext) -> AsyncIterator[None]:
-        # One at a time: concurrent commands would be checked against the same state, and applied in the same entry.
+        # Serialize management commands. Otherwise several could pass the cost check against the same state and be
+        # batched into one log entry, whose total cost nothing has checked.
         deadline = call.deadline.started()
         is_acquired = False
         try:
@@ -348,7 +350,7 @@ class TrafficService:
         return self._node.registry.reserved.region_of(canonical(service_id))
 
     def _reject_failover_target(self, target: Target) -> None:
-        """Raise ``InvalidInput`` for the pull-out of an instance that a failover lists.
+        """Raise ``InvalidInput`` if the target is another region's instance, named under the local service.
 
         Such a pull-out would have no effect: it has to name the imported service.
         """

@@ -47,9 +47,9 @@ async def commit(
     if isinstance(command, Transaction) and command.optimistic:
         outcome = await _commit_optimistic(node, call, command, key)
     else:
-        # Until this node has learned the cluster's log format, it would needlessly refuse commands of a newer format.
-        # Before its first log entry it would also drop the actor (the caller's identity), although callers can already
-        # authenticate with the node's own admin token.
+        # Wait until this node knows the cluster's log format, in two cases. A command of a newer format would be
+        # refused needlessly. And a node without log entries assumes the oldest format, which cannot store the actor
+        # (the caller's identity), although a caller can already authenticate with the node's own admin token.
         loses_actor = node.registry.log_format == LOG_FORMAT_0_1 and call.actor_of(command) is not None
         if loses_actor or node.registry.log_format < command.required_format():
             await wait_for_log_format(node, call.deadline)

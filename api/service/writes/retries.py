@@ -20,7 +20,8 @@ _canonical_encoder = msgspec.msgpack.Encoder(order="deterministic")
 def idempotency_key(request_id: str | None, content: object) -> RequestId | None:
     """Combine a request id with a fingerprint of ``content``, which tells a retry from a different request.
 
-    Fingerprints are stored in the log and compared across versions, so the ``content`` of a request must not change.
+    Fingerprints are stored in the log and compared across versions, so every release must build the same ``content``
+    for the same request.
     """
     if request_id is None:
         return None

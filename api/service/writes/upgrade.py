@@ -2,8 +2,8 @@
 
 How a write is stored depends on the format: before format 6, for example, a Consul TTL check has to become a lease. An
 empty state has the oldest format, and a node learns of its leader before it has applied the entry that names a newer
-one. So such a write first waits until this node knows the format. If that has no transactions yet, their steps are
-proposed one by one.
+one. A format-dependent write therefore first waits until this node knows the cluster's format. If that format has no
+transactions, the steps of a transaction are proposed one by one.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ async def wait_for_log_format(node: ReplicatedRegistry, deadline: Deadline) -> N
         return
     await read_barrier(node, deadline)
     # A new cluster has a leader as soon as a quorum runs, but a format only when every member has reported its version.
-    # The wait is bounded, because an absent member must not block writes. They use the oldest format until it starts.
+    # The wait is bounded, because an absent member must not block writes. Writes use the oldest format until that
+    # member starts.
     clock = asyncio.get_running_loop().time
     give_up_at = clock() + min(NEW_CLUSTER_WAIT_S, deadline.remaining_ms(node) / 2_000)
     while _is_forming(node) and clock() < give_up_at:  # noqa: ASYNC110 (the state has no events)
@@ -63,7 +64,8 @@ def _is_format_settled(node: ReplicatedRegistry) -> bool:
 def _is_forming(node: ReplicatedRegistry) -> bool:
     """Whether the cluster is new: nothing was written yet, and some member has not announced its address.
 
-    A member announces its address after it has reported its version.
+    A member announces its address only after reporting its version, so once all addresses are known, all versions are
+    too.
     """
     registry = node.registry
     if _is_format_settled(node) or registry.revision > 0:
@@ -88,7 +90,7 @@ async def step_by_step(
         key = None  # reusing the request id would return the cached conflict of an earlier attempt
     if (position := registry.failed_condition(transaction)) is not None:
         return Aborted(registry.revision, position)
-    # Refuse now what the node would refuse only after the earlier steps have been applied.
+    # Check the format of all steps first, so that an unsupported step cannot leave the write half applied.
     if any(step.required_format() > registry.log_format for step in transaction.steps):
         raise Unavailable(
             "not all members are known to support this: one runs an older version",
