@@ -33,7 +33,7 @@ class ServerConfig(uvicorn.Config):
     """uvicorn's configuration, which is the only object it passes to every connection, with our shared objects."""
 
     node_app: NodeApplication | None
-    """The application if it has the hooks. ``isinstance`` with a protocol is too slow for each request."""
+    """The application if it is a ``NodeApplication``, else None. Stored because ``isinstance`` is slow."""
     age_tracker: RequestAgeTracker
     limiter: ConnectionLimiter
     resources: ResourceLimits

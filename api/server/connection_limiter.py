@@ -81,7 +81,8 @@ class ConnectionLimiter:
         self._connections = resources.add("connections_max", connections_max)
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._process_max = connections_max if files == resource.RLIM_INFINITY else files - RESERVED_FILES
-        """With workers, one process may have fewer file descriptors than the node has connections."""
+        """Most connections for which this process has file descriptors. In a worker process, this may be less than
+        ``connections_max``, which applies to the whole node."""
         self._mover = resources.mover = ConnectionMover(self._connections)
         self._served: dict[Transport, Allocation] = {}
         self._buffered: dict[Transport, Allocation] = {}
@@ -95,7 +96,7 @@ class ConnectionLimiter:
         """Bytes that the client has not read."""
         self._refused: dict[Transport, None] = {}
         self.waiting = 0
-        """Connections of all listeners that wait for admission. The acceptors count them."""
+        """Number of accepted connections that have not been passed to ``add`` yet. Each ``Acceptor`` updates it."""
 
     @property
     def free_connections(self) -> int:

@@ -1,4 +1,4 @@
-"""What the server adds to ASGI. The application imports only this, so that it also runs without uvicorn."""
+"""The server's ASGI extensions. They have their own module so that the application need not import uvicorn."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class BoundedFlowControl(FlowControl):
     """How many times the write buffer has drained after writing was paused."""
 
     def __init__(self, transport: asyncio.Transport, stalled: Callable[[int], None]) -> None:
-        """``stalled`` accounts for the bytes that wait for a client which does not read."""
+        """``stalled(size)`` charges the response bytes that a slow client has not read to the memory limit."""
         super().__init__(transport)
         self.stalled = stalled
 

@@ -97,7 +97,7 @@ class HttpProtocol(HttpToolsProtocol):
     _chunks = 0
     """Body chunks parsed in this iteration."""
     _head_bytes = 0
-    """Bytes parsed since the start of the request or its last body chunk: a head, or little more."""
+    """Bytes parsed since the start of the request or its last body chunk. Checked against ``HEAD_BYTES_MAX``."""
     _idle_deadline: float | None = None
     """When to close the connection, on the event loop's clock; None unless ``idle``."""
     _repeated_at: float | None = None
@@ -110,11 +110,11 @@ class HttpProtocol(HttpToolsProtocol):
     _age: RequestAge
     """The age of the latest request whose head the parser has read."""
     _buffered_elapsed: Callable[[], float] | None = None
-    """The age of the bytes being parsed, if they have waited."""
+    """Returns the age in seconds of the bytes being parsed. None unless their parsing was deferred."""
     _is_handshake_delayed = False
     _eof = False
     _withdraw_parse: Callable[[], None] | None = None
-    """Set while parsing waits in the work queue."""
+    """Removes the pending parse step from the work queue. None if no such step is queued."""
     _turn: Turn | None = None
     """The request's place in the work queue, while it waits to start."""
     _last_parsed: tuple[bytes, ParsedHead] | None = None
@@ -150,7 +150,8 @@ class HttpProtocol(HttpToolsProtocol):
         self._refusal = self._limiter.add(transport, self.client)
         """Why this connection is not served; None if it is."""
         if self.client is None and transport.get_extra_info("socket") is not None:
-            # Reset while it waited for admission. Its request is still readable, but its address is gone.
+            # The client reset the connection before it was admitted, so the peer address is unknown. Abort, because its
+            # request is still readable and would be served without an address.
             transport.abort()
 
     def queue_handshake(self, begin: Callable[[], None]) -> Callable[[], None]:
@@ -177,7 +178,8 @@ class HttpProtocol(HttpToolsProtocol):
             self._account = self.accounts[self.config.kind_of_unparsed(data)]
         if self._buffer or self._repeated_at is not None or (is_large and self._account.must_wait):
             self._add_to_buffer(data, 0)
-        elif not self._serve_cached(data):  # a cache hit is too cheap to charge; its handler is charged
+        # A cache hit is too cheap to be worth charging to the account. The handler's time is still charged.
+        elif not self._serve_cached(data):
             self._account.run(self._parse, data, 0)
         if self._buffer:
             self._schedule_parse()
@@ -221,7 +223,8 @@ class HttpProtocol(HttpToolsProtocol):
     def shed_repeat(self) -> None:
         """Refuse the pending repeat because of overload. Implements ``cadence.WaitingConnection``."""
         self.config.resources.pressure.on_turned_away(self.accounts.client)
-        self.transport.pause_reading()  # handling the client's disconnect costs half as much as serving the repeat
+        # Stop reading, so that no CPU is spent on the client's disconnect, which costs half as much as a repeat.
+        self.transport.pause_reading()
         self.accounts["close"].run_later(self._refuse_repeat)
 
     def _refuse_repeat(self) -> None:
@@ -338,7 +341,7 @@ class HttpProtocol(HttpToolsProtocol):
             self.flow.pause_reading()
 
     def _schedule_parse(self) -> None:
-        """Continue with the buffer, unless a response is due first."""
+        """Queue the parsing of buffered bytes, unless the previous request still awaits its response."""
         if self._buffer and self._withdraw_parse is None and not self.is_responding:
             self._withdraw_parse = self._account.start_later(self._parse_buffered)
 
@@ -531,7 +534,8 @@ class HttpProtocol(HttpToolsProtocol):
                 return
             waited_s = account.queue.clock() - queued_at
             if self._eof or self.transport.is_closing():
-                if waited_s >= OVERDUE_S:  # the client has probably given up; if not, the refusal informs it
+                # The client has probably given up. If it has only half-closed, it still receives the refusal.
+                if waited_s >= OVERDUE_S:
                     refusal = OVERLOADED
             elif waited_s >= LATE_S and account.kind == "renewal" and not cycle.more_body:
                 # The client is still connected, so it is alive: do not count the queueing time against the heartbeat's
@@ -589,7 +593,8 @@ class HttpProtocol(HttpToolsProtocol):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self.transport.set_write_buffer_limits(high=64 * 1024, low=0)  # a response is in memory until its last byte
+        # ``low=0``: resume only when the buffer is empty, because a response stays in memory until it is fully sent.
+        self.transport.set_write_buffer_limits(high=64 * 1024, low=0)
         self.flow.stalled(self.flow.response_bytes)
 
     def resume_writing(self) -> None:
@@ -606,7 +611,7 @@ class HttpProtocol(HttpToolsProtocol):
             waited_s = self._age_tracker.now() - min(self.made_after, self._opened_at)
             if waited_s >= LATE_S:
                 self.config.resources.pressure.on_turned_away(self.accounts.client)
-        # No limit counts this connection any more, so its work must not stay in the queue.
+        # Withdraw queued work. Closed connections count towards no limit, so their work could pile up without bound.
         if self._withdraw_parse is not None:
             self._withdraw_parse()
             self._withdraw_parse = None
@@ -614,7 +619,7 @@ class HttpProtocol(HttpToolsProtocol):
             self._turn.withdraw()
         self._buffer.clear()
         self._runner.close()
-        # Requests that never started refer to this object: a reference cycle until the next full garbage collection.
+        # Break the reference cycles with unstarted requests, which would last until a full garbage collection.
         self.pipeline.clear()
         self._cadence.begin(b"")
         self.cycle = None

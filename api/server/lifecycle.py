@@ -111,7 +111,7 @@ class Parts(Generic[N]):
     The stall monitor uses this to measure without a wakeup of its own.
     """
     backlog_empty_at: Callable[[], float] | None = None
-    """For sockets that listened before this process began: when their backlog was last empty, on ``CLOCK``."""
+    """Returns when the backlog of inherited listening sockets was last empty, on ``request_age.CLOCK``."""
 
 
 class _Server(uvicorn.Server):
@@ -161,7 +161,8 @@ class _Server(uvicorn.Server):
             self._config.node_app.drain()
         self._stop_accepting()
         for acceptor in self._acceptors:
-            await acceptor.wait_opened()  # uvicorn closes only the connections that it knows now, but waits for all
+            # Let accepted connections finish opening. Otherwise uvicorn would wait for them without closing them.
+            await acceptor.wait_opened()
         await super().shutdown(sockets)
         await asyncio.sleep(0)  # lets the cancelled requests respond
         self.abort()

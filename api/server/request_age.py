@@ -84,7 +84,7 @@ class RequestAgeTracker:
         """Total seconds of all past gaps."""
 
     def tick(self, call_soon: CallSoon) -> None:
-        """Set the next mark. Call it in a timer of the event loop with ``call_soon``."""
+        """Confirm the pending mark and schedule the next one. Call this from a timer, passing ``loop.call_soon``."""
         if self._marked_at is not None:
             self._confirm(self._marked_at)
         call_soon(partial(self._mark, call_soon))

@@ -135,7 +135,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     @property
     def _may_read(self) -> bool:
-        """Whether the handler has consumed every message, and the client has read what was written."""
+        """Whether no message awaits the handler, writing is not paused, and no handshake response is pending."""
         return not self.read_paused and self.writable.is_set() and not self._is_handshake_pending
 
     @property
@@ -171,21 +171,24 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     async def receive(self) -> ASGIReceiveEvent:
         if not self.queue.empty():
-            await asyncio.sleep(0)  # before the message is dequeued, so that a cancellation does not lose it
+            # Yield to other sockets before dequeuing the message, so that a cancellation here cannot lose it.
+            await asyncio.sleep(0)
         if self.queue.empty() and self._message_bytes:
             self._message_bytes = 0
             self._charge_memory()
         message = await super().receive()
         cast(dict[str, object], message)[ELAPSED] = self._age_tracker.elapsed(self._age_token)
         if self._unparsed or not self.writable.is_set():
-            self._continue_reading()  # uvicorn has just resumed reading
+            # uvicorn's ``receive`` has just resumed reading. Pause it again, and schedule any buffered bytes.
+            self._continue_reading()
         return message
 
     def handle_events(self) -> None:
         events = self.conn.events
         super().handle_events()
         if events and isinstance(last := events[-1], Frame):
-            last.data = b""  # the parser keeps this frame until the next one is complete
+            # Free the payload, because the parser keeps this frame until the next one is complete.
+            last.data = b""
 
     def handle_cont(self, event: Frame) -> None:
         """Join fragments in one buffer.
@@ -228,7 +231,8 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._abort_timer = None
         super().connection_lost(exc)
         self._limiter.remove(self.transport)
-        self.conn.parser_exc = self.conn.handshake_exc = None  # their tracebacks refer to the parser
+        # Break reference cycles: the tracebacks of these exceptions refer to the parser.
+        self.conn.parser_exc = self.conn.handshake_exc = None
         if hasattr(self, "scope"):  # absent while the handshake is throttled
             # The scope refers to this object. Both would stay in memory until a full garbage collection.
             self.scope["extensions"].pop(SOCKET, None)
@@ -278,15 +282,17 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     async def send(self, message: ASGISendEvent) -> None:
         await super().send(message)
         if message["type"] == "websocket.accept":
-            # The handshake would take 2 kB for as long as the socket is open.
+            # Free the handshake headers, which would take 2 kB for as long as the socket is open.
             self.request.headers.clear()
             self.response.headers.clear()
         if self._unparsed or message["type"] == "websocket.accept":
-            self._continue_reading()  # uvicorn resumes reading on a close, and an accept ends the handshake's pause
+            # Decide again whether to read: uvicorn resumes reading when it sends a close, even with unparsed bytes, and
+            # an accept ends the pause during the handshake.
+            self._continue_reading()
 
     def _abort_later(self) -> None:
         if self._abort_timer is None and not self.disconnected:
-            # Later than the timer that uvicorn starts when it closes by itself.
+            # The extra 0.5 s lets uvicorn's own close timeout fire first.
             self._abort_timer = self.loop.call_later(CLOSE_SECONDS + 0.5, self.transport.abort)
 
     def ask_to_move(self, url: str | None) -> bool:

@@ -15,7 +15,7 @@ TLS_REQUIRED = (
     b"x-artemis-reason: tls-required\r\n"
     b"x-artemis-outcome: not-applied\r\ncontent-length: %d\r\n\r\n%b" % (len(_TLS_REQUIRED_BODY), _TLS_REQUIRED_BODY)
 )
-"""The response to plain HTTP on a TLS port. With 400, a client that has one wrong URL would not try its other nodes."""
+"""The response to plain HTTP on a TLS port. It is a 503 because clients do not try another node after a 400."""
 
 
 def serves_consul_locks(path: str) -> bool:

@@ -35,7 +35,8 @@ _REPORTED = {True: MemberHealth("up", True, True), False: MemberHealth("down", F
 def health_of(status: NodeStatus) -> dict[str, MemberHealth]:
     """The health of every member by node id, starting with the node whose ``status`` is given."""
     own = MemberHealth(
-        # Java clients cache a node list for minutes, even one from a partitioned node. They ignore an empty list.
+        # A partitioned node reports itself as down, so the node list that it serves is empty. Java clients ignore an
+        # empty list, but would cache for minutes a list with only this node.
         "up" if is_current(status) else "down",
         # Without a leader the node rejects writes but serves stale reads.
         status.ready and status.known_leader,
@@ -64,7 +65,7 @@ class ClusterService:
     def serving_members(self, region_id: str | None, zone_id: str | None) -> list[Member]:
         """The members that a client in this region and zone can use, those in the zone of this node first.
 
-        It never waits, because clients ask most when the cluster is unhealthy.
+        Reads local state without a read barrier, because clients need the list most when the cluster is unhealthy.
         """
         settings = self._settings
         up = {node_id for node_id, health in health_of(self._node.status()).items() if health.status == "up"}

@@ -20,7 +20,7 @@ class Unauthenticated(ArtemisError):
 
 
 class RenewalDue(Unauthenticated):
-    """A call has lasted until its JWT expired. That is routine: the client repeats it with the next one."""
+    """The JWT of a long-lived call has expired. This is routine: the client repeats the call with a renewed JWT."""
 
 
 class PermissionDenied(ArtemisError):
@@ -36,7 +36,7 @@ class ReadDenied(PermissionDenied):
 
 
 class NotFound(ArtemisError):
-    """The instance does not exist."""
+    """The instance, check, token or other object that the request names does not exist."""
 
 
 class StateConflict(ArtemisError):
@@ -58,7 +58,7 @@ class BelowMinimum(StateConflict):
 
 
 class PreconditionFailed(ArtemisError):
-    """The instance does not have the revision that the client expects."""
+    """The instance or Consul node does not have the revision that the client expects."""
 
 
 class Rejected(ArtemisError):
@@ -66,7 +66,7 @@ class Rejected(ArtemisError):
 
 
 class SessionNotFound(NotFound):
-    """The session has ended, or dates from before a restore. It never returns."""
+    """The session has ended, or dates from before a restore. It can never become valid again."""
 
     code: ClassVar[str] = "session-not-found"
 
@@ -75,13 +75,13 @@ class SessionNotFound(NotFound):
 
 
 class StaleAttempt(StateConflict):
-    """The client has released this attempt or a later one."""
+    """The session's numbered attempt to acquire a lock has already ended, or an attempt with a higher number has."""
 
     code: ClassVar[str] = "stale-attempt"
 
 
 class ClaimConflict(StateConflict):
-    """The request contradicts an existing claim or election."""
+    """The request conflicts with a holder or waiter of a lock, or with the election of a service's primary."""
 
     code: ClassVar[str] = "conflict"
 

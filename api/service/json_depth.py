@@ -67,7 +67,8 @@ def outside_strings(content: bytes | memoryview, ignored: bytes) -> Iterator[byt
     ``ignored`` must not contain the quote.
     """
     start = 0
-    quote = b""  # opens the string in which a part begins
+    # A quote if the next part begins inside a string, else empty.
+    quote = b""
     while start < len(content):
         # End the part after a byte other than a backslash, so that no escape sequence is split.
         after = _NO_BACKSLASH.search(content, start + PART_BYTES)

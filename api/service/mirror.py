@@ -69,7 +69,7 @@ class ChangeResult(NamedTuple):
 
 
 class MirrorService:
-    """The methods raise ``ArtemisError``."""
+    """Lists and writes instances for a mirroring program. The methods raise ``ArtemisError``."""
 
     def __init__(
         self,

@@ -463,8 +463,8 @@ CONSUL_MAINTENANCE = Operation(
     audit_subject=_INSTANCES_OR_NODE,
 )
 CONSUL_READ = Operation(name="consul", permission="read", read_limit="applied", waits=True)
-# ``read`` is enough to be told that a key does not exist. Applications without a key prefix rely on that response to
-# start.
+# A token with only ``read`` is admitted and sees every key as absent. Applications that look up optional keys need that
+# response, rather than a denial, to start.
 CONSUL_READ_KEYS = Operation(
     name="consul-kv", permission="read", read_limit="unaffected", alternative="read-keys", waits=True
 )

@@ -33,8 +33,8 @@ make them slower still."""
 RETURN_WAIT_S_MAX = 0.01
 RETURNING_CLIENTS_MIN = 8
 RETURNING_CLIENTS_MAX = 64
-"""Bounds on the number of returning clients to wait for. Waiting for fewer saves little. With more in one commit, the
-node would be idle during that commit."""
+"""Bounds on the number of returning clients to wait for. Below the minimum, waiting saves little. The maximum leaves
+the node other clients to serve while a commit is in flight."""
 
 
 def patience_s(idle_s: float, timeout_ms: int, expires_in_ms: int) -> float:

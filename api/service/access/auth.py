@@ -35,9 +35,9 @@ logger = logging.getLogger(__name__)
 
 ALWAYS_ENFORCED: Final = ("admin", "export")
 LINES_MAX: Final = 10_000
-"""Denials that are logged per hour."""
+"""Maximum number of denials logged per hour."""
 LINES_OF_ADDRESS_MAX: Final = 100
-"""Denials of one address that are logged per hour, so that one noisy client cannot crowd out the others."""
+"""Maximum number of denials logged per hour for one address, so that a noisy client cannot crowd out the others."""
 RESOURCE_CHARACTERS_MAX: Final = 200
 SHOWN_PREFIXES_MAX: Final = 3
 
@@ -168,7 +168,7 @@ class Authorizer:
     # Writes to services
 
     def _allows(self, principal: Principal, permission: Permission, service_id: str | None, lock: str | None) -> bool:
-        """Whether one token alone has ``permission``, and also covers the service and the lock that are given."""
+        """Whether a single token of the caller has ``permission`` and covers ``service_id`` and ``lock``, if given."""
         for policy in principal.policies:
             if policy.rank < RANKS[permission]:
                 return False
@@ -215,7 +215,7 @@ class Authorizer:
     ) -> str | None:
         """Why ``principal`` may not register, renew or unregister instances of a service, or None if it may.
 
-        ``lock``: the same token must cover this lock.
+        If ``lock`` is given, a single token must cover both the service and that lock.
         """
         if principal is None or self.mode == "off" or self._allows(principal, "register", service_id or "", lock):
             return None

@@ -58,7 +58,7 @@ ADDRESS_CACHE_SIZE: Final = 4096
 TOKENS_OF_JWT_MAX: Final = 100
 """Most tokens that one JWT may match. Limited because each item of a request is checked against every token."""
 USES_SECONDS = 60.0
-"""How long a node collects the ids of used tokens before it records their use in the log."""
+"""How long a node collects the ids of used tokens before it records their use in the Raft log."""
 KEYS_WAIT_S: Final = 1.0
 """How long a request waits for the keys of its issuer. It is less than the default timeout of a request."""
 
@@ -91,7 +91,8 @@ class Authenticator:
         """By secret digest: the token, and when the secret expires after a rotation (infinite for the current
         secret)."""
         self._by_secret: dict[bytes, tuple[tuple[Policy, ...], float]] = {}
-        """Saves hashing a secret on every request. Only known secrets are cached, so the tokens bound its size."""
+        """The policies and expiry time of each secret, cached to avoid hashing it on every request. Unknown secrets are
+        not cached, so the number of tokens bounds the size."""
         self._policies: dict[str, Policy] = {}
         """Cached policies of the tokens for certificates and JWTs, by token id."""
         self._by_claims = ClaimIndex()
@@ -171,7 +172,7 @@ class Authenticator:
         for secret in (credentials.secret, credentials.other_secret):
             if secret is None:
                 continue
-            # After a change of the issuers, a verified JWT may have lost its key.
+            # Trust the cache only at the current version, because a change of the issuers may remove the signing key.
             if (jwt := self._jwts.verified.get(secret)) is not None and jwt.policy_version == self._version:
                 continue
             if not is_jwt(text := _bare(secret)):
@@ -217,7 +218,7 @@ class Authenticator:
         return False
 
     async def _import_library(self, credentials: ClientCredentials) -> None:
-        """Import PyJWT, which would block the event loop for 100 ms. Then wait for whatever else is ``pending``."""
+        """Import PyJWT in a thread, because that takes 100 ms. Then wait for whatever else is ``pending``."""
         await asyncio.to_thread(import_module, "jwt")
         self._has_library = True
         if (waiting := self.pending(credentials)) is not None:
@@ -389,6 +390,7 @@ class Authenticator:
 def _bare(secret: bytes) -> bytes:
     """Strip white space and a byte order mark from a secret.
 
-    Clients that read the secret from a file may send the mark, and in a Basic password or a query also the newline.
+    A client that reads the secret from a file may send the file's byte order mark. In a Basic password or a query
+    parameter, it may also send the trailing newline.
     """
     return secret.strip().removeprefix(codecs.BOM_UTF8).strip()

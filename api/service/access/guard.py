@@ -33,11 +33,12 @@ DENIALS: Final = (Unauthenticated, PermissionDenied, Unavailable)
 GRANT_MS: Final = 60_000
 """How often a grant is re-authorized even if nothing changes, to record the use of its token and repeat warnings.
 
-This waits for the next sweep (a pass that verifies all monitored grants). Starting a sweep for each grant that is due
-would take quadratic time.
+An idle call is re-authorized only by the next sweep (a pass that verifies all monitored grants). Starting a sweep for
+each grant that is due would take quadratic time.
 """
 SWEEP_MS: Final = 5_000
-"""Longest interval between two sweeps. Expiry has its own timer, but the wall clock may jump."""
+"""Longest interval between two sweeps. A sweep is also scheduled for the earliest expiry, but that timer fires late if
+the wall clock jumps forward."""
 SWEEP_BATCH_SIZE: Final = 128
 """Grants that are verified per event-loop iteration: a few milliseconds if each closes a socket."""
 
@@ -154,8 +155,8 @@ class Grant:
 
     def _require(self, principal: Principal | None, service_ids: Collection[str] | None) -> None:
         if service_ids is None:
-            # Filtering the stream is not enough: it has no event that tells the client when a service becomes readable
-            # or unreadable.
+            # A token with a read limit may not watch all services. A filtered watch would be wrong after the limit
+            # changes, because no event tells the client that a service has become readable or unreadable.
             self._authorizer.require_all_reads(principal, "watch without naming services")
         else:
             require_reads(self._authorizer, principal, service_ids)

@@ -169,7 +169,7 @@ class JwtVerifier:
         return isinstance(url, str) and url in self._by_url
 
     def verify(self, text: bytes, address: str, now_ms: int) -> VerifiedJwt:
-        """Raises ``Unauthenticated`` with the reason, or ``Throttled``."""
+        """Verify the claims and the signature of a JWT. Raises ``Unauthenticated`` or ``Throttled``."""
         found = self.verified.get(text)
         if found is not None and now_ms < found.expires_at_ms and found.trust == self._trust(found.url, found.key):
             return found
@@ -295,7 +295,7 @@ def _latest_bytes(key: tuple[str, str, str], _jwt: VerifiedJwt) -> int:
 
 
 def _decode_segment(text: bytes, position: int) -> Claims:
-    # PyJWT takes ten times as long, and the claims of all JWTs are read again after every change of a token.
+    # Avoid PyJWT, which is ten times slower: the claims of all JWTs are decoded again whenever a token changes.
     try:
         found = orjson.loads(urlsafe_b64decode(text.split(b".")[position] + b"=="))
     except ValueError:

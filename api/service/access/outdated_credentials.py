@@ -22,7 +22,8 @@ REFUSED_MS_MIN: Final = 15_000
 """How long a JWT must keep being refused before it is reported. A routine expiry causes only one burst of refusals,
 from all watches of the client."""
 SECRET_SILENCE_MS: Final = 300_000
-"""A former secret is forgotten after this long without use. An open watch counts as a use only once a minute."""
+"""A former secret is forgotten after this long without use. This must exceed a minute, the interval at which an open
+watch is re-authorized and so counts as a use."""
 
 
 class OutdatedUse(Struct, frozen=True, gc=False):

@@ -24,7 +24,7 @@ class RateLimit:
     __slots__ = ("_buckets", "_limit", "_second", "_shared_limit", "_usage")
 
     def __init__(self, limit: int, client_percent: int = 100, usage: Usage | None = None) -> None:
-        """``limit`` is for one client. It is ``client_percent`` of the shared limit."""
+        """``limit``: requests per window for one client. It is ``client_percent`` % of the limit for all clients."""
         self._limit = limit
         self._shared_limit = limit * 100 // client_percent
         self._buckets: list[dict[Client, int]] = [{} for _ in range(WINDOW_S)]

@@ -29,11 +29,12 @@ _IPV4_IN_IPV6 = (IPv6Network("::ffff:0:0/96"), IPv6Network("64:ff9b::/96"))
 
 
 class CheckNetworks:
-    """The setting ``check_networks``. False if it is empty, which disables probing."""
+    """The parsed setting ``check_networks``. The object is falsy if the setting is empty, which disables probing."""
 
     def __init__(self, networks: Iterable[str]) -> None:
         self._networks = tuple(_unwrap_network(ip_network(network)) for network in networks)
-        # 0.0.0.0/0 must not expose the services that listen on a member's own loopback interface.
+        # Allow loopback only through networks that lie entirely within it. Otherwise 0.0.0.0/0 would let checks probe
+        # the services on a member's own loopback interface.
         self._loopback_networks = tuple(
             network
             for network in self._networks

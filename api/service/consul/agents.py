@@ -156,7 +156,8 @@ class AgentService:
 
         async def plan(draft: Draft) -> None:
             if not may_read(draft.read_scope, service.name):
-                draft.authorize(service.name)  # first, because other errors would tell whether it exists
+                # Authorize first, because other errors would reveal whether the service exists.
+                draft.authorize(service.name)
             node = self.node_of(host)
             former = _former(draft, host, node, service)
             draft.about(None if former is None else former.record)
@@ -242,7 +243,8 @@ class AgentService:
             draft.about(entry.record)
             registration = self._adopted(draft, host, entry)
             kept = [each for each in registration.checks if canonical(each.id) != canonical(bare_id)]
-            if entry.is_leased or canonical(bare_id) not in entry.definitions:  # the instance's status may change
+            # Register the instance again, because its status derives from any check that members do not run.
+            if entry.is_leased or canonical(bare_id) not in entry.definitions:
                 draft.put(entry, replace(registration, checks=tuple(kept)))
             else:
                 draft.edit(entry, replace(registration, checks=tuple(kept)))
@@ -262,7 +264,7 @@ class AgentService:
     # TTL reports
 
     async def report(self, write: Write, host: Host, check_id: str, status: Status, note: str) -> int:
-        """Report to a TTL check. The prefix of a default check id may be left out."""
+        """Report to a TTL check. ``check_id`` may omit the ``service:`` prefix of a default check id."""
         with self._missed.recording(write.call, lambda: self._renewed_by(write, host, check_id, status)):
             return await self._report(write, host, check_id, status, note)
 
@@ -401,7 +403,8 @@ def _oldest(found: Iterable[Entry]) -> Entry | None:
 def _resolve(reading: Reading, host: Host, kind: Kind, name: str) -> Match | None:
     """The service that ``host`` means by a service id or check id.
 
-    It is the host's own, or else the only one at the host's address, or else the one that ``ID@HOST`` names.
+    In order of preference: the service that the host has registered, the only match at the host's address, the only
+    match whose host is unknown, or the service that ``ID@HOST`` names.
     """
     if (own := _own(reading, host, kind, name)) is not None:
         return Match(own, name)
@@ -450,7 +453,7 @@ def _former(draft: Draft, host: Host, node: CatalogNode, service: Service) -> En
 
 
 def _located(draft: Draft, node: CatalogNode, service: Service) -> CatalogNode:
-    """The host's node, at the address of its entry in the catalog if the service has none of its own."""
+    """The node to store with a service. A service without an address gets the node's address from the catalog."""
     description = None if service.address else draft.description(node.name, service.name)
     return node if description is None or description.node.address == node.address else reference_to(description.node)
 

@@ -42,7 +42,7 @@ class CatalogWrite(NamedTuple):
     skip_node_update: bool
     service: Service | None
     checks: Sequence[tuple[str, Check]]
-    """Each with the id of its service, or ``NODE_ITSELF``."""
+    """Pairs of a service id (``NODE_ITSELF`` for a node check) and a check."""
 
 
 def node_name_of(instance: Instance) -> str:
@@ -61,7 +61,8 @@ class CatalogService:
     async def register(self, write: Write, content: CatalogWrite) -> int:
         async def plan(draft: Draft) -> None:
             if content.service is not None and not may_read(draft.read_scope, content.service.name):
-                draft.authorize(content.service.name)  # first, because other errors would tell whether it exists
+                # Authorize first, because other errors would reveal whether the service exists.
+                draft.authorize(content.service.name)
             # Of several checks with one id, the last counts.
             checks = {canonical(check.id): (canonical(owner), check) for owner, check in content.checks}
             stored = await _named_services(draft, content, list(checks))
@@ -100,16 +101,17 @@ class CatalogService:
         """
         name, scope = content.node.name, draft.scope
         entry, existing = draft.node(name), self.existing(draft, name)
-        # A member's node, which a Consul transaction can find although it is not stored.
+        # A Consul transaction may name the node of a cluster member. That node exists without a stored entry.
         if existing is None and content.node.is_agent:
             existing = content.node
         describes = existing is None or not content.skip_node_update
         if describes and scope and existing == content.node:
-            # Nothing changes, so a token that may not write nodes can register a service here.
+            # The node is unchanged. Skip its description if the token may not write nodes, so that the token can still
+            # register a service here. Also skip it if an equal description already applies.
             applicable = entry.description_for(canonical(content.service.name) if content.service else scope[0])
             describes = covers(scope, NODES_SERVICE) and (applicable is None or applicable.node != content.node)
         if describes and scope and stores_nodes_as_instances(self._node.registry) and (member := draft.member(name)):
-            # Format 6 cannot store a scope, so the description would apply to the member itself.
+            # Skip the description: log format 6 stores no scope, so it would override the member's node for everyone.
             draft.authorize(NODES_SERVICE)
             existing = member
             describes = False
@@ -213,7 +215,7 @@ class CatalogService:
                 raise PermissionDenied(f"node {shown(node)}: the token may not remove the description of a member")
             checks = draft.node(node).checks
             await draft.authorize_check_removal(node, [each.check.id for each in checks if is_unowned(each)])
-            # A scoped ``DeleteNode`` removes an unowned check only if that was never updated.
+            # A scoped ``DeleteNode`` skips unowned checks that have been updated, so drop those explicitly.
             if updated := [each.check.id for each in checks if each.scope == UNOWNED]:
                 draft.edit_node(EditNode(node, dropped=tuple(updated)))
         draft.audit_node_removal(node, records)

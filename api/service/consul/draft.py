@@ -227,7 +227,8 @@ class Draft(Reading):
             definitions = self._services.validator.checks.validated(edited, record.instance, clamp_ttl=True)
         native = registration.encode()
         if request is not None and definitions == stored and record.failing:
-            # Only a registration restarts the time after which a failing check removes its service.
+            # An identical check is added to a failing service. Register the service again, because ``SetChecks`` would
+            # not restart the check's ``remove_after_ms`` timer.
             instance = registry.primaries.as_registered(record)
             item = CheckedRegistration(instance, record.ttl_ms, definitions, native, keep_listed=False)
             self.steps.append(RegisterChecked((item,)))
@@ -281,13 +282,15 @@ class Draft(Reading):
         for instance_id in candidates:
             key, holder = locate(name, instance_id)
             instance = instance_of(registration, instance_id, self._settings.region_id)
-            if key in self._placed:  # by the same transaction, on another node
+            # Skip a key that this transaction has already given to a service on another node.
+            if key in self._placed:
                 continue
             if holder is None:
                 self.record(key)
                 return key, instance
             if decode(holder.native) is None and holder.instance.ip == instance.ip:
-                self.record(key)  # the same process has changed its protocol
+                # Same id and IP address: the application has switched to the Consul API, so replace its instance.
+                self.record(key)
                 return key, instance.replace(region_id=holder.instance.region_id)
         raise StateConflict(f"ID: {shown(scoped)} is taken by another instance of {shown(name)}; choose another ID")
 
@@ -381,7 +384,8 @@ class Draft(Reading):
             return [step]
         entry = self.node(step.name)
         steps = split_edit(entry, step)
-        if steps != [step]:  # another write may remove an unowned check in between, or become its owner
+        # The split depends on which checks are unowned, so fail if the node changes before the commit.
+        if steps != [step]:
             self.conditions[NodeIs(step.name, entry.revision)] = None
         return steps
 

@@ -21,7 +21,8 @@ from artemis.outcomes import Aborted, Transacted
 from artemis.transactions import Transaction
 
 EMPTY_INDEX = 1
-"""The index of a store that was never written. Clients treat 0 as no index, so no key has revision 1."""
+"""The ``X-Consul-Index`` of a store that was never written. It cannot be 0, which clients treat as no index, so
+revision 1 is reserved for it and no key has that revision."""
 ANY_KEY = Topic("prefix", "")
 
 
@@ -52,7 +53,7 @@ class ConsulKeys:
         self._node = node
         self._services = services
         self._shared: _Listing | None = None
-        """The largest listing since the last write of a key."""
+        """Cache of the largest listing since the last write of a key (see ``_listing``)."""
 
     # Reads. The caller has waited for the consistency that it needs.
 
@@ -116,7 +117,8 @@ class ConsulKeys:
         for verb in verbs:
             if (operation := _operation_of(verb)) is None:
                 self._services.keys.authorize(call.principal, "read-keys", verb.key)
-            elif verb.key or verb.verb == "delete-tree":  # the evaluation reports a missing key
+            # An empty key name is reported later, when the verb is evaluated.
+            elif verb.key or verb.verb == "delete-tree":
                 self._services.keys.check_operation(call.principal, operation)
         for session_id in dict.fromkeys(each.session_id for each in verbs if each.verb in ("lock", "unlock")):
             await self._services.sessions.find(call, session_id)

@@ -11,7 +11,8 @@ from artemis.nodes.registrations import CHECK_PREFIX, CatalogNode, Check, Regist
 
 def describe(record: Record) -> Registration | None:
     """Present an instance that has no Consul registration. None if it has no usable host."""
-    endpoint = EMPTY_TABLE.endpoint(record)  # only its address and tags are used
+    # An empty routing table suffices, because neither pull-outs nor route rules affect the fields used here.
+    endpoint = EMPTY_TABLE.endpoint(record)
     if endpoint is None:
         return None
     instance = endpoint.instance
@@ -30,7 +31,7 @@ def describe(record: Record) -> Registration | None:
     lease = Check(CHECK_PREFIX + service.id, "Status" if record.permanent else "Lease", "", "ttl", status, output)
     name = instance.machine_name or endpoint.host
     node = CatalogNode(name, endpoint.host, str(uuid5(NAMESPACE_DNS, name)))
-    # Every instance needs a check, because Traefik notices that one comes or goes only in the list of checks.
+    # Every instance needs a check, because Traefik detects added and removed instances only from the list of checks.
     has_other_check = record.source == "own" and record.health is not None and bool(record.health.checks)
     is_redundant = record.permanent and status == "passing" and has_other_check
     return Registration(node, service, () if is_redundant else (lease,))

@@ -29,7 +29,7 @@ from artemis.registry import Registry
 
 
 class Entry(NamedTuple):
-    """A stored service. The mappings have the checks that members run, by their canonical id."""
+    """A stored service. ``definitions`` and ``statuses`` cover the checks that members run, by canonical check id."""
 
     record: Record
     registration: Registration
@@ -63,7 +63,7 @@ class Reading:
         index = self._node.registry.nodes.index
         found = [list(islice(self._keys(name, within), most)) for name in names]
         if names and all(len(keys) < most for keys in found):  # a truncated result has no exact count to verify
-            # The state verifies the number of all services, including those that the caller may not read.
+            # Count unreadable services too, because the state machine ignores ``read_scope`` when it checks the count.
             counted = found if self.read_scope is None else [list(index.find(name, within)) for name in names]
             self.conditions[NameCount(tuple(names), within, sum(map(len, counted)))] = None
         records = map(self.record, dict.fromkeys(key for keys in found for key in keys))

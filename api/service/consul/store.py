@@ -77,7 +77,7 @@ class RegistrationStore:
         """Plan a write once, and commit it. Raises ``Outdated`` if what the plan has read is no longer true."""
         node = self._node
         call = write.call
-        # Most errors and no-op writes never reach the log, where a stale read would be detected. So catch up first.
+        # Catch up first. The state machine detects stale reads, but most errors and no-op writes never reach it.
         await read_barrier(node, call.deadline)
         if earlier_result(node, write.key) is not None:
             return Written(await wait_for_sweep(node, call.deadline, _node_sweep))

@@ -78,7 +78,7 @@ def _has_uncached_result(verb: Verb) -> bool:
 
 
 class ConsulTransactions:
-    """The methods raise ``TransactionFailed``, or another ``ArtemisError``."""
+    """Executes Consul transactions. The methods raise ``TransactionFailed``, or another ``ArtemisError``."""
 
     def __init__(
         self,

@@ -110,7 +110,7 @@ async def in_older_format(
 def _node_steps(
     registry: Registry, key: InstanceKey, record: Record | None, entry: NodeEntry, name: str
 ) -> list[Command]:
-    """The commands that store a node as an instance. None are needed if that is unchanged."""
+    """The commands that store a node as an instance. Empty if the stored instance is already up to date."""
     if entry.is_empty:
         return [] if record is None else [Unregister((key,))]
     node, agent = entry.listed, None if entry.agent is None else entry.agent.address

@@ -94,8 +94,8 @@ class KeyReversalService:
     def _authorize_undo(self, principal: Principal | None, command: UndoKeys) -> None:
         """Deny an undo if the caller may write nothing under its prefix.
 
-        The response would only reveal whether other users have keys there. A prefix wider than the token's passes this
-        check; ``_plan_undo`` then checks the keys that the revision has changed.
+        Such an undo could revert nothing, and its error would reveal whether other users have keys there. A prefix
+        wider than the token's passes this check; ``_plan_undo`` then checks the keys that the revision has changed.
         """
         limits.check_text("prefix", command.prefix)
         if command.prefix and not self._authorizer.visible_below(principal, "write-keys", command.prefix):
@@ -212,7 +212,7 @@ class KeyReversalService:
         return RestoreKeys(request.prefix, await revision_at(registry, request.prefix, request.at_ms))
 
     async def _plan_restore(self, principal: Principal | None, address: str | None, command: RestoreKeys) -> Restore:
-        """Raises the error with which the applied state would refuse the command."""
+        """Plan a restore. Raises the error with which the applied state would refuse the command."""
         part = self._node.registry.key_versions
         if (backup := part.backup_before(command.revision)) is not None:
             raise NotRetained(

@@ -129,7 +129,7 @@ class KeyVersionService:
     # Writes
 
     async def purge(self, call: CallContext, command: PurgeKey) -> KeyPurged:
-        """Erase all values of some keys but the current ones."""
+        """Erase the earlier values of a key, or of all keys with a prefix. Current values stay."""
         call.describe = lambda: {"prefixes" if command.is_prefix else "keys": [command.key[: limits.NAME_BYTES_MAX]]}
         self._authorize_purge(call.principal, command)
         async with self.exclusively(call):

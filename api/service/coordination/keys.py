@@ -202,7 +202,7 @@ class KeyService:
                 folder = after[: end + len(separator)]
                 page.prefixes.append(folder)
                 size += end
-                # Skip to the folder's last readable key. The caller sees it as the cursor.
+                # Skip to the folder's last readable key. An unreadable key would leak through the page cursor.
                 parts = (
                     [folder] if folder.startswith(readable) else [each for each in ranges if each.startswith(folder)]
                 )
@@ -242,7 +242,10 @@ class KeyService:
 
 
 async def _first_batch(changes: Sequence[KeysChanged], topic: Topic, revision: int) -> tuple[list[KeyChange], int]:
-    """A page of the matching writes in ``changes``, which are complete up to ``revision``, and where it ends."""
+    """The first page of the writes that match ``topic``, and the revision up to which that page is complete.
+
+    ``changes`` must be complete up to ``revision``.
+    """
     found: list[KeyChange] = []
     size, slicer = 0, Slicer()
     for change in changes:

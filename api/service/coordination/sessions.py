@@ -166,7 +166,7 @@ class SessionService:
         return session
 
     def describe(self, session_id: str) -> SessionInfo:
-        """A session that this node has seen, as it is now."""
+        """The session as it is in this node's applied state. Raises ``SessionNotFound``."""
         registry = self._node.registry
         session = registry.sessions.find(session_id)
         if session is None:

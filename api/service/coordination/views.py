@@ -68,7 +68,10 @@ def is_lock_readable(scope: ServiceScope | None, lock: str) -> bool:
 
 
 def readable_claims(scope: ServiceScope | None, claims: list[ClaimInfo]) -> list[ClaimInfo]:
-    """``claims`` without what they say of services outside ``scope``. Several teams may share a lock."""
+    """Hide the services outside ``scope``: drop claims on their election locks, and clear their ids in other claims.
+
+    Such other claims exist because instances of different services may compete for one lock.
+    """
     if scope is None:
         return claims
     return [

@@ -153,7 +153,7 @@ def url_reference(instance: PermanentInstance, number: int) -> Secret:
 
 
 def _variable(prefix: str, *parts: str) -> Secret:
-    # The checksum keeps apart the ids that differ only in characters that a variable cannot have.
+    # The checksum distinguishes ids that differ only in characters which a variable name cannot contain.
     readable = re.sub(r"[^A-Z0-9]+", "_", "_".join(parts).upper())[:200]
     return Secret(env=f"{prefix}_{readable}_{crc32(msgspec.json.encode(parts)) % 0x10000:04X}")
 
@@ -233,7 +233,11 @@ def difference(
     was_secret: Callable[[str], bool] = lambda _: False,
     is_secret: Callable[[str], bool] = lambda _: False,
 ) -> list[FieldChange]:
-    """The fields in which two definitions differ. The functions tell which old and new fields came from variables."""
+    """The fields in which two definitions differ.
+
+    ``was_secret`` and ``is_secret`` tell whether a field's old or new value came from an environment variable, and so
+    must be masked.
+    """
     if old == new:  # as most objects of a large set are
         return []
     before = {} if old is None else dict(_flattened(old))

@@ -75,7 +75,7 @@ class ExportPage(NamedTuple):
 
 
 class DefinitionReads:
-    """Describes what an apply could have created. The caller has waited for the consistency that it needs."""
+    """Exports stored objects as definitions. The caller has waited for the consistency that it needs."""
 
     def __init__(self, node: ReplicatedRegistry, authorizer: Authorizer, home_region: str) -> None:
         self._node = node
@@ -230,7 +230,10 @@ def _rule_rows(routing: Routing, service_id: str, after: ObjectRef) -> Iterator[
 
 
 def _rule(rule: RouteRule, routing: Routing) -> Definition | str:
-    """The definition of a rule, unless it uses what only the management API of the Java server can set."""
+    """The definition of a rule, or the reason why no definition can express it.
+
+    For example, only the management API of the Java server can set static members or another strategy.
+    """
     groups = [routing.groups[link.group] for link in rule.links]
     if not is_active(rule.status) or any(group.deleted or not is_active(group.status) for group in groups):
         return "it is inactive, or one of its groups is"

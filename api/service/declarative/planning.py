@@ -229,7 +229,8 @@ class ObjectPlanner:
             warnings.append("its zones are unknown until it has instances; apply it again then, or give zone_id")
         edits = []
         for edit in self._services.rules.weight_edits(rule.service_id, rule.name, weights):
-            if isinstance(edit, End):  # a pipeline must not undo the rollback of an operator
+            # ``End`` would undrain a group. An automated apply must not undo an operator's rollback.
+            if isinstance(edit, End):
                 warnings.append(f"group {shown(edit.target.name)} was rolled back; it stays out until bring-back")
             else:
                 edits.append(edit)

@@ -67,7 +67,7 @@ class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     objects: Objects
     prune: bool = False
     prune_all: bool = False
-    """Prune even if the definitions have nothing to do with the objects of the set."""
+    """Prune even if the definitions share no service and no key directory with the objects that the set owns."""
     adopt: bool = False
     dry_run: bool = False
     by: Annotated[str, Meta(max_length=200)] = ""
@@ -372,7 +372,10 @@ class _Plan:
             self.result.problems.append(Problem("", error.message))
 
     async def _refusal(self) -> RefusalReason | None:
-        """Why the cluster would refuse all operations as one transaction. Each commit is checked again."""
+        """Why the cluster would refuse all operations as one transaction, or None.
+
+        This is only a precheck: the state machine checks each batch again when it is applied.
+        """
         plan, slicer = Plan(), Slicer(MEDIUM_BATCH_SIZE)
         for each in self.operations:
             for step in self.transaction([each]).steps:
@@ -419,14 +422,15 @@ class ApplyService:
         self._services = services
 
     async def apply(self, call: CallContext, request: ApplyRequest, by: Author) -> ApplyResult:
-        """Validate, compare and commit. Problems with the definitions are in the result; others raise."""
+        """Validate, compare and commit. Problems with the definitions are returned; all other errors are raised."""
         node = self._node
         call.describe = lambda: {"set": request.set, "by": request.by, "dry_run": request.dry_run}
         if sum(len(getattr(request.objects, section)) for section in SECTIONS) > OBJECTS_MAX:
             raise InvalidInput("objects", f"a set may define {OBJECTS_MAX} objects")
         await read_barrier(node, call.deadline)
         await wait_for_log_format(node, call.deadline)
-        # Planning a large set can take longer than the timeout, so each later step gets all the time that is left now.
+        # Stop the deadline from running down, because planning a large set can take longer than the timeout. Each later
+        # step gets all the time that is left now.
         call.deadline = call.deadline.remaining(node)
         if node.registry.log_format < SetOwner.since_format:
             raise Rejected(

@@ -46,7 +46,7 @@ class CatalogReads:
         return self._node.registry.log_format
 
     def newest_revision(self, sources: Sources = LOCAL) -> int:
-        """The revision of the last change of ``sources``: a cache key that other changes do not move."""
+        """The revision of the last change of ``sources``. Other changes leave it as it is, so it suits a cache key."""
         return self._node.registry.newest_revision(sources)
 
     def service_version(self, service_id: str) -> Version | None:

@@ -111,8 +111,8 @@ class ReadConsistency:
         return self._read_now(options, options.consistency)
 
     async def _wait_or_fall_back(self, options: ReadOptions) -> ReadResult:
-        # Half of the timeout is longer than an election takes. The rest is for the response. A slow cluster does not
-        # extend the wait, because this caller prefers a stale result to a late one.
+        # Wait for half of the timeout, which outlasts an election and leaves time to send a stale response. The wait is
+        # not extended on a slow cluster, because this caller prefers a stale result to a late one.
         patience_ms = options.deadline.timeout_ms // 2 if self._node.serving_status().known_leader else 0
         if patience_ms:
             try:

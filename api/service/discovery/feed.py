@@ -93,7 +93,7 @@ class ChangeIndex:
 GRID_SECONDS = 0.25
 """Periodic messages of all sockets are due at multiples of this, so that they share wake-ups of the process."""
 RECENT_CHANGES_MAX = 32
-"""Up to this many new changes are filtered for each subscriber, rather than looked up by service."""
+"""Up to this many new changes, each subscriber scans them all instead of using the ``ChangeIndex``."""
 SERVICE_BYTES = 400
 """Memory for one service in a subscription, in addition to two copies of its id."""
 BATCH_CHANGES_MAX = 250
@@ -134,7 +134,7 @@ class ChangeFeed:
         self._node = node
         self._memory = resources.memory
         self._indexes: dict[Sources, ChangeIndex] = {}
-        """For ``LOCAL`` and ``IMPORTED``. Each is built when the first subscriber of specific services needs it."""
+        """One index each for ``LOCAL`` and ``IMPORTED``, built on first use by a subscriber of specific services."""
         self._recent: tuple[int, Sequence[Change]] | None = None
         """The last few local changes, and the revision before them. Most woken subscribers are at that revision."""
         self._single: ChangeBatch | None = None
@@ -403,12 +403,13 @@ class Subscription:
         self._idle = False
         """Whether the subscription is waiting for changes, having seen everything up to the feed's revision."""
         self._left_topic: Topic | None = None
-        """The only topic from which waking has removed this subscription. None: rejoin all topics when idle again."""
+        """The topic from which waking has removed this subscription, and which it rejoins when it is idle again. None:
+        it rejoins all its topics."""
         self._waiter: asyncio.Future[None] | None = None
         self._timer_at = inf
         self._sink: Sink | None = None
         self._wait_s = self._deadline = inf
-        """The wait of the pending ``next``, and when its bookmark is due."""
+        """The timeout of the pending ``next``, and the event-loop time at which its bookmark is due."""
 
     @property
     def revision(self) -> int:
@@ -592,7 +593,8 @@ class Subscription:
         if isinstance(found, Behind):
             return False
         if found is not None:
-            self._position = found.changes[0].revision - 1  # stays here if the sink declines
+            # Rewind the cursor, so that the subscriber's task reads the batch again if the sink declines it.
+            self._position = found.changes[0].revision - 1
             if not sink(found):
                 return False
             self._position = found.revision

@@ -64,10 +64,11 @@ def service_ids_of(registry: Registry, region: str | None) -> list[str]:
 
 
 class ImportReads:
-    """Describes the imports in a response. Call the methods without an await after reading the state.
+    """Describes the imports in a response. Do not await between reading the state and calling these methods.
 
-    ``max_stale_ms`` raises ``Unavailable`` if the copy of a region that the request names may be older. It does not
-    apply to failover: a request for an ordinary name must not fail because the policy has chosen a stale region.
+    The methods raise ``Unavailable`` if the copy of a region that the request names may be older than ``max_stale_ms``.
+    That limit does not apply to failover: a request for a local service must not fail because its policy has chosen a
+    stale region.
     """
 
     def __init__(self, node: ReplicatedRegistry, clock: WallClock) -> None:

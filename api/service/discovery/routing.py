@@ -80,7 +80,7 @@ class Share(NamedTuple):
     """What a route rule gives one instance."""
 
     weight: int
-    """An integer up to ``WEIGHT_MAX``, proportional to ``fraction``. 0 only if that is 0."""
+    """An integer up to ``WEIGHT_MAX``, proportional to ``fraction``. It is 0 only if ``fraction`` is 0."""
     fraction: float
     """Its part of the service's requests."""
     pools: Pools = ()
@@ -163,7 +163,7 @@ class RoutingTable:
         return self.shares.get(record.lease_id)
 
     def excludes(self, record: Record) -> bool:
-        """Whether an instance would get traffic, but for its share of 0. Formats without weights hide it."""
+        """Whether the route rule gives a serving instance a share of 0. Formats without weights omit such instances."""
         share = self.shares.get(record.lease_id)
         return share is not None and not share.weight
 
@@ -210,8 +210,8 @@ class Router:
         """
         service = service.frozen()
         key = service.service_id, rule.name, requirement, standby_for
-        # Becoming ``HELD`` has no revision, but changes no share either. The revision covers only the service's own
-        # rules, so a rule from ``standby_for`` is part of the version.
+        # Holding an instance changes no share, so it is harmless that the revision misses it. But the revision also
+        # misses changes of a rule that belongs to ``standby_for``, so such a rule is part of the cache version.
         version = service.revision, self._filters and self._filters.generation, standby_for and rule
         entry = self._shares.get(key)
         if entry is None or entry[0] != version:

@@ -115,7 +115,8 @@ class DiscoveryService:
         services = chain(*[registry.services(region) for region in regions]) if regions else registry.services()
         scope = self._authorizer.read_scope(options.principal)
         read = read.with_imports(self._imports.of_list(regions, options.max_stale_ms, scope))
-        # The revision does not change when protection (self-preservation) holds or releases an expired instance.
+        # Add the applied index, because the revision does not change when protection (self-preservation) holds or
+        # releases an expired instance.
         version = read.revision, registry.applied_index if registry.has_holds else None
         return read, services if scope is None else await readable(scope, list(services)), version
 

@@ -64,7 +64,8 @@ class WatchService:
         if since > self._node.registry.revision:
             await read_barrier(self._node, deadline)
             self.check_health(idle=True)
-        # A revision that is missing after a barrier belongs to another cluster. -1 is before all retained changes.
+        # A revision that is missing after a barrier belongs to another cluster. Return -1, which precedes all retained
+        # changes, so that the client is told to read the whole state again.
         return since if since <= self._node.registry.revision else -1
 
     @contextmanager
@@ -91,7 +92,8 @@ class WatchService:
     def check_health(self, *, idle: bool) -> None:
         """Raise ``Unavailable`` if the watcher should move to another node. Call it before delivering a batch.
 
-        ``idle``: the batch has no changes. That requires a known leader, because a partitioned node also sees none.
+        ``idle``: the batch is empty. The node must then know a leader, because otherwise the lack of changes may only
+        mean that it is partitioned.
         """
         status = self._node.serving_status()
         require_ready(status)

@@ -227,7 +227,8 @@ class EurekaService:
                 steps.append(self._pull_out(call, key, begin=False))
             return steps
 
-        self._name_subject(call, subject)  # the wait may fail, which is audited too
+        # Set the audit subject now, because a failure of ``catch_up`` is audited too.
+        self._name_subject(call, subject)
         # Catch up first: a pull-out does not change the instance's revision, so the write's precondition would not
         # detect a stale read of it.
         await self._traffic.catch_up(call)
@@ -255,7 +256,8 @@ class EurekaService:
             key, record = self._locate(subject)
             call.describe = lambda: {"instances": [f"{key.region_id}/{subject.app}/{subject.instance_id}"]}
             steps = plan(key, record)
-            if record is None:  # it must not have appeared in the region of another member either
+            # Members may have different regions, so require that the instance is still absent in each of them.
+            if record is None:
                 conditions = [InstanceIs(each, 0) for each in self._registration.possible_keys(*names)]
             else:
                 conditions = [InstanceIs(key, record.revision)]
@@ -275,7 +277,7 @@ class EurekaService:
             raise PermissionDenied(denial)
 
     def _locate(self, subject: Subject) -> tuple[InstanceKey, Record | None]:
-        """The key and the record of an instance. Raises ``PreconditionFailed`` if the client expects another one."""
+        """The key and the record of an instance. Raises ``PreconditionFailed`` if ``expected_revision`` differs."""
         key, record = self._registration.locate(subject.app, subject.instance_id)
         if subject.expected_revision not in (None, 0 if record is None else record.revision):
             found = "does not exist" if record is None else f"has revision {record.revision}"

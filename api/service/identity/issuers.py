@@ -40,7 +40,8 @@ class IssuerService:
 
         Returns the stored issuer, and whether it has replaced one. An issuer without a usable key is refused.
         """
-        if re.match(r"\w+://[^/]*@", issuer.url):  # the audit log would show it
+        # Reject credentials in the URL, because it is written to the audit log.
+        if re.match(r"\w+://[^/]*@", issuer.url):
             raise InvalidInput("url", "must not contain a user or password")
         call.describe = lambda: {"issuer": issuer.name, "url": issuer.url, "audiences": issuer.audiences}
         if issuer.source is None:
@@ -68,7 +69,7 @@ class IssuerService:
                 await asyncio.to_thread(tls_context, source.ca)
             except ValueError as exc:
                 raise InvalidInput("ca", str(exc)) from None
-        # The rest of the time is for the commit.
+        # Leave a fifth of the remaining time for the commit.
         timeout_s = min(FETCH_TIMEOUT_S, 0.8 * call.deadline.remaining_ms(self._node) / 1000)
         try:
             url, keys = await fetch_keys(issuer.url, source, timeout_s)

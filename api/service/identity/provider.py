@@ -107,7 +107,7 @@ def _new_client(source: KeySource, proxy: str | None) -> httpx.AsyncClient:
 
 
 async def _get_json(client: httpx.AsyncClient, url: str, *, allows_plain: bool) -> object:
-    """Raises ``ValueError``, whose message continues a sentence that begins with the URL."""
+    """Fetch a JSON document. Raises ``ValueError``, to whose message the caller prepends the URL."""
     import httpx
 
     if not (allows_plain or url.lower().startswith("https://")):

@@ -48,7 +48,7 @@ class IssuedToken(NamedTuple):
     """The result of creating a token."""
 
     secret: str | None
-    """None for a token that a certificate or a JWT proves."""
+    """None if the token's clients authenticate with a certificate or a JWT instead."""
     existed: bool
     """Whether the new token has replaced one with the same id."""
 
@@ -197,7 +197,8 @@ class TokenService:
             await commit(self._node, call, transaction, Transacted, key)
             return ChangedToken(before, after)
 
-        await read_barrier(self._node, call.deadline)  # a refusal must not follow from an outdated token
+        # Catch up first, so that the request is not refused because of a stale copy of the token.
+        await read_barrier(self._node, call.deadline)
         return await update(self._node, call, plan)
 
     def _with_fields(self, token: ExtendedToken, fields: TokenFields) -> ExtendedToken:
@@ -227,7 +228,7 @@ def _actor_of(call: CallContext) -> Actor | None:
 
 
 def _validate(token: ExtendedToken) -> None:
-    """Refuse every limit that would have no effect."""
+    """Raise ``InvalidInput`` if the token has an ineffective or malformed limit, invalid claims, or no permission."""
     may_write = token.right in ("register", "operate")
     for field in ("services", "exact_services"):
         if getattr(token, field) and not may_write:

@@ -69,7 +69,7 @@ class EurekaFields(Struct, frozen=True, kw_only=True, omit_defaults=True, rename
     """An ``InstanceInfo`` without its names, addresses, metadata and current status. None: the field was not sent."""
 
     complete: bool = False
-    """False in what version 0.2.0 stored, where a missing field stands for a value derived from the instance."""
+    """False for data stored by version 0.2.0, whose missing fields must be derived from the instance."""
     sent_id: Literal["given", "empty", "absent"] = "given"
     """Whether ``instanceId`` was sent. Without it, the instance is identified by its host."""
     vip_address: str | None = None
@@ -192,7 +192,7 @@ def _completed(fields: EurekaFields, instance: Instance, port: int, scheme: Sche
 def with_common_fields(instance: Instance, fields: EurekaFields) -> Instance:
     """Derive the zone, port, scheme and URLs by which the other protocols know a Eureka instance."""
     plain, secure = fields.ports
-    # The plain port is enabled by default, so it takes precedence only if the client named one.
+    # The non-TLS port is enabled by default, so it wins over the secure port only if the client sent it explicitly.
     is_secure = secure.enabled and not (fields.port is not None and plain.enabled and plain.number > 0)
     port, scheme = (secure.number, "https") if is_secure else (plain.number, "http")
     checks = fields.health_check_url, fields.secure_health_check_url

@@ -166,7 +166,7 @@ class ExportService:
         self._marks = Marks(node)
 
     async def changes(self, token: Token, cursor_text: str, wait_ms: int, deadline: Deadline) -> Page | ResyncReason:
-        """The changes after a cursor, or why the importer has to read everything. Waits ``wait_ms`` for the first."""
+        """The changes after a cursor, or why the importer must resync. Waits up to ``wait_ms`` for a change."""
         if not cursor_text:
             raise InvalidInput("cursor", "must not be empty")
         loop = asyncio.get_running_loop()
@@ -226,7 +226,8 @@ class ExportService:
         position = Position(self._region, self._cursor(token), 0, member_urls(self._node))
         export = WholeExport(position, [])
         self._sending.add(token.id.encode(), 1)
-        finalize(export, self._sending.add, token.id.encode(), -1)  # when the response is freed, however it ends
+        # Release the slot when the export object is freed, whether its response completes or fails.
+        finalize(export, self._sending.add, token.id.encode(), -1)
         async for chunk in slices(self._node.registry.frozen_services()):
             export.services += [each for each in chunk if _covers(token.services, canonical(each.service_id))]
         return export

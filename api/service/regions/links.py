@@ -57,7 +57,7 @@ class Links(Protocol):
     def verify(self, endpoint: Endpoint, timeout_ms: int) -> Awaitable[None]:
         """Return when one of the URLs has accepted the secret and named the expected region.
 
-        Raises ``InvalidInput`` if no other node would succeed either, and ``Unavailable`` otherwise.
+        On failure, raises ``Unavailable`` if a retry at another node might succeed, and ``InvalidInput`` otherwise.
         """
 
     def failures(self) -> Awaitable[dict[str, LinkFailure]]:

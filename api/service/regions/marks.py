@@ -67,6 +67,6 @@ def digest_of(marks: dict[int, Mark]) -> str:
     """A digest of ``marks``. Empty if there are none."""
     if not marks:
         return ""
-    # Integers hash alike in all processes, unlike strings.
+    # Encode each mark in the sign of its lease id, because the hash of a string differs between processes.
     signed_ids = frozenset([lease_id if mark == "held" else ~lease_id - 1 for lease_id, mark in marks.items()])
     return f"{hash(signed_ids) % 2**64:x}"

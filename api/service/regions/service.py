@@ -146,7 +146,10 @@ class RegionService:
         return await update(self._node, call, attempt)
 
     async def widening(self, former: tuple[str, ...], prefixes: Sequence[str]) -> Widening | None:
-        """What an export gains if its prefixes change from ``former``, or None if nothing. No prefixes: all."""
+        """What an export gains if its prefixes change from ``former`` to ``prefixes``, or None if it gains nothing.
+
+        An empty list of prefixes covers all services.
+        """
         if not former:
             return None
         added = tuple(prefix for prefix in prefixes or [""] if not prefix.startswith(former))
@@ -252,7 +255,7 @@ class RegionService:
         return await update(self._node, call, attempt)
 
     async def import_secret(self, call: CallContext, verify: Verify, region: str, secret: str) -> None:
-        """Test a new secret, then store it in an existing link. The link's other settings and its copy stay."""
+        """Test a new secret, then store it in an existing link. Its other settings and imported instances are kept."""
         name = self._other_name("region", region)
         call.describe = lambda: {"imported": name, "rotate": True}
         _check_secret(secret)

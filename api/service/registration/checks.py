@@ -67,7 +67,7 @@ class CheckService:
     ) -> int:
         """Report to the TTL check with this name, or to all TTL checks of the instance. Raises ``NotFound``.
 
-        Reports share commands as heartbeats do, and likewise have no request id.
+        Like heartbeats, reports are batched into shared commands and have no request id.
         """
         self._authorize(call, key)
         if len(note.encode(errors="replace")) > NOTE_BYTES_MAX:
@@ -80,7 +80,7 @@ class CheckService:
 
     async def _commit_report(self, call: CallContext, key: InstanceKey, name: str | None, result: TtlResult) -> int:
         if (record := self._node.registry.find(key)) is None or not _has_ttl_check(record, name):
-            # Only names that are stored may join a batch: an oversized one would fail the reports of others.
+            # Confirm that the check exists before batching: an unknown name could be oversized and fail the batch.
             await self._consistency.wait(ReadOptions("linearizable", 0, None, call.deadline))
             if (record := self._node.registry.find(key)) is None or not _has_ttl_check(record, name):
                 raise self._no_ttl_check(key, name)
