@@ -109,7 +109,7 @@ func (c *python) send(node int, path, headers, body string, timeoutMs int, timeo
 	method := "GET"
 	if body != "" {
 		method = "POST"
-		headers += fmt.Sprintf("Content-Length: %d\r\n", len(body))
+		headers += c.nextTokenHeader() + fmt.Sprintf("Content-Length: %d\r\n", len(body))
 	}
 	authorization := ""
 	if c.token != "" {
@@ -222,11 +222,19 @@ func (c *python) failOver(operation string, failures int, elapsed time.Duration)
 	time.Sleep(inSeconds(rand.Float64() * min(1, 0.1*growth)))
 }
 
+// nextTokenHeader tells the node that the client has no replacement for its token.
+func (c *python) nextTokenHeader() string {
+	if c.token == "" {
+		return ""
+	}
+	return "x-artemis-next-token: none\r\n"
+}
+
 // read looks up services, and returns the revision from which to watch them.
 func (c *python) read(services ...string) (revision int) {
 	body := `{"discoveryConfigs":[{"serviceId":"` + strings.Join(services, `"},{"serviceId":"`) + `"}],"regionId":null,"zoneId":null}`
 	retry(c, "lookup", func() error {
-		headers, _, err := c.post("discovery/lookup.json", "x-artemis-consistency: linearizable\r\n"+jsonType, body, readTimeout, callTimeout-connectTimeout)
+		headers, _, err := c.post("discovery/lookup.json", "x-artemis-consistency: linearizable\r\nx-artemis-watching: true\r\n"+jsonType, body, readTimeout, callTimeout-connectTimeout)
 		revision, _ = strconv.Atoi(headers.Get("x-artemis-revision"))
 		return err
 	})
@@ -272,7 +280,7 @@ var errCompacted = errors.New("compacted")
 // stream reads one streamed watch to its end, and advances since. It returns no error if the node sends it elsewhere.
 func (c *python) stream(node int, services []string, since *int) (began bool, err error) {
 	path := fmt.Sprintf("watch?since=%d&wait=1000&services=%s", *since, strings.Join(services, ","))
-	headers := fmt.Sprintf("x-artemis-reloads: true\r\nx-artemis-stream: %d\r\n", bookmarkPeriod.Milliseconds())
+	headers := fmt.Sprintf("x-artemis-reloads: true\r\n%sx-artemis-stream: %d\r\n", c.nextTokenHeader(), bookmarkPeriod.Milliseconds())
 	conn, response, err := c.send(node, path, headers, "", nodeTimeoutMs(readTimeout), time.Second+readTimeout)
 	if err != nil {
 		return false, err
