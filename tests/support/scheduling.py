@@ -20,6 +20,7 @@ LONGEST_FIRST = (
     "tests/cluster/shared/",
     "tests/cluster/test_migration.py",
     "tests/simulation/test_mutants.py",
+    "tests/simulation/test_overload.py",
     "tests/differential/",
     "tests/releases/",
     "tests/cluster/",

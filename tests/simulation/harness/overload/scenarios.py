@@ -75,7 +75,7 @@ SCENARIOS = {
     "failover": Scenario(capped(2.0, 60, kills_leader=True), goodput_min=0.9),
     "failover-tls": Scenario(capped(3.0, 60, kills_leader=True), tls=True, goodput_min=0.9),
     "tls": Scenario(capped(0.6), applications=1_000, tls=True, goodput_min=0.5),
-    "eureka": Scenario(capped(0.4), clients=("eureka",), goodput_min=0.3),
+    "eureka": Scenario(capped(0.4), applications=1_000, clients=("eureka",), goodput_min=0.3),
     "consul": Scenario(capped(0.6), clients=("consul",), goodput_min=0.4),
     "consul-0.4": Scenario(capped(0.4), clients=("consul",), goodput_min=0.3),
     "nat": Scenario(capped(0.4), one_address=True),
