@@ -66,6 +66,7 @@ def test_versions_of_keys_begin_with_the_upgrade_and_the_history_says_so(compari
 
 @pytest.mark.ci_sample(2)
 def test_the_data_takes_new_writes_and_survives_a_crash(comparison, tmp_path):
+    expected = comparison.before.registry  # may start a node, so it must not run while ours has the same ports
     shutil.copytree(comparison.data, tmp_path / "n1")
     with comparison.new.node(tmp_path, comparison.ports) as node:
         writer = Writer(node)
@@ -77,7 +78,7 @@ def test_the_data_takes_new_writes_and_survives_a_crash(comparison, tmp_path):
         writer = Writer(node)
         assert writer.listed("stock") == {"in-snapshot", "in-log"}
         writer.by_key("unregister", [instance("stock", "in-snapshot"), instance("stock", "in-log")])
-        assert_same_registry(comparison.before.registry, reads.read_registry(node))
+        assert_same_registry(expected, reads.read_registry(node))
         assert not [label for label, response in reads.read_status(node).items() if response.is_server_error]
 
 
