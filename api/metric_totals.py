@@ -51,7 +51,8 @@ class MetricTotals:
         self._of_node, self._of_process = of_node, of_process
         self._collect_all = processes.in_all("process metrics", self._collect)
         self._combine_in_consensus = processes.in_consensus("metrics", self._combine)
-        # Counters must not decrease when a worker is replaced or misses a scrape.
+        # Keep each process's last counters, and those of exited processes, so that the totals do not decrease when a
+        # worker misses a scrape or is replaced.
         self._last_counters: dict[str, tuple[int, list[Family]]] = {}
         self._ended_counters: list[Family] = []
 

@@ -110,8 +110,8 @@ class CallbackCollector(Collector):
 class HttpMetrics(Collector):
     """Counts requests by operation and outcome. Both are fixed sets, so the number of series is bounded.
 
-    Durations are by operation only. A histogram has at least sixteen series, so adding the outcome would let any client
-    push a scrape to 0.1 s.
+    Durations are labelled by operation only. Each histogram has at least sixteen series, so with an outcome label, a
+    client could provoke enough series to make a scrape take 0.1 s.
     """
 
     def __init__(self) -> None:
@@ -343,8 +343,8 @@ def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> It
     yield _labelled(build, [((VERSION, python_version()), 1)])
     registry, status = deps.node.registry, deps.node.status()
     losses = deps.layer.losses.current()
-    # A generator, so that it is evaluated together with the service sizes: an empty service may get an instance while
-    # the earlier metrics are rendered.
+    # A generator, so that it is evaluated at the same moment as the service sizes. An empty service may get an instance
+    # while earlier metrics are rendered, and would then be listed twice.
     empty = (loss.spelling for loss in featured(losses) if not registry.whole_service(loss.key.service_id))
     yield _findings(deployment.findings(deps))
     yield from _registry(registry, empty)
@@ -431,8 +431,10 @@ def _registry(registry: Registry, lost_services: Iterable[str]) -> Iterator[Metr
 
 
 def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:
-    """Lease counters since this node started. They grow alike on all nodes, except for entries skipped by a
-    snapshot."""
+    """Lease counters since this node started, and the state of protection against mass eviction.
+
+    The counters grow equally on all nodes, except that a node does not count what it receives in a snapshot.
+    """
     stats = registry.lease_stats
     yield from _counters(
         ("artemis_lease_registrations", "Instances registered.", stats.registrations),

@@ -202,7 +202,8 @@ def _open_audit_log(config: Config) -> AuditLog | None:
 def _own_token(config: Config) -> Token:
     try:
         token = own_token(config.data_dir, config.node_id)
-        # Never closed: if data_dir is deleted, its owner can still read the token in /proc and save a backup.
+        # Keep the token file open for good. If data_dir is deleted, the operator can then still read the token through
+        # /proc, and use it to download a backup.
         os.open(config.data_dir / OWN_FILE, os.O_RDONLY)
         return token
     except OSError as exc:
@@ -272,7 +273,7 @@ def _parts(
     process_metrics.register(loop_metrics)
     process_metrics.register(CallbackCollector(stderr_metrics, reloader.deployment.children))
     process_metrics.register(CallbackCollector(handshake_metrics, listeners[0].certificates))
-    # The loop holds only weak references to tasks. It cancels them when it closes.
+    # Keeps the tasks alive, because the event loop holds only weak references. They are cancelled when the loop closes.
     tasks: list[asyncio.Future[None]] = []
 
     def make_app(node: ConsensusNode) -> ASGIApp:

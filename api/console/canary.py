@@ -116,7 +116,10 @@ async def _preview(api: ApiClient, path: str, request: Row) -> Row:
 async def _commit(
     api: ApiClient, path: str, request: Row, preview: PageContent, form: Form, *, done: str
 ) -> str | FormResponse:
-    """Make a change if the form confirms its current ``preview``, and return the URL of the service's page."""
+    """Make a change if the form confirms the current ``preview``, and return the URL of the service's page.
+
+    If the form confirms an outdated preview, change nothing and return the current preview instead.
+    """
     if (outdated := if_outdated(preview, form)) is not None:
         return outdated
     require_typed_name(preview, form)

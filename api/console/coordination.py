@@ -1,7 +1,8 @@
 """The forms that change locks, primaries and keys.
 
-Each form names exactly what its viewer saw: a fencing token, a successor, or the revision of a key. A form that is
-submitted late or twice therefore cannot revoke the next holder or overwrite a newer value.
+The forms that revoke a lock, move a primary or change a key send back what their viewer saw: a fencing token, a
+successor, or the key's revision. A form that is submitted late or twice therefore cannot revoke the next holder or
+overwrite a newer value.
 """
 
 from __future__ import annotations
@@ -88,8 +89,8 @@ async def edit_key(api: ApiClient, query: Form) -> PageContent:
 
 async def _submit_key(api: ApiClient, form: Form) -> str | FormResponse:
     key, draft = form.get("key", ""), {"text": form.get("value", ""), "encoding": form.get("encoding", "")}
-    # A put replaces the flags and the session too. The revision guarantees that the form's flags and session are still
-    # current.
+    # A put also replaces the key's flags and session, so the form sends them back unchanged. The put is conditional on
+    # the revision, so it cannot restore outdated values.
     version = {
         "revision": number_field(form, "revision"),
         "flags": number_field(form, "flags"),

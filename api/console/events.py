@@ -19,7 +19,7 @@ _COUNT_CHANGES |= {"failover": 1, "failback": -1, "unlinked": -1}
 
 
 def end_of_second(text: str) -> int:
-    """The last millisecond of the second that a time field names. Raises ``ConsoleError``."""
+    """Parse an ISO time (UTC by default), and return the last millisecond of that second. Raises ``ConsoleError``."""
     try:
         at = datetime.fromisoformat(text)
     except ValueError:
@@ -56,7 +56,8 @@ class Sparkline(NamedTuple):
 def sparkline(count: int, events: Iterable[Row], since_ms: int, now_ms: int) -> Sparkline | None:
     """Chart the instance count by working backwards from the current ``count``.
 
-    ``events`` are newest first and complete after ``since_ms``. Returns None if there is no change older than a minute.
+    ``events`` must include every event after ``since_ms``, newest first. Returns None unless the count changed between
+    ``since_ms`` and a minute ago.
     """
     corners = [(now_ms, count)]
     for event in events:

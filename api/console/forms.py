@@ -29,7 +29,10 @@ class FormResponse(NamedTuple):
 
 
 class FormPage(NamedTuple):
-    """A form, whose template is named after ``show``. Both functions raise ``ConsoleError``."""
+    """The two handlers of a form. Both raise ``ConsoleError``.
+
+    The form's template has the same name as the ``show`` function.
+    """
 
     show: Callable[[ApiClient, Form], Awaitable[PageContent]]
     submit: Callable[[ApiClient, Form], Awaitable[str | FormResponse]]

@@ -11,7 +11,7 @@ from starlette.datastructures import QueryParams
 from artemis.api.console.api_client import ApiClient, Row
 
 COMMAND_FILTERS = ("health", "group", "tag", "metadata", "zone")
-"""The filters that ``artemis`` has as options."""
+"""The filters that the ``artemis`` command also accepts as options."""
 INSTANCE_FILTERS = (*COMMAND_FILTERS, "region", "machine")
 """The parameters of the API that select instances."""
 REPEATABLE = ("tag", "metadata")
@@ -75,7 +75,7 @@ class Listing:
         return {column: "ascending", f"-{column}": "descending"}.get(self.value("sort"))
 
     def api_path(self, route: str) -> str:
-        """Return the API request for this page, after ``/api/``."""
+        """Return the path and query of the API request for this page, relative to ``/api/``."""
         params = self._api_params()
         return f"{route}?{urlencode(params)}" if params else route
 

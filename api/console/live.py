@@ -1,7 +1,7 @@
 """``GET /ui/live``: server-sent events that tell open pages to reload their content.
 
-The events carry no registry data, so the stream needs no permission. But the stream ends when its viewer loses the read
-permission, so that the page stops showing what that viewer may no longer read.
+The events carry no registry data, so opening the stream needs no permission. But if a viewer had the read permission
+and loses it, the stream ends, so that the page stops showing data that the viewer may no longer read.
 
 All streams share one poll of the node's state, twice a second. That caps how often pages reload on a busy registry and
 costs almost nothing on an idle one. With many streams the poll slows down, because each change reloads them all.
@@ -26,7 +26,7 @@ STREAMS_AT_FULL_RATE = 20
 KEEPALIVE_SECONDS = 15.0
 """Interval of the comments that keep proxies from closing a stream."""
 AGE_STEP_MS = 10_000
-"""Without a leader, pages update the displayed age of the state at this interval."""
+"""While there is no leader, pages reload at this interval to show how stale the node's data has become."""
 VIEW_PAGES = Operation(name="console", permission="read", read_limit="unaffected", waits=True)
 """The operation for which the viewer of a live-updating page is authorized."""
 

@@ -24,7 +24,7 @@ READERS_SHOWN = 200
 
 
 def _list_command(listing: Listing, name: str, argument: str) -> str:
-    """Return the command for a list, or nothing if ``artemis`` lacks one of its filters."""
+    """Return the CLI command that shows the same list, or an empty string if the CLI lacks one of the filters."""
     if listing.value("trouble") or listing.value("region"):
         return ""
     return command_line(name, argument, options=listing.options())
@@ -64,11 +64,12 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     name = query.get("id", "")
     if not name:
         raise ConsoleError(HTTPStatus.NOT_FOUND, "The address names no service.")
-    # A cursor just before the name, so that similar names cannot fill the page.
+    # The search for the name also matches other services. Start it at a cursor just before the name, so that those
+    # matches cannot push this service off the first page.
     before = orjson.dumps([canonical(name)[:-1]]).decode()
     hour_ago_ms = api.now_ms - HOUR_MS
     listing = Listing.parse("service", query, INSTANCE_FILTERS, name)
-    # Sequential on purpose: each call may use up an event-loop iteration.
+    # Do not run these calls concurrently: their work would add up in one event-loop iteration.
     found = await listing.read(api, "instances")
     regional = await _regional_fields(api, name)
     source = {"from": regional["imported"]["name"]} if regional["imported"] else {}

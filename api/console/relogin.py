@@ -20,7 +20,7 @@ PROXY_COOKIE: Final = "_oauth2_proxy"
 PROXY_LOGIN: Final = "/oauth2/start"
 REDIRECTED_COOKIE: Final = "artemis-relogin"
 REDIRECTED_SECONDS: Final = 30
-"""No second redirect follows within this time, so that a JWT that arrives expired causes no loop."""
+"""Minimum time between two redirects. Prevents a redirect loop if the login yields another expired JWT."""
 
 
 def relogin_url(request: Request, viewer: Viewer, page: str) -> str | None:

@@ -89,9 +89,12 @@ FORMS: Final[Mapping[str, FormPage]] = {
     **losses.FORMS,
     **tokens.FORMS,
 }
-"""The forms that have a template of their own, by path below ``/ui/``. Their messages are in ``ACTIONS``."""
+"""The forms that have a template of their own, by path below ``/ui/``.
+
+The messages shown after a submission are in ``ACTIONS``.
+"""
 BY_PREFIX: Final = frozenset(("locks", "revoke", "keys", "edit-key", "delete-key", "key-version", "restore-keys"))
-"""The pages that a token for some keys or locks can use without the ``read`` permission."""
+"""Pages that need no ``read`` permission if the viewer's token grants access to some key or lock prefixes."""
 
 HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -208,7 +211,11 @@ class Console:
         state: str = "",
         form: Form | None = None,
     ) -> bytes:
-        """``state`` is the node's state fingerprint, for pages that update live. A ``form`` replaces the query."""
+        """Render ``template``.
+
+        ``state``: the node's state fingerprint, for pages that update live. ``form``: submitted fields, which the
+        template gets in place of the query parameters.
+        """
         query = request.query_params if form is None else form
         text = self._templates[f"{template}.html"].render(
             shown.fields,
@@ -303,7 +310,7 @@ class Console:
     async def _read_key_form(self, request: Request) -> dict[str, str]:
         """Parse the editor's ``text/plain`` form: a ``name=text`` line for each field, of which ``value`` is the last.
 
-        Percent-decoding the largest value would block the event loop.
+        The form is not URL-encoded, because percent-decoding a large value would block the event loop.
         """
         body = await self._read_body(request, KEY_FORM_BYTES_MAX)
         try:
@@ -322,10 +329,10 @@ class Console:
             raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this token is too long for a cookie; log in through a proxy")
         if not (secret and secret.isascii() and secret.isprintable()):
             raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this is not a valid token")
-        # This route checks the token in every access mode.
+        # ``whoami`` rejects an invalid token even if access control is off.
         await ApiClient(request.app, self._guard, request.scope, [bearer_header(secret)], self._now_ms()).read("whoami")
         response = RedirectResponse(_local_page(page), HTTPStatus.SEE_OTHER, HEADERS)
-        # The Origin header reveals a proxy that terminates TLS.
+        # Behind a proxy that terminates TLS, the scheme here is http, but the Origin header still says https.
         secure = request.url.scheme == "https" or request.headers.get("origin", "").startswith("https://")
         # Without a path, browsers scope the cookie to the console's directory, including a proxy's prefix.
         # With "lax" they also send it when they follow a link from another site. No GET changes anything.
@@ -345,7 +352,10 @@ class Console:
             self._streams.release(client)
 
     def _grant_of(self, request: Request) -> Grant | None:
-        """The viewer's permission to see pages, if it has one. Raises ``HTTPException`` if its token is refused."""
+        """Return the viewer's permission to see pages, or None if a viewer without a token is refused.
+
+        Raises ``HTTPException`` if the viewer has sent a token and is refused.
+        """
         headers = self._viewer(request).credentials
         scope = {**request.scope, "headers": headers}
         try:

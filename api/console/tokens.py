@@ -52,7 +52,8 @@ async def _submit_new(api: ApiClient, form: Form) -> FormResponse:
     api.require_current()
     try:
         request = _token_request(form)
-        # The API replaces a token of the same name. A typo, or reloading the result, must not lock its clients out.
+        # The API would replace a token of the same name, which locks out that token's clients. Ask for confirmation
+        # first: the name may be a typo, or the viewer may have reloaded the result page.
         if request["id"] in await _all_tokens(api) and form.get("replace") != request["id"]:
             return FormResponse(HTTPStatus.CONFLICT, PageContent({"taken": request["id"]}))
         is_own = request["id"] == api.admin_token_id()

@@ -45,18 +45,18 @@ class Difference(NamedTuple):
     """The changed lines of a value with some context, for display only."""
 
     lines: list[tuple[str, str]]
-    """Each with its mark: ``+``, ``-``, a space for context, or an ellipsis for omitted lines."""
+    """Pairs of marker and text. The marker is ``+``, ``-``, a space for context, or an ellipsis for a gap or note."""
     is_truncated: bool
 
 
 def editable(encoded: str) -> ValueText:
-    """Return the content of the text area for a value in base64, as the API has it."""
+    """Convert a base64 value from the API into the content of the editor's text area."""
     value = b64decode(encoded)
     return _as_text(value) or ValueText(encodebytes(value).decode(), "base64")
 
 
 def preview(encoded: str | None) -> Preview:
-    """Return the displayed form of a value in base64."""
+    """Decode a base64 value from the API, and return its beginning for display."""
     value = b64decode(encoded or "")
     head, is_truncated = value[:PREVIEW_BYTES_MAX], len(value) > PREVIEW_BYTES_MAX
     if _as_text(value) is not None:
@@ -74,7 +74,7 @@ def difference(old_encoded: str, new_encoded: str) -> Difference:
     is_truncated = old[end:] != new[end:]
     old, new = old[start:end], new[start:end]
 
-    # Repeated lines count as junk. They would make the search cubic.
+    # Tell ``SequenceMatcher`` to treat repeated lines as junk, because matching them can take cubic time.
     counts = Counter(new)
     marked: list[tuple[str, bytes]] = []
     for group in SequenceMatcher(lambda line: counts[line] > 1, old, new).get_grouped_opcodes(_CONTEXT_LINES):
@@ -85,7 +85,7 @@ def difference(old_encoded: str, new_encoded: str) -> Difference:
             if kind != "equal":
                 marked += [("+", line) for line in new[new_start:new_end]]
 
-    # Escapes also make a change of the line endings visible.
+    # Show escapes if a value is binary, and also if the line endings differ, so that this change is visible.
     old_text, new_text = _as_text(old_value), _as_text(new_value)
     is_text = old_text is not None and new_text is not None and old_text.encoding == new_text.encoding
     lines: list[tuple[str, str]] = []
@@ -101,13 +101,13 @@ def difference(old_encoded: str, new_encoded: str) -> Difference:
 
 
 def _with_escapes(value: bytes) -> str:
-    # Doubled backslashes keep the byte 0 apart from the four characters of its escape.
+    # Double the backslashes, so that an escaped byte cannot be confused with literal text that looks like an escape.
     text = value.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
     return _CONTROL.sub(lambda found: _escaped(found[0]), text)
 
 
 def submitted(text: str, encoding: str) -> str:
-    """Return the value, in base64, that a text area stands for. Raises ``ValueError``."""
+    """Convert the content of a text area into a base64 value for the API. Raises ``ValueError``."""
     if encoding == "base64":
         try:
             value = b64decode(b"".join(text.encode().split()), validate=True)
@@ -122,7 +122,7 @@ def submitted(text: str, encoding: str) -> str:
 
 
 def _as_text(value: bytes) -> ValueText | None:
-    """Return the value as editable text, or None if ``submitted`` would not restore exactly these bytes from it."""
+    """Return the value as editable text, or None if it has invalid UTF-8, control characters or mixed line endings."""
     try:
         text = value.decode()
     except UnicodeDecodeError:

@@ -1,11 +1,11 @@
 """Who views the console: the holder of the login cookie, or whoever a proxy has logged in.
 
-The browser's flow with an identity provider is left to a proxy such as oauth2-proxy, which passes on the ID token in
-``Authorization``. But that header may also hold a login that only the proxy understands, and must then not lock out a
-viewer whom the cookie, a client certificate or the address admits.
+Login with an identity provider is left to a proxy such as oauth2-proxy, which passes on the ID token in
+``Authorization``. That header may instead hold credentials that only the proxy understands. The console then falls back
+to the cookie, the client certificate or the address.
 
-A JWT of a known issuer never falls back in this way. Behind a proxy, the certificate and the address are the proxy's,
-so deleting a viewer's token would give that viewer the proxy's permissions.
+For a JWT of a known issuer, there is no fallback to the certificate or the address. Behind a proxy, both belong to the
+proxy, so a viewer whose token was deleted would get the proxy's permissions.
 """
 
 from __future__ import annotations

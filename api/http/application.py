@@ -38,7 +38,7 @@ _PERCENT = ord("%")
 clears a ``TypeError``.
 """
 _KEY_CHARACTERS = len("/v1/kv/")
-"""The length of the shortest prefix of a fast route."""
+"""How many leading characters of a path are used to look up fast routes: the length of their shortest prefix."""
 
 
 class _FastPattern(NamedTuple):
@@ -112,7 +112,7 @@ class Application(Starlette):
         A worker process uses it to let its replica catch up.
         """
         self.pending_jwt: Callable[[Scope], Awaitable[object] | None] = lambda _scope: None
-        """Hook that returns an awaitable if verifying a request's JWT has to wait, as for new signing keys."""
+        """Hook that returns an awaitable if a request's JWT cannot be verified yet, e.g. until keys are fetched."""
 
         declared = list(walk(tree))
         self.api_routes = {path: route for path, route in declared if isinstance(route, ApiRoute) and "{" not in path}

@@ -31,7 +31,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError
 
 PRINCIPAL: Final = "artemis.principal"
-"""ASGI scope key of the ``Principal``. It is absent while access control is off."""
+"""ASGI scope key of the ``Principal``. Absent if no permission was checked, e.g. because access control is off."""
 _TOKEN_PARAMETER = re.compile(rb"(?:^|&)token=([^&]+)")
 _NEXT_TOKEN: Final = b"x-artemis-next-token"
 _CREDENTIAL_HEADERS: Final = frozenset((*TOKEN_HEADERS, _NEXT_TOKEN, b"x-artemis-timeout-ms"))
@@ -58,7 +58,7 @@ def authorize(guard: Guard, scope: MutableMapping[str, Any], operation: Operatio
 def pending_jwt(
     node: ReplicatedRegistry, authenticator: Authenticator, scope: Mapping[str, Any]
 ) -> Awaitable[object] | None:
-    """Return an awaitable if verifying the request's JWT has to wait, as for new signing keys.
+    """Return an awaitable if the request's JWT cannot be verified yet, e.g. until new signing keys are fetched.
 
     The headers are scanned only if a JWT issuer is configured.
     """
@@ -104,7 +104,8 @@ def verify(grant: Grant) -> None:
 
 
 def _interruption(grant: Grant, denial: ArtemisError) -> HTTPException:
-    # A write that waits, such as the acquisition of a lock, has usually been committed by now.
+    # Report the outcome of a write as unknown: a write that waits, such as the acquisition of a lock, has usually been
+    # committed before it is interrupted.
     return denial_error(denial, _UNKNOWN_OUTCOME if grant.operation.writes else None)
 
 

@@ -123,7 +123,10 @@ class ServiceEncoder:
 
     @property
     def without_rule(self) -> ServiceEncoder:
-        """The encoder for services that have no routes, so that all rules share their cached fragments."""
+        """The base encoder, which applies no route rule.
+
+        A service without routes is encoded alike under every rule, so using this encoder caches it only once.
+        """
         return self._base or self
 
     def with_rule(self, rule: str) -> ServiceEncoder:

@@ -14,7 +14,7 @@ from artemis.api.http.cache import cached_header_test
 from artemis.api.service.work import hold, pause
 
 COMPRESSED_BYTES_MIN = 1024
-"""Shorter responses fit into one packet anyway."""
+"""Shorter responses are not compressed, because they fit into one packet anyway."""
 SLICE_BYTES = 64 * 1024
 """Bytes that are compressed in one event-loop iteration: about 1 ms of work."""
 DECOMPRESS_SLICE_BYTES = 64 * 1024

@@ -166,7 +166,7 @@ class Dispatcher:
     def _rejection_response(
         self, route: ApiRoute, scope: Scope, error: HTTPException | LimitReached | WorkStopped
     ) -> Response:
-        """The HTTP error response for an expected failure. It tells a writer that nothing was applied."""
+        """The HTTP error response for an expected failure. For a write, it says by default that nothing was applied."""
         if isinstance(error, ValidationError):
             error.status_code = route.validation_status
         return self._error_response(scope, error, NOT_APPLIED if route.operation.writes else [])

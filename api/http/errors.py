@@ -22,11 +22,14 @@ PHRASES = {413: "Payload Too Large", 422: "Unprocessable Entity"}
 """Reason phrases that differ between Python versions."""
 DENIED_SERVICE = "x-artemis-denied-service"
 DENIED_CHARACTERS_MAX = 2_048
-"""Proxies reject a response whose headers exceed 4 KiB."""
+"""Maximum length of the ``DENIED_SERVICE`` header, because proxies reject response headers over 4 KiB in total."""
 REASON = "x-artemis-reason"
 INVALID_FIELD = "x-artemis-invalid-field"
 _HEADER_SAFE_FIELD = re.compile(r"[!-~]{1,200}")
-"""A field name may contain a user's text, such as a metadata key. Other names appear only in the message."""
+"""The field names that may be sent in the ``INVALID_FIELD`` header.
+
+A name can contain arbitrary user text, such as a metadata key. An unsafe name appears only in the error message.
+"""
 
 
 class ValidationError(HTTPException):

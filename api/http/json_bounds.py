@@ -17,11 +17,14 @@ from artemis.api.service.json_depth import PART_BYTES, outside_strings
 VALUES_PER_ITEM = 20
 """JSON values allowed per list element, unless the request has its own allowance."""
 VALUES_PER_INSTANCE = 42
-"""With the default ``items_max``, enough for a 2 MiB body of fields as short as ``"k1":"on",``."""
+"""JSON values allowed per instance.
+
+With the default ``items_max``, this admits a 2 MiB body even if its fields are as short as ``"k1":"on",``.
+"""
 SERVICES_MAX = 5_000
 """Services that one request may name, unless ``items_max`` is higher."""
 VALUES_PER_SERVICE = 12
-"""A service in a lookup has four fields, and room for seven entries of discovery data."""
+"""JSON values allowed per service in a lookup: the object, its four fields, and seven entries of discovery data."""
 VALUES_BESIDE_ITEMS = 1_000
 """JSON values allowed outside the list of items. This is the whole allowance of a request without a list."""
 

@@ -47,8 +47,8 @@ class NormalizePathMiddleware:
 class OriginMiddleware:
     """Enforces the ``OriginPolicy``, adds CORS headers, and responds to preflight requests.
 
-    Starlette's ``CORSMiddleware`` serves requests from foreign origins and only withholds its headers, ignores
-    WebSockets, and cannot reload its settings.
+    Starlette's ``CORSMiddleware`` is not enough: it still serves requests from foreign origins (only without CORS
+    headers), ignores WebSockets, and cannot reload its settings.
     """
 
     def __init__(self, app: ASGIApp, policy: OriginPolicy) -> None:

@@ -173,7 +173,10 @@ class OptionReader:
 
 
 def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> dict[str, str]:
-    """Map the query to the known ``names``. Only ``services`` may be repeated. Raises ``HTTPException``."""
+    """Return the query's values by their name in ``names``, ignoring case, ``-`` and ``_`` in parameter names.
+
+    Raises ``HTTPException`` for an unknown or repeated parameter. Only ``services`` may be repeated.
+    """
     known = {name.replace("-", ""): name for name in names}
     given: dict[str, str] = {}
     for sent, value in query:

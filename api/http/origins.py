@@ -62,7 +62,7 @@ class OriginPolicy:
             raise HTTPException(
                 HTTPStatus.MISDIRECTED_REQUEST, f"Host: {shown(name)} is unknown; allowed_hosts lets browsers use it"
             )
-        # Behind a proxy the host may have changed, but the browser has compared the origins itself.
+        # Trust the browser's ``same-origin``: a proxy may have rewritten ``Host``, so that it differs from ``Origin``.
         if origin is None or given.get(b"sec-fetch-site") == b"same-origin":
             return []
         page = origin.decode("latin-1").lower()

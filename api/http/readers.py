@@ -89,7 +89,8 @@ class ReaderSample(Struct, gc=False):
             return False
         if self.identity.protocol not in ("artemis", "consul"):
             return True
-        # People and programs also use these two protocols for occasional lookups, so a single long gap says little.
+        # These two protocols are also used for occasional lookups, so a single long gap does not indicate polling.
+        # Require a second gap of at least half that length.
         return len([gap_ms for gap_ms in self._gaps_ms() if 2 * gap_ms >= interval_ms]) >= 2
 
 
@@ -251,7 +252,11 @@ def _size_of(key: _Key) -> int:
 
 
 def _list_concerns(reader: ServiceScope | None, wanted: frozenset[str], viewer: ServiceScope | None) -> bool:
-    """Whether a list of all services in the scope of ``reader`` may contain one that the viewer asks about."""
+    """Whether a reader that lists all services may have read a service that the viewer asks about.
+
+    ``reader`` and ``viewer`` are the services that each may read; None means all. The viewer asks about ``wanted`` or,
+    if that is empty, about its whole scope.
+    """
     if reader is None:
         return True
     if wanted:

@@ -4,8 +4,8 @@ Such *repeats* are nearly all requests to a node, and the same bytes always deco
 complete success, the connection keeps the lease ids and the response body. The repeats of all connections wait in one
 list, are committed together, and share one encoded response.
 
-Only the decoding is reused. Each repeat passes the ``Admission`` of any request, and its response follows the commit.
-A repeat that is refused, or whose lease is gone, has changed nothing, and is passed to its handler after all.
+Only the decoding is reused. Each repeat passes the usual ``Admission`` checks, and gets its response only after the
+commit. If a check fails or a lease is gone, the repeat is passed to the normal handler, which responds.
 """
 
 from __future__ import annotations

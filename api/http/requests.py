@@ -132,7 +132,7 @@ class ApiRequest(Request):
         self.raw_headers: Mapping[bytes, bytes] = summary.values
         """Last value of each header.
 
-        Starlette's ``headers`` scans the list and raises for each miss: too slow for lookups.
+        Starlette's ``headers`` is too slow for lookups: it scans a list, and raises an exception for an absent header.
         """
         self._resources = resources
 
@@ -170,7 +170,7 @@ class ApiRequest(Request):
 
     @property
     def principal(self) -> Principal | None:
-        """The authenticated caller. None while access control is off."""
+        """The authenticated caller. None if no permission was checked, e.g. because access control is off."""
         return self.scope.get(PRINCIPAL)
 
     def not_acceptable(self) -> HTTPException:

@@ -11,10 +11,10 @@ client asks for the same version. It is then compressed as it grows, and decompr
 gzip.
 
 A list of the whole registry (``SharedList``) is handled differently, because a list of 100,000 instances has 100 MB and
-takes seconds to build. It is built in a task of its own, which outlasts a client that gives up. And in a large registry
-that changes constantly, no list would stay current. So a read that accepts any age may get an outdated list, for
-``MAX_AGE_FACTOR`` times as long as it took to build. That bounds the share of time that a node spends on one list,
-however many clients start at once.
+takes seconds to build. It is built in a task of its own, which continues if the client disconnects. A large registry
+changes constantly, so a cached list is soon outdated. Reads that accept any age may still get that list, for
+``MAX_AGE_FACTOR`` times its build time. That bounds the share of time that a node spends rebuilding it, however many
+clients start at once.
 """
 
 from __future__ import annotations
@@ -209,7 +209,8 @@ class ResponseCache:
         entry = (self._bodies if content.shared is None else self._lists).get(content.key)
         if entry is None or entry.version != version or (entry.is_long and entry.compressed is None):
             try:
-                # A request that waits for minutes must not spend its own deadline and memory on many digests.
+                # Build under a separate deadline and memory account. A blocking query may need many digests while it
+                # waits, which would exhaust the limits of its own request.
                 entry = await with_deadline(self._build_for_digest(content), DIGEST_S_MAX)
             except (WorkStopped, TimeoutError):
                 return None
@@ -218,8 +219,10 @@ class ResponseCache:
         return entry.digest
 
     async def wait_until_expired(self, content: Content) -> None:
-        """Wait until a shared list expires. Blocking queries call this: in a large registry, every change would
-        otherwise rebuild the list."""
+        """In a large registry, wait until the cached shared list of ``content`` expires, if there is one.
+
+        Blocking queries call this, so that they do not rebuild the list after every change.
+        """
         if content.shared is not None and self._is_large(content.shared):
             entry = self._lists.get(content.key)
             delay_s = 0.0 if entry is None else entry.until - asyncio.get_running_loop().time()
@@ -331,8 +334,8 @@ class ResponseCache:
             return entry
         build = self._list_builds.get(key)
         if build is not None and not (may_be_outdated or build.version == version):
-            # One build at a time, or every change could start another. The next build starts after this request
-            # arrived, so its result is recent enough.
+            # The running build may be too old for this request. Let it finish first, or every change could start a
+            # parallel build. The next build starts after this request arrived, so its result is recent enough.
             await wait_for(build.task)
             build = self._list_builds.get(key)
         if build is None or build.task.done():

@@ -113,7 +113,8 @@ class ApiRoute(Route):
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
         match, child_scope = super().matches(scope)
-        # Starlette would go on to less specific paths: POST /apps/delta must get 405, not register an app "delta".
+        # If no route with this path has the method, report a full match, so that the dispatcher responds with 405.
+        # Starlette would try less specific paths, and POST /apps/delta would register an app "delta".
         is_final = match is Match.PARTIAL and scope["method"] not in self.path_methods
         return Match.FULL if is_final else match, child_scope
 

@@ -11,7 +11,7 @@ T = TypeVar("T")
 WAIT_S_MAX = 1.0
 """How long a request waits for a shared computation before it computes the result itself.
 
-The computing request may belong to a throttled client.
+The wait is limited because the computing request may belong to a throttled client, and so be slow.
 """
 
 

@@ -82,7 +82,7 @@ class ApiSocket(WebSocket):
 
     def revoke(self, denial: ArtemisError) -> None:
         """Close the socket because its client has lost its permission."""
-        # A close reason has at most 123 bytes, which leaves no room for advice.
+        # A close reason has at most 123 bytes, so use the summary, which omits the advice on how to authenticate.
         reason = denial.summary if isinstance(denial, Unauthenticated) else denial.message
         self.connection.fail(WS_1008_POLICY_VIOLATION, reason)
 

@@ -49,8 +49,8 @@ def write(path: Path, pieces: Iterable[bytes], check: Callable[[BinaryIO], T]) -
             file.seek(0)
             result = check(file)
             if unnamed:
-                # With a directory descriptor Python calls linkat, which can follow the link. The kernel ignores the
-                # descriptor, because the path is absolute.
+                # Passing ``src_dir_fd`` makes Python call linkat, which can follow the symlink in /proc. The kernel
+                # ignores that argument, because the source path is absolute.
                 os.link(f"{_DESCRIPTORS}/{unnamed}", temporary, src_dir_fd=unnamed, follow_symlinks=True)
         temporary.replace(path)
     except BaseException:
@@ -110,7 +110,7 @@ class BackupSchedule:
         self._written: list[Path] = []
         """The remaining backups of this process, oldest first."""
         self._started_s = now_ms() / 1000
-        # A file from the future says nothing about when the next backup is due.
+        # Ignore files dated an interval or more ahead: a wrong clock must not postpone the next backup.
         times_s = [file.stat().st_mtime for file in self._files()]
         plausible_s = [each for each in times_s if each < self._started_s + self.interval_s]
         self._last_saved_s = plausible_s[-1] if plausible_s else 0.0
@@ -127,7 +127,7 @@ class BackupSchedule:
     async def run(self) -> None:
         """Write a backup whenever one is due, until cancelled."""
         while True:
-            # After the clock was set back, waiting for it to catch up could suspend backups for months.
+            # ``abs`` makes a backup due if the clock was set far back. Waiting for it to catch up could take months.
             if self._last_saved_s and abs(self._now_ms() / 1000 - self._last_saved_s) < self.interval_s:
                 await asyncio.sleep(self.interval_s - self.age_s)
             elif not self._node.status().ready:

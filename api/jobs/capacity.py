@@ -68,8 +68,9 @@ class Projection(NamedTuple):
 def project(loads: Mapping[str, MemberLoad | None], voters: Collection[str]) -> Iterator[Projection]:
     """Yield the usage of every limit at every member: as it is, and after each loss that leaves a quorum.
 
-    ``loads`` has the members that serve. A member of an older version reports None, and is assumed to have the mean
-    load. The clients of a lost member spread evenly over the remaining voters, since they need not know the learners.
+    ``loads`` has the members that serve clients. A member of an older version reports None, and is assumed to have the
+    mean load. The clients of a lost member are assumed to spread evenly over the remaining voters only, because they
+    may not know the learners.
     """
     known = {member: load.limits for member, load in loads.items() if load is not None}
     for member, limits in known.items():
@@ -174,7 +175,7 @@ class CapacityJob:
     def findings(self) -> list[HealthFinding]:
         """The health problems from the last ``step``, plus one for each overloaded member.
 
-        A member also counts while leases are still kept from expiring because it missed their heartbeats.
+        A member that has recovered is still listed while the cluster extends the leases whose heartbeats it missed.
         """
         reporters = self._node.registry.overloaded
         if self.overload.cause is not None:  # a node that lags has not applied its own report

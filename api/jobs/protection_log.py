@@ -29,7 +29,7 @@ class ProtectionLog:
         """When protection began, on the replicated clock by which leases expire."""
         self._held = 0
         self._ended = 0
-        """``_held`` and ``_ended`` are the values of ``lease_stats`` when protection began."""
+        """``_held`` and ``_ended`` are the counters of ``lease_stats`` before the current protection held any lease."""
         node.on_applied(self._check)
 
     def _check(self, _index: int) -> None:

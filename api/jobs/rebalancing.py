@@ -20,7 +20,10 @@ from artemis.api.load.limits import MoveRequest
 from artemis.consensus.messages import MemberLoad
 
 WARM_UP_S = 10
-"""How long a member must have served before it gets connections. It may crash again, and load balancers lag."""
+"""How long a member must have served before connections move to it.
+
+Right after a restart it may crash again, and load balancers may not have noticed it yet.
+"""
 TOLERANCE = 0.05
 """A member whose connections are within this fraction of the mean has its share."""
 TOLERANCE_MIN = 5
@@ -28,7 +31,7 @@ TOLERANCE_MIN = 5
 MOVED_FRACTION = 0.01
 """Fraction of a node's connections that is asked to move per second.
 
-Clients react within 10 s, so at this rate the connection counts lag only slightly behind the requests.
+Clients take up to 10 s to move, so at this rate only a small part of the connections is in transit at any time.
 """
 MOVED_MIN = 2
 MOVED_MAX = 50
@@ -47,7 +50,7 @@ class Peer(NamedTuple):
 
 
 def plan_move(connections: int, pending: int, peers: Sequence[Peer], rng: Random) -> MoveRequest | None:
-    """Return what to ask of the clients in this second, or None if no member needs connections.
+    """Return this second's move request, or None if this node is not above the mean or no member can take more.
 
     ``pending`` of this node's ``connections`` have been asked and are still open.
     """

@@ -10,7 +10,7 @@ from artemis.consensus.status import NodeStatus, PeerStatus
 SAMPLES = 20
 """Consecutive samples, one per second, before a problem is reported.
 
-A single slow fsync shows in a node's status for 15 s, and must not be enough.
+This must exceed the 15 s for which a single slow fsync shows in a node's status.
 """
 
 

@@ -42,7 +42,7 @@ class ChildState:
 
     name: str
     required: bool
-    """The node is not ready while this process is down."""
+    """Whether the node is unready while this process is down."""
     problem: str | None
     """Why the process is not serving, or None if it is."""
     failures: int = 0

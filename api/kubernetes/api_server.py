@@ -26,9 +26,9 @@ PAGE_SIZE = 100
 WATCH_S = 30
 """The ``timeoutSeconds`` of a watch."""
 WRITE_TIMEOUT = httpx2.Timeout(10.0, read=35.0)
-"""An admission webhook may take 30 s."""
+"""The timeouts of a write. The read timeout allows for an admission webhook, which may take 30 s."""
 EVENT_BYTES_MAX = 16 * 1024 * 1024
-"""By default, etcd stores no object above 1.5 MiB."""
+"""Maximum size of a watch event. Far above the 1.5 MiB to which etcd limits an object by default."""
 MESSAGE_CHARACTERS_MAX = 1_000
 
 R = TypeVar("R", Service, EndpointSlice)
@@ -177,7 +177,7 @@ class ApiServer:
 
     def _error(self, status: _Status, header: str | None = None) -> ApiError:
         pause_s = retry_after_s(header or str(status.details.retry_after_seconds if status.details else 0))
-        # 429 and 503 concern the whole server. Any other status may concern one object, which must not delay others.
+        # Pause all requests only for 429 and 503, which concern the whole server. Other errors may concern one object.
         if status.code in (429, 503):
             self._paused_until = max(self._paused_until, time.monotonic() + pause_s)
         return ApiError(status.code, status.message, pause_s)

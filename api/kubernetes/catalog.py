@@ -28,7 +28,7 @@ REBUILT_PAUSE_S = 60.0
 RESTORE_JUMP = 1_000_000
 """A revision jump of this size is treated as a restore from a backup.
 
-After a restore, revisions continue from the wall-clock time in microseconds.
+Revisions jump because a restored cluster continues them from the wall-clock time in microseconds.
 """
 HIDDEN_RELOAD_S = 60.0
 """Interval between reads of the hidden instances, whose removal causes no watch event."""
@@ -58,7 +58,7 @@ class Catalog:
         self._revision: int | None = None
         self._refreshing = asyncio.Lock()
         self.is_current = False
-        """False before the first response, and while Artemis does not respond."""
+        """False before the first response, while Artemis fails, and for ``REBUILT_PAUSE_S`` after it has lost data."""
         self.exported: dict[str, Exported] = {}
 
     async def run(self, *, once: bool = False) -> None:
@@ -107,7 +107,8 @@ class Catalog:
             self._on_change()
 
     def _replace(self, state: WatchState) -> None:
-        # A backup lacks the instances that were registered after it, and a watch reports a restore as compaction.
+        # Pause after a restore too, because the backup lacks newer instances. The watch reports a restore as an
+        # ordinary compaction, so detect it by the jump of the revision.
         is_restored = self._revision is not None and state.revision - self._revision >= RESTORE_JUMP
         if state.because == "rebuilt" or is_restored:
             self._paused_until = time.monotonic() + REBUILT_PAUSE_S
@@ -127,7 +128,8 @@ class Catalog:
 
     def _put(self, instance: Instance, *, is_deleted: bool) -> None:
         key = instance.key
-        # Even for an instance imported from this cluster: the canary rule covers it too.
+        # Recheck the traffic shares even for an instance imported from this Kubernetes cluster: it is not exported, but
+        # the canary rule covers it too.
         if key.service_id in self._with_share:
             self._on_rules(key.service_id)
         if is_from(instance, self._settings.cluster):
@@ -208,7 +210,7 @@ class Catalog:
         return {service_id for service_id in found if self._settings.export_rule(service_id) is not None}
 
     async def _read_hidden(self, service_id: str) -> list[Instance]:
-        # The counts are much cheaper than the instances, and most services hide none.
+        # Check the service's counts first: that is much cheaper than listing instances, and usually none is hidden.
         if service_id not in await self._services_with_hidden(service_id):
             return []
         rows = self._registry.rows("instances", service=service_id)

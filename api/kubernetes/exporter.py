@@ -53,7 +53,7 @@ class _State(NamedTuple):
 
 @dataclass(slots=True)
 class _Attempt:
-    """The latest attempt for one name. It is repeated only if the state differs, or at ``retry_at``."""
+    """The latest attempt to write one Service and its slices. Repeated when ``state`` changes, or at ``retry_at``."""
 
     state: _State
     is_running: bool = False
@@ -236,7 +236,8 @@ class Exporter:
         else:
             attempt.problem, attempt.failures = None, 0
             attempt.backoff.reset()
-            # After a write, allow a retry for an equal state: seeing it again means that somebody has undone the write.
+            # A write should change the state. If the state is still the same after ``RETRY_S``, somebody has undone the
+            # write, so try again.
             attempt.retry_at = time.monotonic() + RETRY_S if has_written else math.inf
         attempt.is_running = False
         self._wakeup.set()

@@ -128,7 +128,7 @@ class Importer:
                 def is_unknown(key: InstanceKey) -> bool:
                     return entry_of(owned[key].instance, NAMESPACE_KEY) not in current
 
-                # A removal may free a service id for another namespace.
+                # Make another pass after a removal, which may have freed a service id for another namespace.
                 if await self.reconciler.write(self._desired(current), keep=is_unknown) or self.reconciler.is_outdated:
                     self._wakeup.set()
                 self._report_rejected()
@@ -142,10 +142,10 @@ class Importer:
 
     @contextmanager
     def _distrusting_copies_after_a_loss(self) -> Iterator[None]:
-        """If the block finds an instance removed or replaced in Artemis, relist its namespace before restoring it.
+        """Invalidate a namespace's informers if the block finds one of its instances removed or replaced in Artemis.
 
-        This process may be cut off from the API server without knowing it yet, so whoever changed the instance may have
-        newer information.
+        The instance is then not registered again until Kubernetes has been listed anew. This process may be cut off
+        from the API server without knowing it, so whoever changed the instance may have newer information.
         """
         before = dict(self.reconciler.owned)
         try:

@@ -18,13 +18,14 @@ from artemis.api.kubernetes.status import Problem, Status
 from artemis.api.mirror.backoff import Backoff
 
 WATCH_MIN_S = 1.0
-"""A watch that the server ends sooner is not reopened at once, but after a backoff and a new list."""
+"""If the server ends a watch sooner than this, the informer backs off and lists again before the next watch."""
 WATCH_LIMIT_S = 40.0
-"""The server ends a watch before this time. If it does not, the connection may be dead."""
+"""Client-side timeout of a watch. The server should end it earlier, so a timeout suggests a dead connection."""
 RELIST_S = 300.0
 """Interval between lists.
 
-After a restore of etcd, a watch from a ``resourceVersion`` newer than the backup would stay silent forever.
+Periodic lists are needed because, after a restore of etcd, a watch from a ``resourceVersion`` newer than the backup
+would stay silent forever.
 """
 BACKOFF_MIN_S = 0.25
 BACKOFF_MAX_S = 5.0
@@ -87,7 +88,10 @@ class Informer(Generic[R]):
         return 0.0 if self.failing_since is None else time.monotonic() - self.failing_since
 
     def invalidate(self) -> None:
-        """Distrust ``objects`` until a new list has succeeded. A dead connection looks like a quiet watch at first."""
+        """End the watch and list again. ``is_current`` is false until that list succeeds.
+
+        Call this when ``objects`` may be stale: a dead connection looks like a watch without events at first.
+        """
         self._lists_requested += 1
         if self._watch_limit is not None and not self._watch_limit.expired():
             self._watch_limit.reschedule(0)

@@ -27,7 +27,7 @@ from artemis.model import Instance, InstanceKey
 
 _LOAD_BALANCER_SUFFIX = ":load-balancer"
 _PORT_SUFFIX = ":port="
-"""No name in Kubernetes has an equals sign, so an id with this suffix is never that of another pod or port."""
+"""Distinguishes instances with the same id. It cannot collide with a pod or port name, which never contains ``=``."""
 _TLS_PROTOCOLS = ("https", "kubernetes.io/wss")
 
 
@@ -131,8 +131,8 @@ def _without_suffix(instance: Instance) -> Instance:
 def retained(instances: Iterable[Instance], slices: Sequence[EndpointSlice]) -> list[Instance]:
     """Return what remains of the instances of a Service that can no longer be imported.
 
-    A mistyped annotation must not take a service down, so the instances stay registered, and follow the readiness of
-    their endpoints.
+    A mistyped annotation must not take a service down, so each instance stays registered while its endpoint exists, and
+    follows that endpoint's readiness.
     """
     ready: dict[tuple[str, str], bool] = {}
     for _, endpoint in _endpoints(slices):

@@ -20,7 +20,7 @@ CLUSTER_LABEL = "artemis/cluster"
 EXPORTED_FROM = "artemis/exported-from"
 """Annotation of an exported Service: the service id in Artemis."""
 EXPORTED_AS = "artemis/exported-as"
-"""Annotation of an exported Service: its own name. A copy that somebody saves under another name is not ours."""
+"""Annotation of an exported Service: its own name. Lets the sync ignore a copy that was saved under another name."""
 
 SOURCE_KEY = "source"
 CLUSTER_KEY = "kubernetes_cluster"

@@ -109,7 +109,8 @@ def _resolve_claims(specs: Sequence[ImportSpec], holders: Set[str], selection: S
 def _is_chosen(service: Service, import_all: bool) -> bool:
     annotations = annotations_of(service)
     wish = annotations.get(IMPORT, "").strip().lower()
-    # An exported Service keeps the label when its owner adds a selector, to move the application into the cluster.
+    # Skip Services that the sync has exported, unless they have a selector. A selector means that the application has
+    # moved into Kubernetes, although the sync's label remains.
     if label_of(service, SERVICE_MANAGER_LABEL) == MANAGER and not (service.spec and service.spec.selector):
         if wish == "true":
             raise ValueError("it is exported from Artemis, and importing it would make a loop")

@@ -102,7 +102,7 @@ def desired_service(
     ports = spec.ports if present and (present.port, present.protocol) == (number, "TCP") else [port]
     desired = _with_families(replace(spec, ports=ports), families)
     if spec.ipFamilies and desired.ipFamilies and desired.ipFamilies[0] != spec.ipFamilies[0]:
-        # Kubernetes cannot remove the first family of a Service.
+        # Kubernetes cannot change the first IP family of a Service. Omit the uid, so that the caller recreates it.
         metadata = ObjectMeta(name=name, labels=meta_of(existing).labels, annotations=dict(annotations_of(existing)))
         return Service(metadata=metadata, spec=desired)
     return replace(existing, spec=desired)

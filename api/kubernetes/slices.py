@@ -27,9 +27,12 @@ from artemis.api.service.endpoints import endpoint_of
 from artemis.model import Instance
 
 SLICE_SIZE = 100
-"""As in the slices that Kubernetes writes. The API accepts 1,000, but every change sends a whole slice to all nodes."""
+"""Maximum endpoints per slice, as in the slices that Kubernetes writes.
+
+The API accepts 1,000, but every change sends the whole slice to all Kubernetes nodes.
+"""
 PORT_NAME = "default"
-"""Connects the port of the Service with that of each slice."""
+"""The port name in both the Service and its slices. Kubernetes matches their ports by name."""
 
 _WHY: dict[Reason, str] = {
     "unusable-address": "its address is missing, a host name, or loopback, link-local, multicast or unspecified",

@@ -32,9 +32,9 @@ STEP_DOWN_S = 15.0
 def lock_name(settings: Settings) -> str:
     """Return the name of the Artemis lock with which the replicas of one sync elect their leader.
 
-    Syncs of different namespaces may share a cluster name, and must not wait for each other. Only one sync may export
-    into a namespace, so that namespace alone identifies an exporting sync. Its lock name then stays the same when an
-    upgrade changes the imported namespaces.
+    The name includes namespaces, because syncs of different namespaces may share a cluster name and must not block each
+    other. An exporting sync uses only its export namespace, into which no other sync may export. Its lock name thus
+    stays the same when an upgrade changes the imported namespaces.
     """
     if settings.exports:
         return f"artemis-kubernetes/{settings.cluster}/export/{settings.export_namespace}"

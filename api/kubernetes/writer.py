@@ -43,7 +43,7 @@ class Writer:
         self._namespace = namespace
         self._status = status
         self._check_leadership = check_leadership
-        # An admission webhook applies to an operation and a kind, so each pair has its own queue.
+        # One semaphore per operation and kind, so that a slow admission webhook for one pair does not block the others.
         self._slots: dict[tuple[str, type], asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(CONCURRENCY))
         self.progress_at = time.monotonic()
         """When a write last began or ended."""

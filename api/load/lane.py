@@ -1,7 +1,7 @@
 """One lane of the work queue: callbacks (*steps*) of equal priority, scheduled fairly between their owners.
 
-Turns alternate between owners that have not been served since they began to wait, and those that have, as in fq_codel.
-So an owner with thousands of steps takes at most every other turn, and cannot keep a newcomer waiting.
+As in fq_codel, turns alternate between two groups: owners that have not been served since they began to wait, and
+owners that have. So while newcomers wait, an owner with thousands of steps gets at most every other turn.
 
 Steps run in order of arrival while they wait briefly. Under a backlog, FIFO order would run each step just as its
 client times out, and none would succeed. Three of four turns then go to the newest step (adaptive LIFO).

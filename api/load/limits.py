@@ -42,7 +42,7 @@ class Mover(Protocol):
 
 
 class ProcessLoad(NamedTuple):
-    """What only one process of a node knows about its clients."""
+    """The load report of one process of a node."""
 
     largest_client: dict[str, int]
     """For each limit, by setting name: the node-wide usage of this process's largest client."""
@@ -86,7 +86,7 @@ class ResourceLimit:
             del amounts[None]
         if not amounts:
             return 0
-        # This runs every second over all clients, so it reads only the values and looks up no key.
+        # This runs every second over all clients. Finding the maximum by position avoids a dict lookup per client.
         position = indexOf(amounts.values(), max(amounts.values()))
         return self._usage.of(next(islice(amounts, position, None)))
 

@@ -89,7 +89,7 @@ class CpuShare:
         self.is_scarce = False
         """Whether the share is so small that timers are late by a whole interval, and commits by half a second."""
         self.is_exhausted = False
-        """Whether CPU is scarce and the latest timer was late. If not, the process has CPU to spare, however little."""
+        """Whether CPU is scarce and the latest timer was late. A punctual timer shows that some CPU quota is left."""
         self._worked_s = deque([0.0], SHARE_SAMPLES)
         self._waits_s = deque([0.0], SHARE_SAMPLES)
 
@@ -109,7 +109,7 @@ class CpuShare:
 
 
 class StallLog:
-    """Logs stalls. Under a CPU limit, logging every stall would use a noticeable part of the CPU quota."""
+    """Logs at most one stall per second. Under a CPU limit, logging every stall would itself use noticeable CPU."""
 
     def __init__(self, logger: logging.Logger, loop_name: str = "the event loop") -> None:
         self._logger = logger

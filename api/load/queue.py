@@ -64,18 +64,18 @@ ITERATION_S: Final = 0.016
 """Time budget for the steps of one iteration, if the process gets a whole core. The last step may overrun it. With a
 smaller budget, fewer writes would share a commit."""
 SLICE_S: Final = 0.002
-"""The part of ``ITERATION_S`` for queued steps. Also the value of ``WorkQueue._debt_s`` that pauses heavy clients."""
+"""The part of ``ITERATION_S`` for queued steps. Heavy clients are also paused once ``WorkQueue._debt_s`` reaches it."""
 URGENT_S: Final = 3 * SLICE_S
 """How long urgent steps may run in each iteration without being queued."""
 SLICE_STEPS_MAX: Final = 16
 """Maximum steps per lane and slice. A time limit is not enough: a step that wakes a task is short, but causes more work
 in the next iteration."""
 ITEMS_PER_STEP: Final = 16
-"""Small messages are sent in groups. That takes a fraction of the time, because the CPU's caches stay warm."""
+"""How many small messages one step sends. Sending them together is much faster, because CPU caches stay warm."""
 CONNECTION_S: Final = 0.001
 """The assumed cost of admitting a connection. It cannot be measured, because the event loop opens it later."""
 OVERDUE_S: Final = 1.5
-"""Most of the default request timeout. A client that has waited this long is about to give up."""
+"""The wait after which a client is about to give up: most of the default request timeout."""
 LATE_S: Final = OVERDUE_S / 4
 
 FAIR_SHARE: Final = 0.1
@@ -130,14 +130,17 @@ class WorkQueue:
         self._is_serving = False
         self._timer: asyncio.TimerHandle | None = None
         self._spent_s = 0.0
-        """Time spent on steps since the last slice began. It may span several iterations, so the budget may run out
-        early, which costs little."""
+        """Time spent on steps since the last slice began.
+
+        Only a slice resets it, so it may add up over several iterations. Steps are then queued earlier than necessary,
+        which costs little.
+        """
         self._urgent_s = 0.0
         """The part of ``_spent_s`` that urgent steps have used without being queued."""
         self._charged_to = 0.0
         self._sampled_at = self._sampled_cpu_s = 0.0
         self._debt_s = 0.0
-        """Time that heavy clients have used, and that spare time has not paid off yet."""
+        """Run time of heavy clients beyond their allowance. ``_sample_cpu`` reduces it as time passes."""
         self._contended_until = -inf
         self._last_heavy: object = None
 
@@ -147,7 +150,10 @@ class WorkQueue:
 
     @property
     def may_skip_queue(self) -> bool:
-        """Whether urgent steps run at once. If renewals are queued already, that would only lengthen the iteration."""
+        """Whether urgent steps may run at once: ``URGENT_S`` is not used up, and no new renewals are queued.
+
+        Once renewals are queued, skipping the queue would only lengthen the iteration.
+        """
         return self._urgent_s < URGENT_S and not self._lanes["renewal", True, False]
 
     @property
@@ -197,7 +203,10 @@ class WorkQueue:
             loop.call_soon(self._serve_slice, loop, context=Context())  # do not inherit a request's context variables
 
     def _serve_slice(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Reset the time budget, and run queued steps. Steps nested in them are not queued again for congestion."""
+        """Reset the time budget, and run queued steps.
+
+        ``is_congested`` is false meanwhile, so that a step which another step calls does not have to queue again.
+        """
         self._spent_s = self._urgent_s = 0.0
         self._is_serving = True
         self.is_congested = False
@@ -223,7 +232,7 @@ class WorkQueue:
             if self._spent_s >= slice_s or lane not in self._eligible_lanes():
                 break
             self._serve_step(lane)
-        # A lane earns no credit while it is empty or paused.
+        # Advance the lane from the queue's virtual time, so that it gains no priority from having been empty or paused.
         self._virtual_time = max(self._virtual_time, lane.virtual_time)
         lane.virtual_time = self._virtual_time + (self._spent_s - before_s) / lane.weight
 
@@ -263,7 +272,7 @@ class WorkQueue:
             self._schedule()
 
     def charge(self, account: Account, began: float) -> None:
-        """Account for a step that has just ended, except for the steps within it, which are charged already."""
+        """Charge ``account`` for a step that has just ended, excluding time already charged for nested steps."""
         now = self.clock()
         seconds = now - (began if began > self._charged_to else self._charged_to)
         self._charged_to = now
@@ -372,7 +381,10 @@ class Account:
 
     @coroutine
     def metered(self, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
-        """Await ``work`` as PEP 380 expands ``yield from``, charging each step and queueing those that must wait."""
+        """Await ``work``, charging each of its steps and queueing the steps that must wait.
+
+        The loop drives the coroutine by hand, like the expansion of ``yield from`` in PEP 380.
+        """
         queue = self.queue
         awaited, began = None, None
         try:
@@ -429,7 +441,7 @@ class Turn(asyncio.Future[None]):
         self._wakeup = fn, Context() if context is None else context  # an empty context is falsy
 
     def withdraw(self) -> None:
-        """Remove new work from the queue, and let its task continue so that it can end."""
+        """Remove this turn, if queued with ``is_new``, and wake its task at once so that the task can finish."""
         self.account.queue.discard(self.account, self.resume)
         if not self.done():
             self.set_result(None)

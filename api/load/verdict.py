@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 PAUSE_S = 0.2
-"""A process lacks CPU if it is kept from running for this long per sample. A longer pause counts only this much."""
+"""A process lacks CPU if it is kept from running for this long per sample.
+
+Each pause is capped at this value, so that a single long pause does not count as overload.
+"""
 LAG_MS = 500
 """A node is far behind if its state may be this old. On a healthy node it is at most two Raft heartbeats old."""
 REPORT_SAMPLES = 3
@@ -44,8 +47,10 @@ REPORT_SIZE_MAX = 128 * 1024
 """Maximum size of a report, counted as the characters of its ids plus 32 per renewal."""
 CPU_SAMPLES = 40
 CLIENT_SHARE = 2 / 3
-"""The fraction of a member's CPU usage that is proportional to its clients: 50 % more clients raise the usage from 9 %
-to 12 % of a core."""
+"""The fraction of a member's CPU usage that grows in proportion to its number of clients.
+
+For example, 50 % more clients raise the usage by a third, from 9 % to 12 % of a core.
+"""
 
 CAUSES: dict[Cause, str] = {
     "cpu": "it gets too little CPU",
@@ -109,7 +114,8 @@ class Pressure(msgspec.Struct):
     def on_turned_away(self, client: bytes | None) -> None:
         """Record that unread work of ``client`` was dropped or is overdue.
 
-        None is an address that many clients share, such as a proxy's, so every occurrence of None is recorded.
+        None stands for an unknown address, or one that many clients share, such as a proxy's. Each None may be a
+        different client, so it is not deduplicated.
         """
         if len(self.turned_away) <= ADDRESSES_MAX + 1 and (client is None or client not in self.turned_away):
             self.turned_away.append(client)

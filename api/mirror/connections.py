@@ -15,7 +15,7 @@ from artemis.client.connection.nodes import split_nodes
 from artemis.client.environment import environment_token
 
 POLICY = RetryPolicy(budget_s=10.0, read_timeout_s=5.0)
-"""Twice the default, because thousands of instances are read and written at a time."""
+"""Timeouts of twice the client's defaults, because thousands of instances are read and written at a time."""
 
 
 def artemis_client(

@@ -1,7 +1,9 @@
 """Lets one of several replicas work, through a lock in Artemis.
 
-A replica stops by its own clock before another can get the lock. That does not cover a process that is paused in the
-middle of a write, so writes to Artemis also carry the lock's fencing token, which the cluster verifies.
+A replica that cannot renew the lock stops working, by its own clock, before another replica can get the lock. That does
+not cover a process that is paused in the middle of a write, so writes to Artemis also carry the lock's fencing token,
+which the cluster verifies. If its access token or the cluster's version rules out locks, a replica works *alone*,
+without the lock.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ class Leadership:
                             self._working = tasks.create_task(work())
                         await asyncio.sleep(ALONE_RETRY_S)
                     else:
-                        # A replica that works alone continues through an outage, which its work reports.
+                        # A replica that works alone keeps working during an outage; ``work`` reports the outage itself.
                         if self._status.role != "alone" or isinstance(exc, Refused):
                             await self._stop_work()
                             self._set_role("starting")
@@ -90,7 +92,10 @@ class Leadership:
                 await self._lead(lock, work, tasks)
 
     async def _has_invalid_token(self, error: ArtemisError) -> bool:
-        """Whether a 401 was for a wrong token, which may be corrected at any moment, and not for anonymous access."""
+        """Whether ``error`` is a 401 for an invalid token, rather than for anonymous access that excludes locks.
+
+        An invalid token may be corrected at any moment, so it is no reason to work without the lock.
+        """
         if not isinstance(error, Refused) or error.code != "http-401":
             return False
         try:
@@ -100,7 +105,8 @@ class Leadership:
         return False
 
     async def _acquire(self) -> AsyncLock:
-        # Try without waiting first, because a replica that works alone must stop before it waits for another.
+        # Try without waiting first. If another replica holds the lock, any work begun without the lock must stop before
+        # this replica waits.
         lock = self._client.lock(self._name, ttl_ms=self._ttl_ms, timeout_s=0)
         if not await lock.acquire():
             await self._stop_work()

@@ -65,7 +65,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Probes would fill the log."""
+        """Log nothing, because the frequent probe requests would fill the log."""
 
 
 @contextmanager

@@ -62,7 +62,7 @@ class Reconciler:
         self.renew_at = float("-inf")
 
     def adopt(self, found: Iterable[Owned], scope: Callable[[InstanceKey], bool] | None = None) -> None:
-        """Replace ``owned`` with the result of a read, which covered the keys in ``scope``, or else all."""
+        """Replace ``owned`` with the instances ``found`` in Artemis. With ``scope``, keep the entries outside it."""
         before = self.owned
         self.owned = {} if scope is None else {key: each for key, each in before.items() if not scope(key)}
         for each in found:
@@ -104,9 +104,9 @@ class Reconciler:
     ) -> bool:
         """Register what is new or changed, and remove the rest. Return whether anything was removed.
 
-        ``keep`` selects instances that stay although they are not desired. Use it if their source state is unknown:
-        such instances are renewed, but never registered again. It is called after the registrations, so the source may
-        have changed since ``desired`` was computed.
+        ``keep`` selects instances that stay although they are not desired, because their state in the mirrored system
+        is unknown. They are renewed, but not registered again if they are lost. ``keep`` is called only after the
+        registrations, when the mirrored system may have changed since ``desired`` was computed.
         """
         self.rejected = {key: each for key, each in self.rejected.items() if desired.get(key) == each.instance}
         changed: list[Write] = []

@@ -24,7 +24,7 @@ BATCH_SIZE = 500
 BATCH_BYTES = 512 * 1024
 """Half of the size limit of one write."""
 BATCH_VALUES = 15_000
-"""Nodes also limit the number of JSON values in a request."""
+"""Maximum number of JSON values per batch, because nodes limit that number too."""
 
 Row = Mapping[str, Any]
 

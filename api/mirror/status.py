@@ -126,9 +126,10 @@ class BaseStatus:
 
     @property
     def is_ready(self) -> bool:
-        """True after the first pass, while both sides respond. A problem of a single service does not count.
+        """True after the first sync pass, while Artemis and the mirrored system respond.
 
-        A standby makes no pass. It is ready all the same, or a rolling update would never stop the leader.
+        Problems of single services do not count. A standby is ready without a pass: a rolling update waits for the new
+        replica to be ready before it stops the leader.
         """
         reasons = (problem.reason for found in self._problems.values() for problem in found)
         return (self.role == "standby" or not self.starting) and not any(each in self._outages for each in reasons)

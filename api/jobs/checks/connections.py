@@ -55,7 +55,7 @@ class Connector:
         self.sessions = SessionCache()
         """TLS sessions for resumption.
 
-        New CAs mean a new connector, so no session outlives the CAs that verified it.
+        The connector is replaced when the trusted CAs change, so sessions verified with the old CAs are never resumed.
         """
 
     async def open(
@@ -63,7 +63,8 @@ class Connector:
     ) -> Stream:
         """Return a new connection, and begin its TLS handshake if it has one. Raises ``ProbeFailed`` or ``OSError``.
 
-        ``deadline`` is on the event loop's clock. The caller enforces it; here it is shared among the addresses.
+        ``deadline`` is on the event loop's clock, and the caller enforces it. This method uses it only to divide the
+        remaining time among the addresses.
         """
         stream, address = await self._connect_any(addresses, target.port, deadline)
         try:

@@ -40,7 +40,7 @@ class Progress:
     streak: int = 0
     """Consecutive results that agree with ``latest`` on whether the probe failed."""
     is_fresh: bool = False
-    """Whether ``latest`` arrived after the current suspicion began."""
+    """Whether ``latest`` arrived after the check's last change of state, such as the start of a suspicion."""
 
 
 class Coordinator:

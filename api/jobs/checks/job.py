@@ -43,7 +43,10 @@ class CheckJob:
         self._coordinator = Coordinator(self._node_id, self._target_of)
         self._generation = process.generation
         self._table: CheckTable | None = None
-        """The table whose changes up to ``_version`` are known. A snapshot replaces the object."""
+        """The table that was last reviewed, at ``_version``.
+
+        Installing a snapshot replaces the registry's table object, which triggers a full review.
+        """
         self._version = 0
         self._probers: list[str] = []
         self._changed: set[int] = set()
@@ -109,7 +112,7 @@ class CheckJob:
         return [member.node_id for member in self._node.members().members if member.votes]
 
     def _stand_down(self) -> None:
-        """Stop probing. Results from a time in which this member was cut off must not be reported later."""
+        """Stop probing, and discard all results, which may date from a time when this member was partitioned."""
         self.process.send(self._coordinator.release_all())
         self._generation, self._table = self.process.generation, None
         self._changed, self._backlog = set(), []

@@ -39,7 +39,7 @@ class LagMonitor:
 class ProbeTimer:
     """Expires a timeout scope after ``timeout_s``, not counting the time by which the event loop is late.
 
-    So an overloaded process neither blames an instance that responds, nor fails to notice one that hangs.
+    In an overloaded process, a responsive instance thus does not time out, while a hanging instance still does.
     """
 
     def __init__(self, scope: asyncio.Timeout, timeout_s: float, lag: LagMonitor) -> None:

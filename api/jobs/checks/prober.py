@@ -101,7 +101,7 @@ class Prober:
 class _Connect:
     """Each ``async with connect()`` makes a new connection. The block must end with ``Stream.finish``, or raise.
 
-    A class takes less processor time than ``asynccontextmanager``.
+    This is a class because ``asynccontextmanager`` would take more CPU time.
     """
 
     connector: Connector

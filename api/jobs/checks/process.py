@@ -21,7 +21,7 @@ from artemis.errors import Unavailable
 RESPONSIVE_SECONDS = 2.0
 """If the probing process is silent for this long, the member stops reporting, so other members take over its checks."""
 REQUESTS_MAX = 64
-"""Concurrent probes that operators have asked for."""
+"""Maximum number of concurrent on-demand probes, which operators request."""
 REQUEST_GRACE_SECONDS = 5.0
 """Time for the process to start and respond, beyond the timeout of a requested probe."""
 OVERLOAD_DELAY_MS = 10_000

@@ -8,7 +8,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 THREADS = 64
-"""``getaddrinfo`` blocks a thread and cannot be cancelled. uvloop would run only two calls at a time."""
+"""Size of the resolver's own thread pool.
+
+``getaddrinfo`` blocks a thread and cannot be cancelled, and uvloop's resolver would run only two calls at a time.
+"""
 
 
 def system_lookup(name: str) -> Sequence[str]:

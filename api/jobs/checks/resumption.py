@@ -1,7 +1,7 @@
 """Decides when a periodic probe may resume the TLS session of its check's previous probe. Does no IO.
 
-A resumed handshake has no certificate to parse and verify, which makes it much cheaper. For the same reason it does not
-show that the certificate was replaced, so each check regularly makes a full handshake.
+A resumed handshake is much cheaper, because the server sends no certificate. But the probe then cannot notice a
+replaced certificate, so each check regularly makes a full handshake.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class CachedSession(NamedTuple):
     due_s: float
     """When the next full handshake is due, on the monotonic clock."""
     not_after_s: float
-    """When the first certificate of the chain expires, in Unix time."""
+    """The earliest expiry of any certificate in the chain, in Unix time."""
 
 
 class Resumption:
@@ -73,7 +73,7 @@ class SessionCache:
         self._disabled: set[int] = set()
 
     def take(self, check_id: int) -> Resumption | None:
-        """Begin a probe of the check. Returns None if resumption is disabled for it."""
+        """Remove the check's session from the cache, for use by one probe. None if resumption is disabled for it."""
         if check_id in self._disabled:
             return None
         cached = self._sessions.pop(check_id, None)

@@ -108,7 +108,8 @@ class Stream(asyncio.Protocol):
     def finish(self, is_complete: IsComplete, rest: bytes = b"") -> None:
         """Discard the remaining response, then close gracefully. ``rest``: response bytes already read but not used.
 
-        Closing a socket with unread data resets the connection, and the server logs an error for that.
+        The response is drained because closing with unread data would reset the connection, which servers log as an
+        error.
         """
         self._is_complete = is_complete
         unread, self._unread = self._unread, b""

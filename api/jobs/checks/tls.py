@@ -1,6 +1,9 @@
 """The client side of TLS for probes, without IO.
 
-Every probe makes a handshake, because a reused connection would not show that the listener has stopped accepting.
+Every probe makes a handshake, because a reused connection would not show that the server has stopped accepting. To keep
+handshakes cheap, probes use pyOpenSSL, which runs on the recent OpenSSL bundled with ``cryptography``. The ``ssl``
+module uses the system's OpenSSL, often version 3.0, which takes about twice as long. That module also cannot set the
+order of the key exchange groups.
 
 To afford that, probes use pyOpenSSL, and so the current OpenSSL that comes with ``cryptography``. The ``ssl`` module
 uses the system's, which is often 3.0 and takes about twice as long, and it cannot rank the key exchange groups.
@@ -168,7 +171,7 @@ class TlsConnection:
         return self._connection.get_session()
 
     def not_after_s(self) -> float:
-        """After a full handshake, the Unix time at which the first of the verified certificates expires."""
+        """The earliest expiry of any certificate in the verified chain, in Unix time. Call after a full handshake."""
         if not self._context.verify:
             return math.inf
         earliest = min(

@@ -44,8 +44,10 @@ STARTS_PER_TICK_MAX = 200
 """Spreads a burst, such as that of many new checks, so that it does not stall the event loop."""
 STARTS_PER_ITERATION_MAX = 16
 BUSY_ITERATION_SECONDS = 0.01
-"""After an event-loop iteration that took longer, only one probe starts. Under overload, probes thus wait in the
-schedule, where their timeouts do not run, and those that have started finish promptly."""
+"""After an event-loop iteration longer than this, only one probe starts in the next iteration.
+
+Under overload, probes thus wait in the schedule, before their timeouts begin, and running probes finish promptly.
+"""
 HEARTBEAT_MS = 500
 GC_THRESHOLDS = (10_000, 10, 10)
 SPARE_FILES = 256

@@ -19,7 +19,7 @@ from artemis.region_ids import exported_key, plain_id
 from artemis.regions.commands import IMPORT_BYTES_MAX, RemoteChange, RemoteDelete, RemotePut
 
 RESYNC_BATCH_CHANGES = 250
-"""Every node applies a batch without yielding, so its size decides how long local lookups wait."""
+"""Maximum changes per batch. A node applies a batch without yielding, so larger batches would delay its lookups."""
 RESYNC_BATCH_BYTES = 256 * 1024
 
 _Step = tuple[RemoteChange | None, int]

@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 class LinkError(Exception):
-    """An attempt to follow an exporter has failed, and has changed nothing."""
+    """An attempt to replicate from an exporter has failed, and has changed nothing."""
 
     def __init__(self, reason: LinkErrorReason, message: str) -> None:
         super().__init__(message)

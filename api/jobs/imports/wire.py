@@ -9,8 +9,8 @@ the cluster id differs, the exported prefixes have changed, or the revision is n
 with ``resync`` set to ``history``, ``scope`` or ``compacted``, respectively. A node whose state may be older than 5 s
 responds with 503.
 
-The importer adds ``current_ms`` to the time at which it sent the request, and counts the age of its copy from there, so
-the regions compare no clocks. When the digest in ``marks`` changes, it reads the marks, at most once a second.
+The importer treats its copy as current at the time it sent the request plus ``current_ms``, so the clocks of the
+regions need not agree. When the digest in ``marks`` changes, the importer reads the marks, at most once a second.
 
 A *mark* flags an instance as ``held`` (its lease is overdue, but protected from eviction) or ``warning``.
 """
@@ -84,7 +84,10 @@ class Head(Versioned, omit_defaults=True):
     revision: _Count
     more: bool
     current_ms: _Signed
-    """Unless ``more`` is set, the page includes all writes acknowledged up to this long after the request arrived."""
+    """A time in milliseconds, relative to the arrival of the request at the exporter.
+
+    Unless ``more`` is set, the page covers all writes that were acknowledged before that time.
+    """
     urls: Annotated[list[str], Meta(max_length=100)]
     changes: Annotated[list[ExportChange], Meta(max_length=PAGE_CHANGES_MAX)]
     marks: _Digest = ""
@@ -139,6 +142,7 @@ def to_put(received: ExportedInstance) -> RemotePut:
         return RemotePut(Instance(**fields))
     known = msgspec.convert(eureka, EurekaFields)
     center = data_center(known.data_center_info.name, known.data_center_info.metadata)
-    # Without ``instanceId``, clients identify an instance by its host name, which both regions may use.
+    # ``sent_id="given"`` makes Eureka responses include ``instanceId``. Without it, clients identify an instance by its
+    # host name, which may occur in both regions.
     native = replace(known, data_center_info=center, sent_id="given").to_native()
     return RemotePut(Instance(**fields), replace(native, drained=False))

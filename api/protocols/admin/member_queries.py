@@ -1,4 +1,4 @@
-"""Typed queries to the other members, for the lists that each member knows only a part of."""
+"""Typed queries to the other members, for cluster-wide lists of which each member holds a part, such as watchers."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ class ReaderList:
         service_ids = [canonical(value) for name, value in request.query if name == "service"]
         others = [(name, value) for name, value in request.query if name != "service"]
         given = read_parameters(others, ("service", "limit", "wait", "consistency"))
-        # ``given`` has the parameter if its name was not in lower case.
+        # A parameter spelled differently, such as ``Service``, was missed above and ends up in ``given``.
         service_ids = list(filter(None, [*service_ids, canonical(given.get("service"))]))
         limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
         wait_ms = read_number(given, "wait", WAIT_MS_MAX, range(1, WAIT_MS_MAX + 1), " milliseconds")
@@ -120,7 +120,8 @@ async def _merged(tables: Sequence[ReaderTable], limit: int) -> ReaderTable:
             interval_ms = sample.interval_ms if sample.is_polling else None
             ranked.append((interval_ms or 0, sample))
     ranked.sort(key=itemgetter(0), reverse=True)
-    # The slowest pollers alternate with the Consul readers without ``passing``, so that a truncated list has both.
+    # Consul readers without the ``passing`` filter also get unhealthy instances. Interleave these readers with the
+    # slowest pollers, so that a truncated list shows both kinds.
     unfiltered = [sample for _, sample in ranked if sample.identity.passing is False][:limit]
     others = [sample for _, sample in ranked if sample.identity.passing is not False][:limit]
     in_turn = chain.from_iterable(zip_longest(others, unfiltered))

@@ -176,7 +176,7 @@ class TrafficRoutes:
             return self._below_minimum_response(request, exc)
 
     async def bring_back(self, request: DialectRequest) -> ApiResponse:
-        """End all operations on a target, whoever began them."""
+        """End all pull-outs of a target, whoever began them."""
         return await self._change(request, await parse_body(request, self._deps.settings, BringBack), out=False)
 
     async def traffic(self, request: DialectRequest) -> ApiResponse:
