@@ -344,8 +344,8 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     ) -> History:
         """Return the newest ``limit`` events of one instance, one service, or all services.
 
-        ``actor`` is the name of a token or the subject of a JWT, and ``before`` the ``older`` of the previous page.
-        Nodes before 0.6.0 refuse these two and ``until``.
+        ``actor`` is the name of a token or the subject of a JWT, and ``before`` is the previous page's ``older``
+        cursor. Nodes before 0.6.0 refuse ``actor``, ``before`` and ``until``.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
