@@ -25,7 +25,10 @@ MAGIC = b"artemis"
 """Followed by one byte with the format."""
 
 SNAPSHOT_FORMAT = LOG_FORMAT
-"""Newest snapshot format. A snapshot has the log format of its state, so every member of the cluster can read it."""
+"""The newest snapshot format that this version can read and write.
+
+A snapshot is written in the cluster's active log format, which may be older, so that every member can read it.
+"""
 
 OLDEST_SNAPSHOT_FORMAT = 2
 

@@ -87,8 +87,10 @@ class CallContext(Struct):
     request_id: str | None = None
     """Makes a retry return the result of the first attempt instead of writing again."""
     idle_s: float = 0.0
-    """How long the client's connection was idle before this call. The longer, the more a heartbeat may be delayed for
-    batching."""
+    """How long the client's connection was idle before this call.
+
+    A heartbeat is delayed for batching by at most a tenth of this time, so back-to-back requests are not slowed down.
+    """
     may_repeat: bool = False
     """Whether the connection can cache this heartbeat, and serve identical requests without running the handler."""
     describe: Callable[[], Mapping[str, object]] = dict

@@ -1,7 +1,7 @@
 """What a process of an ASGI server registers, and how it stays listed while its server replaces it.
 
-The port stays open while a successor imports the application, and calls only wait. So a worker that is replaced must
-not unregister its address.
+While a server replaces a worker, its port stays open: requests queue until the new worker has imported the application.
+The address is still usable, so the exiting worker must not unregister it.
 """
 
 from __future__ import annotations
@@ -143,7 +143,11 @@ class WorkerListing(Listing):
             logger.warning("%r may be unlisted until its successor starts: %r", self.instance.instance_id, exc)
 
     async def _remove_exited_workers(self, *, is_stop: bool = False) -> bool:
-        """Unregister the marked instances at this address, unless callers need them. Return False to try again."""
+        """Unregister the instances at this address that are marked ``EXITED``. Return False if a retry is needed.
+
+        They are kept while they are the only instances in traffic at this address, because removing them would unlist
+        it. With ``is_stop``, the server is stopping, and they are removed regardless.
+        """
         own = self.instance
         # Unlike a lookup, this listing has the instances that are pulled out or fail their checks.
         query = {"service": own.service_id, "metadata": f"{WORKER_OF}={(own.metadata or {})[WORKER_OF]}"}

@@ -4,7 +4,8 @@
 - ``https://orders`` goes only to instances with an ``https`` URL, ``http://orders`` to any.
 - A URL with a port or an IP address is not a service name, and is called directly.
 - A request that cannot connect is retried at other addresses, once each. So is a GET, HEAD or OPTIONS whose connection
-  breaks before the response, and any request that another service has refused (``targets``). No other is sent twice.
+  breaks before the response, and any request that another service has refused (``targets``), but in these two cases
+  only if the body can be replayed. No other request is sent twice. Retries stop when the connect timeout has passed.
 - The outcome of each attempt, up to the end of its body, goes to the outlier detection (``discovery.outliers``).
 - If all known addresses fail, the service is looked up again, and new ones are tried.
 - Each connection attempt may use half of the remaining connect timeout.
@@ -138,8 +139,9 @@ class ServiceRouter:
     def begin_first(self, service_id: str, scheme: str, service: ServiceView) -> ServiceCall:
         """Begin a call with the result of ``follow``. Raises ``NoInstance`` or ``ClientClosed``."""
         if not hasattr(service, "failures"):
-            # After an upgrade and SIGHUP, a Gunicorn worker has this module, but its master's client of version 0.5.0.
-            # Calls then work and are retried, but eject nothing.
+            # The view comes from a client of version 0.5.0, which has no outlier detection. That happens after a
+            # package upgrade and SIGHUP: a new Gunicorn worker imports this module, but inherits the old client from
+            # its master. With these stand-ins, calls work and are retried, but eject no address.
             vars(service).update(failures=FailureTracker(), clock=monotonic, peers_of=lambda address, rule: ())
         if len(self._views) >= PARSED_MAX:
             self.forget_views()
@@ -147,7 +149,11 @@ class ServiceRouter:
         return ServiceCall(service, self, scheme)
 
     def forget_views(self) -> None:
-        """Drop the cached views. In a new event loop, only another ``follow`` waits for up-to-date instances."""
+        """Drop the cached views, so that the next request to each service calls ``follow`` again.
+
+        This is needed after a move to a new event loop: a cached view may be outdated by then, and ``follow`` waits
+        until it is current.
+        """
         self._views = {}
 
 
@@ -277,8 +283,9 @@ class ServiceCall:
         if status in self._options.error_statuses:
             self._end_with_error(ERROR_STATUS_SCORE)
         elif self._is_trial and (health := self._health):
-            # A trial is a single call that tests an address after its ejection. The caller may never finish the body,
-            # so a good status is enough to stop further trials.
+            # This call is a trial: it tests a previously ejected address while other calls avoid that address. The
+            # caller may never read the whole body, so do not wait for it: after a good status, later calls are no
+            # longer trials.
             health.trial_s = 0.0
             if health.score < EJECTION_SCORE:  # a higher score may stem from failing bodies, so the trial goes on
                 self._is_trial = False

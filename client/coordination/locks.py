@@ -154,8 +154,8 @@ class AsyncLock(LockHandle):
     async def release(self) -> None:
         """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat.
 
-        Any thread or task may release the lock, except one whose own ``acquire`` was refused because the handle was
-        already acquired.
+        The caller need not be the thread or task that acquired the lock. But if the caller's own ``acquire`` failed
+        because another thread or task had acquired this handle, the call only logs a warning, and the lock stays held.
         """
         await self._contender.release(self._tenure)
 

@@ -44,7 +44,7 @@ class LeaseKeeper:
         calls: RegistrationCalls,
         before_unregister: Callable[[InstanceKey], Awaitable[None]],
     ) -> None:
-        """``before_unregister`` ends what depends on an instance, when the application unregisters it."""
+        """``before_unregister`` is awaited when the application unregisters an instance, to end its campaigns."""
         self._connection = connection
         self._runtime = connection.runtime
         self.clock = connection.runtime.clock
@@ -112,7 +112,9 @@ class LeaseKeeper:
     async def register(self, leases: Sequence[Lease], expected: Precondition, *, wait: bool) -> None:
         """Register ``leases`` in one request, or leave that to the heartbeat loop, and keep them alive."""
         if not wait:
-            if not self._scheduler.leases:  # otherwise the heartbeat loop changes the token after a refusal
+            # All heartbeats share one access token. Switch to the current token only if no lease uses the previous
+            # one. Otherwise the heartbeat loop switches when a node refuses the previous token.
+            if not self._scheduler.leases:
                 token = self._connection.factory.token
                 token.keep(token.headers())
             for lease in leases:
@@ -216,7 +218,7 @@ class LeaseKeeper:
         if batch is not None:
             await self._run_batch(batch)
         elif not await self._connection.discover_members(slack_s):
-            if not self._is_idle.is_set():  # each ``set`` of a thread event queues a wake-up
+            if not self._is_idle.is_set():  # a redundant ``set`` would signal the event's waiters again
                 self._is_idle.set()
             await self._runtime.wait(self._wake, delay_s)
 
@@ -283,7 +285,9 @@ class LeaseKeeper:
         if lease.state != "closed":
             await self._before_unregister(lease.key)
         if not lease.ttl_ms:
-            if lease.state != "closed":  # closed only after a success, because no TTL would end it otherwise
+            # A permanent instance never expires. Close its lease only after the removal has succeeded, so that the
+            # application can retry a failed removal.
+            if lease.state != "closed":
                 self._runtime.check_usable()
                 await self._registrar.remove([lease], self.clock() + self._connection.factory.policy.budget_s)
                 lease.state = "closed"
@@ -305,7 +309,10 @@ class LeaseKeeper:
         await self._connection.call(self._calls.report(lease, verdict, note, name))
 
     def forget_all(self) -> None:
-        """End all leases without unregistering them, because their in-memory registry is emptied."""
+        """Stop renewing all leases, without unregistering their instances.
+
+        For application tests: resetting the in-memory test registry removes the instances anyway.
+        """
         with self._runtime.lock:
             self._scheduler.close_all()
 

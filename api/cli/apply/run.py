@@ -40,7 +40,10 @@ from artemis.errors import ArtemisError
 ERRORS_SHOWN_MAX = 200
 NAMES_SHOWN_MAX = 5
 STALLED_ROUNDS_MAX = 100
-"""Limit on requests that bring the number of pending changes to no new low, as when two applies undo each other."""
+"""Give up after this many rounds without progress, as when two applies undo each other's changes.
+
+A round makes progress if it leaves fewer changes pending than any earlier round.
+"""
 OLD_NODE = "the node does not have this command's route; it requires version 0.4.0 on every member"
 
 
@@ -58,7 +61,8 @@ def cluster_error(exc: ArtemisError) -> CommandError:
         return CommandError(OLD_NODE, EXIT_UNAVAILABLE)
     if error.code == "http-413":
         return CommandError(f"the set is too large for one request ({error.message}); split it", EXIT_USAGE)
-    # While a member is older than 0.4.0, nodes refuse with the code of any invalid request.
+    # While a member is older than 0.4.0, nodes reject an apply as an invalid request. That is not a usage error, so
+    # report the cluster as unavailable.
     if error.exit_code == EXIT_USAGE and exc.reason_code == "older-member":
         return CommandError(error.message, EXIT_UNAVAILABLE)
     return CommandError(error.message, EXIT_UNAVAILABLE, error.code) if error.exit_code == EXIT_NO else error
@@ -79,7 +83,8 @@ class Run:
     def execute(self) -> int:
         """Apply the set, or only compare it, and return the exit code."""
         api_client.allow_long_requests()
-        # If a response is lost, this plan tells what the request has done.
+        # Always start with a dry run. If a response is lost, the retry lists only the changes that are still pending,
+        # and ``_record`` finds the applied ones by comparing that list with this plan.
         plan = self._send(replace(self._request, dry_run=True))
         self._sends_variables = plan.records_variables
         if not self._request.prune_all:
@@ -127,7 +132,10 @@ class Run:
         return defined + [change for change in pending if not change.path]
 
     def _send_part(self, paths: Sequence[str]) -> ApplyResult:
-        """Apply only the definitions at ``paths``, without pruning. The result has the paths of the whole set."""
+        """Apply only the definitions at ``paths``, such as ``keys[7]``, without pruning.
+
+        The partial request renumbers the definitions. Paths in the result are mapped back to positions in the full set.
+        """
         sections: dict[str, list[Definition]] = {}
         whole_paths = {}
         for path in paths:
@@ -220,7 +228,11 @@ class Run:
             hint(f"To restore the {counted(pruned, 'pruned object')}, apply the previous files with their variables.")
 
     def _without_secrets(self, change: Change) -> Change:
-        """Mask values that come from a variable, and old values that the cluster flags as possibly secret."""
+        """Mask the fields that may hold a secret: key values and check URLs.
+
+        If any such field of the object comes from a variable, the old and new values of all of them are masked.
+        Otherwise only the old values are masked, and only if the cluster flags the change as possibly secret.
+        """
         source = self._files.sources.get(change.path)
         has_variables = source is not None and any(map(may_hold_secret, source.variables))
         fields = []

@@ -201,7 +201,8 @@ def healthiest_follower(report: Mapping[str, Any]) -> str:
     ]
     if not others:
         raise CommandError("no other member is connected")
-    # Warnings do not count, because a member reports only its own.
+    # Ignore warnings. The report has only those of the responding member, which would make it look less healthy than
+    # the others.
     troubled = [each.get("member") for each in report.get("findings", ()) if each["severity"] != "warning"]
     return min(others, key=troubled.count)
 

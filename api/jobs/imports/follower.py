@@ -50,7 +50,8 @@ QUOTA_RETRY_SECONDS = 60.0
 RESTORED_PAUSE_SECONDS = 30.0
 """Delay of the resync after the exporter was restored from a backup.
 
-The exporter lists the backup's instances until the dead ones expire and the missing ones register again.
+Right after a restore, the exporter lists the outdated instances of the backup. The delay gives dead instances time to
+expire, and missing ones time to register again.
 """
 COMMIT_TIMEOUT_MS = 5_000
 BATCHES_PER_SECOND = 20
@@ -310,7 +311,11 @@ class Follower:
         return tuple(urls if in_use in urls else [*urls[: URLS_MAX - 1], in_use])
 
     def _usable(self, text: str, in_use: Url) -> str | None:
-        """Return an announced URL, or None if it is invalid, less secure than ``in_use``, or points to this machine."""
+        """Return a URL that the exporter announces, or None if it must not be used.
+
+        It must be valid, not too long, and have the same scheme as ``in_use``. A loopback or unspecified address is
+        accepted only if ``in_use`` is a loopback URL. Any other address needs HTTPS, unless ``insecure`` is set.
+        """
         try:
             url = Url(text)
         except ValueError:

@@ -97,7 +97,8 @@ async def _read(client: ExporterClient, url: str, instances_max: int) -> tuple[d
             keys = list(map(key_of, instances))
             marks.update(dict.fromkeys(keys, mark))  # type: ignore[arg-type]
             characters += _characters(keys)
-        # Hidden instances have marks too, so there may be more marks than the copy has instances.
+        # The exporter also sends the marks of instances that it hides from lookups, which are not in the copy. So allow
+        # more marks than ``instances_max``.
         if len(marks) > 2 * instances_max + BATCH_MARKS_MAX or characters > IMPORT_BYTES_MAX:
             raise over_quota(instances_max)
         if page.next is None:

@@ -228,7 +228,10 @@ def _parse_authority(text: str, default_port: int) -> tuple[str, bool, int] | No
 
 
 def _parse_host(text: str) -> tuple[str, bool] | None:
-    """As ``parse_host``, but also accepts a fully qualified name with a trailing dot, and no surrounding spaces."""
+    """Return the host and whether it is a name rather than an IP address, or None if it is invalid.
+
+    Unlike ``parse_host``, this accepts a trailing dot and rejects surrounding spaces.
+    """
     host = parse_host(text.removesuffix(".")) if " " not in text else None
     return (text, True) if host is not None and host[1] else host
 

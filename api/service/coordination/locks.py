@@ -64,7 +64,11 @@ class LockService:
     async def instance_key(
         self, call: CallContext, service_id: str, instance_id: str, region_id: str | None
     ) -> InstanceKey:
-        """The key of an instance. Without ``region_id``, it is the registered one with these ids, if there is one."""
+        """Return the registry key of the instance with these ids.
+
+        Without ``region_id``, look for a registered instance in this node's region first, and then in any region. If
+        none is registered, the key has this node's region.
+        """
         limits.check_name("instance.service_id", service_id)
         limits.check_name("instance.instance_id", instance_id)
         limits.check_text("instance.region_id", region_id or "")
@@ -104,7 +108,11 @@ class LockService:
         return await self._change_claim(call, command)
 
     async def detach(self, call: CallContext, command: Detach) -> bool:
-        """Separate a tenure from its instance. Returns False if the tenure has ended or is revoked."""
+        """Untie a held lock from its instance. The session keeps the lock.
+
+        The instance stops being the primary, and unregistering it no longer revokes the lock. Returns False if the
+        tenure has ended or is revoked.
+        """
         return await self._change_claim(call, command)
 
     async def _change_claim(self, call: CallContext, command: Release | Detach) -> bool:

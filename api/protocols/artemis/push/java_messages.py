@@ -63,7 +63,8 @@ def _message(instance: dict[str, object], change_type: str, change_time_ms: int,
 def heartbeat_responses(failures: Sequence[ItemFailure], *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
     """Encode the response to a heartbeat as self-contained messages of at most ``bytes_max``.
 
-    An instance that exceeds the limit by itself is still sent, alone and last, in case the client has a larger buffer.
+    An item that exceeds the limit by itself is still sent, in case the client has a larger buffer. It gets its own
+    message, after the other items of its kind (instances first, then keys).
     A client registers only the instances that these responses list, so an omitted one would never be registered.
     """
     encode = partial(JAVA.encode_write_result, "heartbeat", by_key=by_key)
