@@ -8,7 +8,7 @@ from tests.agreement.rules import AVAILABLE, LISTED, SERVING
 
 
 class Shares(dict):
-    """Parts of the requests. Equal to others within the rounding of integer weights."""
+    """Fractions of the requests. Comparisons tolerate the rounding error of integer weights."""
 
     def __init__(self, weights, tolerance=0.002):
         weights = {key: weight for key, weight in dict(weights).items() if weight}

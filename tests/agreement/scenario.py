@@ -235,7 +235,11 @@ class Scenario:
         await self._change_rule(region, service, "delete")
 
     async def _change_rule(self, region, service, path, **fields):
-        """Rules pull groups out and bring them back, zone by zone. The report of that is taken at its word."""
+        """Change the canary rule.
+
+        That may pull groups out or bring them back, zone by zone. The model does not predict these pull-outs, but
+        copies them from the node's traffic report.
+        """
         site, model = self.sites[region], self.rules[region]
         await site.post(f"/api/rules/{path}", {"service_id": service, "rule": "canary", **AUTHOR, **fields})
         groups = [each for each in (await site.get("/api/traffic"))["out"] if each["target"] == "group"]

@@ -19,7 +19,10 @@ class View(NamedTuple):
     read: Callable
     """(site, service name) -> what the client concludes."""
     expect: Callable
-    """The rows of the service -> the same. With ``of_region``, it gets the region and the service name instead."""
+    """(rows of the service) -> what the client must conclude.
+
+    With ``of_region``, the arguments are the region and the service name instead.
+    """
     imports: bool
     """Whether it can name an imported service."""
     with_canary: bool
@@ -462,7 +465,7 @@ def without_first_machine(rows):
 
 @view(without_first_machine, imports=False)
 async def pull_out_preview(site, name):
-    """A preview assumes other pull-outs than the routing table has, so it counts with code of its own."""
+    """The counts of a pull-out's dry run. The node computes them apart from its routing table, so they could differ."""
     body = {"machine": {"ip": machine(site.name, 1)}, "by": "ann", "reason": "test", "dry_run": True}
     services = (await site.post("/api/pull-out", body))["services"]
     return [(each["available_before"], each["available"]) for each in services if each["service_id"].lower() == name]

@@ -1,4 +1,4 @@
-"""Registry calls on the nodes of a cluster, as the tests speak of them."""
+"""Helpers for making registry calls to the nodes of a test cluster."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ C = TypeVar("C", bound=Cluster)
 
 @contextlib.contextmanager
 def checked(cluster: C) -> Iterator[C]:
-    """Start it. At the end no node may have logged a traceback."""
+    """Start the cluster. On exit, assert that no node has logged a traceback."""
     with cluster:
         yield cluster
     for node, process in cluster.nodes.items():
@@ -63,7 +63,7 @@ class Change:
 
 
 class Calls(Pool):
-    """Close it by leaving ``calls_on``."""
+    """A connection pool with methods for registry calls. ``calls_on`` opens and closes it."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster, TIMEOUT_S)
@@ -165,7 +165,7 @@ async def everybody_lists_everybody(calls: Calls) -> None:
 
 
 def succeeded(answer: Answer) -> Answer:
-    """The answer itself. Raises ``AssertionError`` when it is not a success for every instance."""
+    """Return ``answer``. Raises ``AssertionError`` unless the request succeeded for every instance."""
     assert outcome_of(evidence_of(answer)) == "ok", f"{answer.status} {answer.body[:300]!r}"
     return answer
 
@@ -177,7 +177,7 @@ def revision(answer: Answer) -> int:
 
 
 async def attempt(call: Awaitable[Answer]) -> Evidence:
-    """What a write proves, whatever became of its connection."""
+    """Await a write, and return what is known of its outcome, even if its connection fails."""
     try:
         return evidence_of(await call)
     except NotSent:

@@ -44,7 +44,7 @@ async def calls(cluster: Cluster) -> AsyncIterator[Calls]:
 
 @pytest.fixture(scope="session")
 def class_path(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Of the program that calls the Java SDK. Skips where it cannot be built."""
+    """The class path of the program that calls the Java SDK. Skips the test if the program cannot be built."""
     try:
         return build(tmp_path_factory.mktemp("java-sdk-build"))
     except Unavailable as exc:

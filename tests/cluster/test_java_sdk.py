@@ -26,7 +26,7 @@ TTL_S = 6.0
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory, class_path: str) -> Iterator[Cluster]:
-    """After ``class_path``, which may skip."""
+    """Depends on ``class_path``, so that no cluster is started if that fixture skips the test."""
     arguments = ["--default-ttl-ms", str(int(TTL_S * 1_000))]
     with checked(Cluster(tmp_path_factory.mktemp("java-sdk"), arguments=arguments)) as cluster:
         yield cluster
@@ -76,7 +76,7 @@ async def always_there(calls: Calls, cluster: Cluster, service: str, ids: set[st
 
 
 def gone_ids(watcher: Sdk) -> Counter[str]:
-    """How often each instance left, by the pushes of one kind that say so."""
+    """Count how often each instance was removed by a ``delete`` push."""
     left: Counter[str] = Counter()
     before: frozenset[str] = frozenset()
     for event in watcher.events:
@@ -87,7 +87,7 @@ def gone_ids(watcher: Sdk) -> Counter[str]:
 
 
 async def kill_holder(cluster: Cluster, one: Sdk, plane: str) -> str:
-    """The node that the client has its present WebSocket to."""
+    """Kill the node that has the client's current WebSocket, and return its id."""
     port = one.ports(plane)[-1]
     node = next(name for name, address in cluster.addresses.items() if address.http_port == port)
     await asyncio.to_thread(cluster.kill, node)
@@ -140,7 +140,7 @@ async def test_the_sdk_is_told_what_operators_take_out_and_how_they_route(
         await cached(watcher, service, {"a", "b"})
         for over, type_, ids in ((False, "delete", {"b"}), (True, "new", {"a", "b"})):
             await calls.pull_out("n3", service, "a", over=over)
-            # It may have looked up both instances, and been told of nothing before.
+            # The event list may still be empty, if the watcher got both instances from its first lookup.
             heard = (type_, frozenset(ids))
             await until_async(
                 lambda heard=heard: heard in [(e.type, e.ids) for e in watcher.events[-1:]],

@@ -91,8 +91,11 @@ async def until_offset(calls: Calls, node: str, wanted_s: float) -> None:
 
 @dataclass
 class Seen:
-    """Reads of every node while one silent instance ends. Only linearizable ones tell when; a stale one may be of a
-    state before, but the revision it names must agree."""
+    """Reads from every node while an instance without heartbeats expires.
+
+    Only linearizable reads show when it expires. A stale read may show an earlier state, but its content must match the
+    revision that it reports.
+    """
 
     calls: Calls
     service: str
@@ -175,7 +178,8 @@ async def test_c31_steps_of_wall_clocks_end_no_lease_and_prolong_none(
             clocks.set(behind, -HOUR_S)
             await until_offset(calls, ahead, HOUR_S)
             await until_offset(calls, behind, -HOUR_S)
-            # It waits for the silent one's end too: leases that never end would keep the living ones as well.
+            # This also waits until the unrenewed instance expires. Otherwise the test would pass if no lease ever
+            # expired.
             await living.outlive(calls, NODES, 1.5 * LIVING_TTL_S)
     cluster.kill(leader)
     cluster.restart(leader)

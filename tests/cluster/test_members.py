@@ -24,19 +24,19 @@ pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 WRITERS = 2
 PAUSE_S = 0.01
-"""Of a writer, so that the members have time for their work."""
+"""Pause between a writer's requests, which leaves the members time for their other work."""
 
 
 @pytest.fixture
 async def calls(tmp_path: Path) -> AsyncIterator[Calls]:
-    """A cluster of its own: its members do not stay."""
+    """Calls to a separate cluster, because the test changes its membership."""
     with Cluster(tmp_path) as cluster:
         async with calls_on(cluster) as calls:
             yield calls
 
 
 async def artemis(calls: Calls, *command: str) -> None:
-    """Repeat the command until it says that this is so. Whoever is asked may be killed meanwhile."""
+    """Repeat the command at random nodes until it succeeds, because a node may be killed during an attempt."""
 
     async def ask() -> None:
         node = random.choice([node for node in calls.cluster.running() if node not in command])
@@ -145,7 +145,7 @@ def test_with_tls_a_member_follows_a_leader_that_joined_while_it_was_away(tmp_pa
 
 
 def only_one_survives(cluster: Cluster) -> str:
-    """It begins a new cluster with what it has."""
+    """Bootstrap a new cluster from the state of the only surviving member."""
     survivor = cluster.running()[0]
     cluster.kill(*cluster.ids)
     for node in [node for node in cluster.ids if node != survivor]:

@@ -93,7 +93,8 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
                         break
                     lags_s.append(await asyncio.to_thread(value_of, cluster, slow, "artemis_raft_apply_lag_seconds"))
                     await asyncio.sleep(0.1)
-                # At its slowest: its links stay open for longer than a write may wait.
+                # The worst case of slowness: the node gets no data, but its connections stay open beyond a write's
+                # timeout.
                 await asyncio.to_thread(cluster.proxies.isolate, slow)
                 succeeded(await calls.register(leader, service, ["not held up"]))
                 load.stopped = True

@@ -140,7 +140,7 @@ async def test_c23_the_late_copy_of_a_retried_request_undoes_nothing(
     copy = await late
     evidence = evidence_of(copy)
     if evidence.code == "service-unavailable":
-        # It woke up without a leader. Refused or unknown: what matters is the state.
+        # The node resumed without a leader. Either outcome is valid, as long as the newer state stays.
         assert evidence.outcome in ("not-applied", "unknown")
     else:
         assert succeeded(copy).headers["x-artemis-node"] == stopped

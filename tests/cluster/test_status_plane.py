@@ -31,7 +31,7 @@ async def states(calls: Calls, node: str) -> dict[str, str]:
 
 
 async def test_a_stopped_member_is_named_to_nobody_until_it_goes_on(calls: Calls) -> None:
-    """Its connections stay open: only that it says nothing tells."""
+    """A paused member's connections stay open, so the others can detect it only by its silence."""
     everyone = set(calls.cluster.ids)
     stopped = calls.cluster.followers()[0]
     others = everyone - {stopped}
@@ -71,7 +71,7 @@ async def test_every_node_tells_the_same_times_of_a_lease(calls: Calls, service:
 
 
 async def test_the_server_sends_what_the_application_made_of_status_and_encoding(calls: Calls, service: str) -> None:
-    """A node writes heads itself; the contract tests see them as lists."""
+    """A real node serializes response headers itself. The contract tests see them only as ASGI lists."""
     first, *_ = calls.cluster.ids
     succeeded(await calls.register(first, service, [f"i{number}" for number in range(20)]))
     path = f"/artemis/api/discovery/service.json?serviceId={service}"

@@ -49,7 +49,7 @@ class TlsCluster(Cluster):
         return [*command, "--listen", listen, "--advertise", f"https://{listen}", "--plain-listen", plain, *files]
 
     def put(self, issued: KeyPair, *authorities: bytes) -> None:
-        """New files, which the members read at once."""
+        """Replace the certificate files, and have the members reload them."""
         self.files["cert"].write_bytes(issued.certificate)
         self.files["key"].touch(mode=0o600)
         self.files["key"].write_bytes(issued.key)
@@ -59,7 +59,7 @@ class TlsCluster(Cluster):
                 os.kill(process.pid, signal.SIGHUP)
 
     def logged(self, text: str) -> int:
-        """On how many members, at least so often."""
+        """Return the lowest number of times that ``text`` occurs in any member's log."""
         return min(process.log_path.read_text().count(text) for process in self.nodes.values())
 
 

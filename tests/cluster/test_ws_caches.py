@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
 IDS = [f"i{number}" for number in range(12)]
 CHURN_S = 0.7
-"""Between two faults."""
+"""Time between two faults."""
 PAUSE_S = 1.5
 """Longer than a Java client waits for a pong."""
 
@@ -49,7 +49,7 @@ async def churning(cluster: Cluster, services: list[str]) -> AsyncIterator[None]
 async def test_caches_end_as_the_registry_stands(cluster: Cluster, calls: Calls, service: str) -> None:
     services = [f"{service}-{letter}" for letter in "abc"]
     observed = Observed()
-    # Polls as often as failed look-ups need here; a service that is cached and not empty is not polled.
+    # Poll often, to retry failed lookups soon. That hides no lost push: a cached, non-empty service is not polled.
     settings = replace(java2(REGION, ZONE), check_s=0.25, reload_poll_s=2.0, reconnects_window_s=5.0)
     urls = [address.url for address in cluster.addresses.values()]
     watchers = [DiscoveryClient(url, settings, observed, random.Random(url)) for url in urls]
@@ -71,7 +71,7 @@ async def test_caches_end_as_the_registry_stands(cluster: Cluster, calls: Calls,
                 cluster.resume(follower)
                 await asyncio.to_thread(cluster.heal)
         for one in services:
-            # An empty service is polled, and would show nothing of pushes.
+            # Keep the service non-empty. Clients poll an empty service, which would hide lost pushes.
             succeeded(await calls.register(cluster.ids[0], one, ["last"]))
         for one in services:
 

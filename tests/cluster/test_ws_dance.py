@@ -179,7 +179,7 @@ async def test_old_clients_register_and_stay_through_kills_of_the_leader(
 
 
 async def until_each(clients: list[OldClient], before: list[int]) -> None:
-    """Until each has been renewed twice more than it was: one answer may have been on its way."""
+    """Wait for two more renewals of each client, because the first response may already have been in flight."""
 
     async def check() -> None:
         assert all(client.renewed >= count + 2 for client, count in zip(clients, before, strict=True))

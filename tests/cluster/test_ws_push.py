@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 NODES = ("n1", "n2", "n3")
 SHORT_TTL_MS = 1_500
 AWAY = 1013
-"""Closes a session on a node whose state may be old."""
+"""The WebSocket close code of a node whose state may be stale."""
 PUSH_S = 1.0
 """Java's own tests allow a push this much (``java-client-and-push.md`` 12.1)."""
 

@@ -32,7 +32,7 @@ ADDRESSES = {
     "find": "find?text=10.0.0",
     "why": "why?service=orders&instance=a",
 }
-"""Of pages that show nothing without a question."""
+"""Query strings for the pages that show nothing without one."""
 
 
 def test_the_first_page_says_who_leads_and_what_is_registered() -> None:
@@ -376,7 +376,7 @@ def test_all_who_look_at_a_page_share_it(monkeypatch: pytest.MonkeyPatch) -> Non
     ],
 )
 def test_nobody_is_shown_the_page_of_others_with_more_rights(reader: dict[str, Any], status: int) -> None:
-    """At the same time as the administrator ann, whose certificate is her token."""
+    """A reader requests a page at the same time as the administrator ann, who authenticates with a certificate."""
     console = Console(access=AccessSettings(mode="enforce"))
     digest = sha256(b"reader").digest()
     for token in (Token("ann", b"", "admin"), Token("bob", b"", "read"), Token("reader", digest, "read")):

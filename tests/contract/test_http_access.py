@@ -1,4 +1,4 @@
-"""Rights: who gets through which door, from which address, to which services."""
+"""Permissions: who may call which route, from which address, and for which services."""
 
 from __future__ import annotations
 

@@ -179,7 +179,7 @@ def test_the_four_documented_metrics_move() -> None:
 
 @pytest.mark.slow
 def test_many_metrics_are_written_in_turns() -> None:
-    """Requests decide how many there are: each operation and outcome has one."""
+    """The number of series depends on the traffic: there is one for each operation and outcome."""
     registry = CollectorRegistry()
     families = [Gauge(f"g{number}", "", ["n"], registry=registry) for number in range(9)]
     for size, family in enumerate(families):

@@ -165,7 +165,7 @@ def test_a_client_that_closes_its_sending_side_gets_its_answers(sent: bytes, sta
 
 
 def test_incomplete_bodies_take_a_bounded_part_of_memory() -> None:
-    """Over all connections, and what a connection held is free when it is gone."""
+    """The limit covers all connections together, and a closed connection releases its share."""
     incomplete = post(b" " * 40_000)[:-1]
 
     async def story() -> None:

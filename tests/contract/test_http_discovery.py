@@ -130,7 +130,7 @@ def test_a_long_list_is_of_one_revision_although_it_takes_several_turns() -> Non
         seen_counts.append(node.registry.instance_count)
 
     async def barrier(*, timeout_ms: int, extension_ms_max: int = 0) -> None:
-        # Runs at the first turn the handler gives up after this.
+        # Runs when the handler next yields to the event loop.
         asyncio.get_running_loop().call_soon(unregister_all)
 
     node.barrier = barrier  # type: ignore[method-assign]
@@ -204,7 +204,7 @@ def test_delta_of_version_zero_is_not_found_even_if_everything_is_kept() -> None
 
 def test_delta_of_a_version_the_cluster_has_not_reached() -> None:
     cluster, api = registered(camel_instance())
-    # The earlier servers' versions were times: whoever has one of theirs reads everything, as they told it to.
+    # The Java and Rust servers used timestamps as versions. A client that sends one is told to read everything again.
     for version in (2, 1_795_454_141_868, 2**63 - 1):
         answer = delta(api, version)
         assert answer.json() == {
@@ -261,7 +261,7 @@ def test_answers_follow_every_change_of_a_service() -> None:
         ("zoneIds=z2", ["i2"]),
         ("region_id=none", []),
         ("region_id=", ["i1", "i2", "i3"]),
-        # Java clients send their own place.
+        # Java clients send their own region and zone.
         ("regionId=none&zoneId=none", ["i1", "i2", "i3"]),
     ],
 )

@@ -56,7 +56,7 @@ def test_an_instance_leaves_traffic_and_returns() -> None:
             assert (found["apps__hashcode"], shown["status"]) == (f"{status}_1_", status)
             assert shown["actionType"] == "MODIFIED"
         assert ("service" in api.get("/api/discovery/service?service_id=orders").json()) == (status == "UP")
-        # It is to stay alive, and what it reports does not bring it back.
+        # Heartbeats still succeed, but the status that they report does not return the instance to traffic.
         assert api.send("PUT", f"{ORDERS}/{ID}?status=UP").status_code == 200
     assert api.send("PUT", f"{ORDERS}/{ID}/status?value=odd").status_code == 400
     assert api.send("PUT", f"{ORDERS}/none/status?value=UP").status_code == 404

@@ -143,7 +143,7 @@ def test_a_state_of_unknown_age_is_told_as_such() -> None:
 
 
 def test_a_session_read_names_the_revision_it_means() -> None:
-    """Without one it would be an answer of any age that is called better than stale."""
+    """Without a minimum revision, a session read would guarantee no more than a stale read."""
     api = Api(LoopbackCluster()["n1"])
     for refused in (
         api.post(SERVICE, ASKED, x_artemis_consistency="session"),
@@ -151,7 +151,8 @@ def test_a_session_read_names_the_revision_it_means() -> None:
     ):
         assert refused.status_code == 400
         assert refused.json()["message"].startswith("x-artemis-min-revision: is required with session")
-    # The version of a delta is one, and a default of the settings asks nothing of clients that know no levels.
+    # Two exceptions: a delta's version serves as the minimum revision, and none is required if ``session`` is only the
+    # node's default, because the client may not know about consistency levels.
     assert api.post(DELTA, {"version": 0}, x_artemis_consistency="session").status_code == 200
     default = Api(LoopbackCluster()["n1"], HttpSettings(reads_default="session"))
     assert code(default.post(SERVICE, ASKED)) == "success"
@@ -213,7 +214,7 @@ def test_options_may_be_query_parameters(query: str) -> None:
     api = Api(LoopbackCluster()["n1"])
     answer = api.post(f"{SERVICE}?{query}", ASKED)
     assert answer.headers["x-artemis-consistency"] == "stale"
-    # A header wins, and an option's underscore is no hint for the naming of the answer.
+    # A header overrides a query parameter. The underscore in ``min_revision`` does not select a snake_case response.
     answer = api.get(f"/artemis/api/discovery/services.json?{query}&min_revision=0", x_artemis_consistency="session")
     assert answer.headers["x-artemis-consistency"] == "session"
     assert "responseStatus" in answer.json()

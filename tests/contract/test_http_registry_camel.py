@@ -154,7 +154,7 @@ def test_a_heartbeat_on_a_node_that_knows_an_older_lease_is_not_refused() -> Non
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_another_region_is_refused_per_instance_where_the_node_says_so(operation: str) -> None:
     api = Api(LoopbackCluster()["n1"], HttpSettings(region_id="lab", zone_id="zone1", any_region=False))
-    # Place comes before rules: this one has no url either.
+    # The region is checked before the other fields: this instance also lacks a URL.
     other = camel_instance(instance_id="w", regionId="other", url=None)
     answer = api.post(operation, {"instances": [other, camel_instance(regionId="LAB", zoneId="zone2")]}).json()
     assert answer["failedInstances"][0] == {
@@ -285,7 +285,7 @@ def test_keys_are_accepted_in_camel_case_and_failures_are_keys() -> None:
     assert api.post(HEARTBEAT, {"instanceKeys": [known]}).json()["responseStatus"]["errorCode"] == "success"
     answer = api.post(HEARTBEAT, {"instanceKeys": [known, unknown]}).json()
     assert answer["failedInstanceKeys"] == [unknown]
-    # Whoever sends keys knows only the closed set of codes of that contract.
+    # Clients that send keys follow the Rust server's API, and know only its fixed set of error codes.
     assert answer["responseStatus"]["errorCode"] == "bad-request"
     assert api.post(UNREGISTER, {"instanceKeys": [known]}).json()["responseStatus"]["errorCode"] == "success"
     assert found(api) is None

@@ -117,7 +117,7 @@ def test_a_node_that_is_cut_off_names_nobody_so_that_its_clients_keep_the_list_t
     api = Api(cluster["n1"])
     cluster["n1"].disconnected = {"n2", "n3"}
     nodes = "/artemis/api/cluster/up-registry-nodes.json"
-    assert len(api.post(nodes, {}).json()["nodes"]) == 1  # it may be over in a moment
+    assert len(api.post(nodes, {}).json()["nodes"]) == 1  # the disconnection may be brief
     cluster["n1"].apply_lag_ms = LAG_MS_MAX + 1
     answer = api.post(nodes, {}).json()
     assert (answer["nodes"], answer["responseStatus"]["errorCode"]) == (None, "data-not-found")
@@ -338,7 +338,7 @@ def test_listeners_are_listed_with_their_address_and_how_far_behind_they_are() -
 
 @pytest.mark.slow
 def test_the_eleventh_listing_in_ten_seconds_is_refused() -> None:
-    """And ``status/node.json`` never is: it is a probe."""
+    """``status/node.json`` is never rate-limited, because it serves as a health probe."""
     api = Api(LoopbackCluster()["n1"])
 
     async def codes(kind: str, times: int) -> list[str]:

@@ -67,7 +67,7 @@ def test_a_certificate_is_accepted_instead_of_a_secret() -> None:
     site.certificate = ["n1", "orders"]
     answer = site.ask(REGISTER, {"instances": [camel_instance("orders"), camel_instance("pay")]}).json()
     assert [each["instance"]["serviceId"] for each in answer["failedInstances"]] == ["pay"]
-    assert site.ask("/api/tokens", method="GET").status_code == 403  # a token with a secret needs that
+    assert site.ask("/api/tokens", method="GET").status_code == 403  # a certificate cannot replace a token's secret
     assert site.ask("/api/tokens", method="GET", **bearer("secret-of-n1")).status_code == 200
 
 
@@ -130,7 +130,7 @@ def test_a_socket_ends_with_its_token(monkeypatch: pytest.MonkeyPatch, days: int
             return {"type": "websocket.disconnect", "code": 1008}
 
         async def send(_message: Message) -> None:
-            """Nobody reads it."""
+            """Discard the message."""
 
         scope = {"type": "websocket", "path": "/ws", "headers": headers, "query_string": b"", "client": (STRANGER, 5)}
         serving = asyncio.ensure_future(site.app({**scope, "extensions": {"artemis.socket": Raw()}}, receive, send))

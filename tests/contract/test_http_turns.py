@@ -20,7 +20,7 @@ from tests.support.loopback import LoopbackCluster
 from tests.support.replica import Replica, instance, register
 
 SMALL, LARGE = 2_500, 7_500
-"""Instances. Both are more than a turn looks at."""
+"""Numbers of instances. Both exceed what a handler processes in one event-loop iteration."""
 
 
 def filled(count: int, service_of: Callable[[int], str], metadata: dict[str, str] | None = None) -> Api:
@@ -66,7 +66,7 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
     small, large = filled(SMALL, service_of), filled(LARGE, service_of)
     name = service_of(7)
     for api in (small, large):
-        api.get("/ui/members")  # what is made once
+        api.get("/ui/members")  # warm up, so that one-time setup is not counted
         canary = {"serviceId": name, "appId": "a", "canaryIps": ["i7"], "operatorId": "a", "token": "t"}
         assert (
             "fail" not in api.post("/api/management/canary/update-canary-ips.json", {**canary, "operation": "o"}).text

@@ -243,7 +243,7 @@ def test_a_large_service_is_encoded_in_turns(monkeypatch: pytest.MonkeyPatch) ->
     paths += ("/eureka/apps", "/eureka/apps/a", "/v1/catalog/services", "/v1/catalog/nodes", "/v1/health/service/a")
 
     def answers() -> list[bytes]:
-        # The first ones cannot be shown: a part may be empty.
+        # The first instances have no address and are skipped, so a whole batch may encode to nothing.
         nowhere = {"ip": "", "url": ""}
         instances = [
             snake_instance("a", str(port), port=port, metadata={"n": str(port)}, **(nowhere if port < 5 else {}))

@@ -28,7 +28,7 @@ WATCH = "/api/watch"
 
 
 async def change(node: LoopbackNode, service_id: str, *instance_ids: str, **fields: Any) -> int:
-    """One entry; the revision after it."""
+    """Register the instances in one log entry, and return the new revision."""
     instances = (instance(service_id, instance_id, **fields) for instance_id in instance_ids or ("i1",))
     return (await node.propose(register(*instances), timeout_ms=1_000)).revision
 
@@ -264,7 +264,7 @@ def test_a_client_that_does_not_read_costs_a_bounded_buffer_for_a_bounded_time(m
                 while site.metric("artemis_sockets_stalled_total") == 0:
                     await change(node, "a", metadata={"pad": BIG})
                     sent += 1
-                    # Who reads gets everything at once, whatever the other one does.
+                    # The stalled client does not delay a client that reads.
                     assert revisions(await talk.hear()) == [sent]
                 await until_async(lambda: site.metric("artemis_sockets", kind="watch") == 1)
 

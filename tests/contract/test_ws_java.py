@@ -80,7 +80,7 @@ async def test_a_node_that_is_not_current_sends_its_listeners_elsewhere() -> Non
         with pytest.raises(InvalidStatus, match="503"):
             async with site.open(CHANGES):
                 pass
-        # Their answers say themselves when nothing can be renewed.
+        # Heartbeat sockets stay open, because each response already reports whether the renewal failed.
         assert (await heartbeats.ask(beat("i1")))["responseStatus"]["status"] == "partial_fail"
         node.apply_lag_ms = 0
         async with site.open(CHANGES) as again:

@@ -171,7 +171,7 @@ async def test_a_session_that_cannot_be_told_every_change_is_told_to_look_up_aga
         node.install_snapshot(cluster["n2"])
         told = [brief(await talk.hear()) for _ in range(2)]
         assert sorted(told) == [("reload", "svc1", "reload"), ("reload", "svc2", "reload")]
-        # Which services went meanwhile cannot be told to one that asked for all.
+        # The node does not know which services were deleted meanwhile, so it disconnects a subscriber to all services.
         assert await closed_with(all_changes) == 1013
         await registered(node, "i9")
         assert brief(await talk.hear()) == ("new", "svc1", "i9")
@@ -181,7 +181,7 @@ async def test_a_session_that_cannot_be_told_every_change_is_told_to_look_up_aga
 @pytest.mark.slow
 @played
 async def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
-    """It looks up at once in its receiving thread, and sees no pong until all that came before it are done."""
+    """A Java client handles each reload with a lookup in its receiving thread, so queued reloads delay its pongs."""
     ids = [f"svc{number}" for number in range(100)]
     told: list[str] = []
     may_go_on = asyncio.Event()
@@ -199,7 +199,8 @@ async def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
             busy.send_text(orjson.dumps({"serviceId": one}))
         await until_async(lambda: bool(told))
         async with site.open(CHANGES) as other:
-            # Others are told at once, so many times that all could have been told to the first.
+            # Another client gets its reloads at once. These round trips also give the node enough time to send all
+            # reloads to the busy client, if it did not hold them back.
             for number in range(len(ids)):
                 await other.subscribe(f"other{number}")
         sent = site.metric("artemis_push_messages_total", kind="discovery") - len(ids)

@@ -26,7 +26,10 @@ def code_of(answer: dict[str, Any]) -> str:
 
 @played
 async def test_the_registration_dance() -> None:
-    """Unknown and echoed, registered with the echo on another node, renewed here from then on."""
+    """A heartbeat's response echoes an unknown instance.
+
+    The client registers that echo at another node, after which heartbeats at the first node succeed.
+    """
     cluster = LoopbackCluster("n1", "n2")
     async with serving(cluster["n1"]) as site, site.open(HEARTBEAT) as talk:
         cluster["n1"].follows = False
@@ -170,7 +173,7 @@ async def test_a_binary_message_ends_the_session() -> None:
 
 @played
 async def test_pings_are_answered_while_heartbeats_wait_and_too_many_are_told_so() -> None:
-    """An election holds heartbeats; a client without a pong for a second would leave, and all of them at once."""
+    """Heartbeats wait during an election. If pongs waited too, all clients would disconnect after one second."""
     node = slow_log()
     async with serving(node) as site, site.open(HEARTBEAT) as talk:
         for _ in range(java_heartbeat.WAITING_MAX + 2):
@@ -184,7 +187,7 @@ async def test_pings_are_answered_while_heartbeats_wait_and_too_many_are_told_so
 
 
 def test_heartbeats_that_wait_take_a_bounded_part_of_memory() -> None:
-    """Over all sessions, and what a session held is free when it is gone."""
+    """The limit covers all sessions together, and a closed session releases its share."""
     large = beat("i1", metadata={"padding": "x" * 2_000})
 
     async def story() -> None:
@@ -218,7 +221,7 @@ async def test_heartbeats_count_against_the_limit_of_the_node() -> None:
 
 @played
 async def test_the_parts_of_a_large_answer_come_as_the_client_is_done_with_them() -> None:
-    """It registers what is answered in its receiving thread, and sees no pong before that is done."""
+    """A Java client registers the listed instances in its receiving thread, and reads no pong until it has finished."""
     told: list[str] = []
     may_go_on = asyncio.Event()
 

@@ -204,7 +204,7 @@ class ConsulScenario(Scenario):
     async def reset(self):
         self.old.lose_data()
         self.snapshots = [self.old.snapshot()]
-        self.is_restore_unnoticed = True  # a token that cannot read the servers takes it for one
+        self.is_restore_unnoticed = True  # to a bridge that may not list Consul's servers, this is a restore
         await self.write_others()
 
     async def restore(self):

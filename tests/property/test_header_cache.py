@@ -1,4 +1,4 @@
-"""A request whose head is known is answered as one that the parser reads: the same bytes go both ways."""
+"""A request gets the same response, byte for byte, whether its head is parsed or found in the header cache."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CONNECTIONS_MAX = 10
 ONE_HEAD_BYTES = 4_000
 """A cache of this size has room for one head."""
 TURNS = 25
-"""Of the event loop, until every request that was read has its answer."""
+"""Enough event-loop iterations for every received request to get its response."""
 
 
 def post(path: str, body: object, *lines: str, content: bytes | None = None) -> bytes:
@@ -96,7 +96,7 @@ def streams(draw: st.DrawFn) -> list[Packet]:
 
 
 class Server:
-    """The HTTP side of a node that remembers heads of ``known_bytes`` together."""
+    """The HTTP server of a node, with a header cache of ``known_bytes`` bytes."""
 
     def __init__(self, known_bytes: int) -> None:
         self.metrics = CollectorRegistry()
@@ -191,7 +191,7 @@ def test_the_handshake_of_a_refused_connection_is_read_again() -> None:
         handshake = b"GET /artemis/api/watch HTTP/1.1\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n"
         for _ in range(CONNECTIONS_MAX):
             _, served = server.connect()
-            served.data_received(REQUESTS[-2])  # a silent one would give way
+            served.data_received(REQUESTS[-2])  # a connection without a request would be evicted
         written, _ = await server.answers([Packet(handshake, True)])
         assert written.startswith(b"HTTP/1.1 503")
         assert served._header_cache.find(REQUESTS[-2]) is not None

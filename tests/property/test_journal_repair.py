@@ -1,4 +1,4 @@
-"""After a failing disk: what was repaired is all of memory, and survives a power cut."""
+"""A repair after a disk failure writes the journal's whole in-memory state, which then survives a power cut."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ STEPS = st.lists(
 
 
 class DirectQueue:
-    """Runs each job at once, and tells at once."""
+    """Runs each disk job and its completion callback synchronously."""
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
         result: T | BaseException

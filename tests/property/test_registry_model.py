@@ -50,8 +50,11 @@ def listed(registry: Registry) -> dict[InstanceKey, Instance]:
 
 
 def rare_situations() -> Log:
-    """Three services lose their only instance: together too many, for none of them enough. Then a removal is refused,
-    and protection is switched off."""
+    """A log in which three services lose their only instance.
+
+    That triggers protection for the whole registry, but not for any single service. Then a removal is refused, and
+    protection is switched off.
+    """
     instances = [instance(service_id) for service_id in ("a", "b", "c")]
     commands: list[list[Command]] = [
         [SetProtection(ProtectionSettings(leases_min=2, share_percent=20)), register(*instances)],
@@ -194,7 +197,7 @@ def test_a_refused_command_leaves_the_state_equal(log: Log, command: object, rea
             incarnation = 4
     proposal = Proposal(origin, incarnation, 2, request, expires_at_ms, command)  # type: ignore[arg-type]
     assert replica.entry(proposal) == [Refused(revision, reason)]  # type: ignore[arg-type]
-    # The number is used up and the entry counted; all else is as it was.
+    # Only the proposal's sequence number and the applied index advance.
     assert contents(replica.registry, "sessions") == before
 
 

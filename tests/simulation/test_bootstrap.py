@@ -1,4 +1,4 @@
-"""Who may take part (``artemis.consensus.bootstrap``): nobody whose promises can be gone."""
+"""Who may join (``artemis.consensus.bootstrap``): no member that may have lost its votes or acknowledged entries."""
 
 from __future__ import annotations
 
@@ -137,8 +137,11 @@ def test_a_rejoining_member_says_that_it_waits_for_a_majority_of_the_others() ->
 
 
 def test_the_state_may_come_before_the_names_of_the_founders(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An answer to an introduction waits for its sender's disk, the state from a leader does not. A member admitted
-    with itself as the only founder ran on, and refused its next start: its members were others."""
+    """A reply to an introduction waits for its sender's disk, so the leader's state can arrive first.
+
+    A member admitted at that point would record itself as the only founder. Its next start would then fail, because the
+    stored members differ from the configured ones.
+    """
     cluster = legacy_cluster("state before names")
     assert write(cluster, "n1", "a")
     held: list[tuple[Bootstrap, str, IntroductionReply]] = []
@@ -180,8 +183,10 @@ def test_a_rejoining_member_helps_nobody_who_lacks_what_it_acknowledged() -> Non
 
 
 def test_a_rejoining_member_hears_of_all_before_it_has_a_vote() -> None:
-    """A candidate that is cut off holds the lost vote. With a second vote of that member in its term, and one more for
-    each later on, two would lead it."""
+    """A member votes for a partitioned candidate, and then loses its disk.
+
+    If it voted again in that term, two candidates could each collect a quorum, and the term would have two leaders.
+    """
     cluster = legacy_cluster("lost vote", members=5)
     assert write(cluster, "n1", "a")
     leader = leader_of(cluster)
@@ -204,7 +209,7 @@ def test_a_rejoining_member_hears_of_all_before_it_has_a_vote() -> None:
         lambda: any(waits in reason for reason in engine_of(cluster, voter).readiness.status().reasons), within=20
     )
     assert names_on(cluster, voter) == {"a"}
-    # A start in between must find its way here again, though nothing was committed meanwhile.
+    # After a restart, the member must reach the same waiting state, although nothing was committed meanwhile.
     cluster.kill(voter)
     cluster.start(voter)
     assert cluster.world.run_until_true(

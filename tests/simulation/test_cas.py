@@ -19,7 +19,7 @@ SEEDS = range(1, 7)
 
 
 def settings_of(seed: int) -> Settings:
-    """The swarm of the seed, with few other clients and quick ones: the searches are for the compare-and-sets."""
+    """The seed's random settings, but with few and fast other clients, so that checking focuses on compare-and-sets."""
     drawn = swarm(World(seed).stream("swarm"))
     return replace(drawn, clients=2, think=0.1)
 

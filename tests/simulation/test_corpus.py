@@ -34,7 +34,7 @@ def seeded(path: Path) -> Iterator[plans.Plan]:
 def test_the_engine_keeps_its_promises(path: Path) -> None:
     for plan in seeded(path):
         report = replay(replace(plan, plant=""), str(path))
-        # The witness of a trigger is that it fired: without it the schedule has not met what it is for.
+        # Every event must have fired. Otherwise the run has not reached the situation that the schedule tests.
         if sum(report.faults.values()) == len(plan.events):
             return
     pytest.fail("its triggers do not fire any more: record it again")
@@ -48,7 +48,7 @@ def test_without_the_guard_the_schedule_breaks_one(path: Path) -> None:
 
 
 def test_the_schedules_are_small() -> None:
-    """A long one is a seed in disguise."""
+    """A long schedule depends on the simulator's details as much as a seed does."""
     assert len(PLANTED) >= 10
     for path in CORPUS:
         plan = plans.load(path)

@@ -15,7 +15,7 @@ from tests.simulation.harness.damage import DAMAGES
 from tests.simulation.harness.directed import converge, followers_of, leader_of, names_on, settled_cluster, write
 
 FOUND_WITHIN = 3.0
-"""Seconds: a checkpoint each second of lease time, and the way of the answers."""
+"""Seconds to detect damage: digests are exchanged once per second of lease time, plus network delay."""
 
 
 def cluster_with_state(seed: str, members: int = 3) -> Cluster:
@@ -27,7 +27,7 @@ def cluster_with_state(seed: str, members: int = 3) -> Cluster:
 
 
 def refusals(engine: Engine) -> list[ArtemisError]:
-    """What the three doors of a node say."""
+    """Return the errors with which the engine's three entry points refuse requests."""
     found: list[ArtemisError] = []
 
     def ask(door: object, *args: object) -> None:
@@ -95,7 +95,7 @@ def test_open_writes_and_reads_of_a_node_are_ended_when_its_state_is_found_wrong
     cluster.world.soon(keep_writing)
     assert cluster.world.run_until_true(lambda: engine.digests.quarantined is not None, within=FOUND_WITHIN)
     assert [type(error) for error in reads] == [Unavailable]
-    # What had left the node may have happened.
+    # A write that the node had already sent to its peers may still be applied.
     assert isinstance(answers[-1], Unavailable)
     assert not answers[-1].definite
     assert not len(engine.proposals.pending)

@@ -35,7 +35,7 @@ def test_a_leader_with_a_failing_disk_makes_way_and_comes_back(cluster: Cluster,
     disk.heal()
     converge(cluster, "before", "during", "later")
     assert engine_of(cluster, leader).readiness.status().ready
-    # It is a copy again: with it, and without another, there is a majority.
+    # The healed node counts towards the quorum again, so writes succeed after another member is killed.
     cluster.kill(next(name for name in cluster.members if name not in (leader, other)))
     assert write(cluster, leader, "last")
     cluster.start_all()

@@ -38,7 +38,7 @@ class Script:
         assert self.world.run_until_true(condition, within, step=0.001)
 
     def send(self, node: str, request: Request, trouble: Trouble = WELL, kept: Connection | None = None) -> Exchange:
-        """Does not wait for its end."""
+        """Start a request without waiting for its response."""
         frontends, done = self.run.frontends, lambda exchange: None
         return Exchange(
             frontends, node, request, patience=PATIENCE, done=done, rng=self._rng, trouble=trouble, kept=kept
@@ -87,7 +87,7 @@ def script() -> Iterator[Script]:
 
 
 def applied(script: Script, element: str) -> Callable[[], bool]:
-    """Some node has it."""
+    """Return a condition that is true once any node has applied ``element``."""
     return lambda: any(element in elements_of(engine.state.registry, "alpha") for engine in script.cluster.engines())
 
 

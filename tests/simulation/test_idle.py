@@ -35,7 +35,7 @@ def test_a_node_at_rest_steps_a_few_times_per_second(monkeypatch: pytest.MonkeyP
     heartbeats = ((cluster.network.messages - messages) / 10 - reports - pings) / 4  # to two followers and back
     assert 9 <= heartbeats <= 10.5, "heartbeats leave when they are due"
     for name in cluster.members:
-        # A follower looks five times per second whether it still runs; the leader at each heartbeat.
+        # A follower checks five times per second whether its process has stalled. The leader checks at each heartbeat.
         assert 4 <= steps[name] / 10 <= 14, steps
 
 

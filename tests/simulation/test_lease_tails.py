@@ -24,7 +24,7 @@ from tests.simulation.harness.settings import Settings
 from tests.simulation.harness.world import World
 
 LATE_SECONDS_MAX = 1.0
-"""What is promised for the late tail."""
+"""The promised maximum delay of a lease's expiry."""
 
 COMMIT_SECONDS = 0.01
 """A commit of the simulated cluster, most of the time."""
@@ -73,7 +73,7 @@ def order(door: Door, node: str, command: Command, answers: list[Answer]) -> Non
 
 
 def started(seed: str, *, canary: bool) -> tuple[Cluster, LeaseTails]:
-    """Clocks run at one rate: their drift would be a part of both tails."""
+    """Start a cluster without clock drift, which would make expiries seem early or late."""
     cluster = Cluster(World(seed), Settings(clock_drift=0.0))
     tails = LeaseTails(cluster)
     cluster.start_all()
@@ -137,7 +137,7 @@ def test_no_lease_ends_early_or_late_whatever_happens_to_leaders(
 def test_an_outage_longer_than_the_ttl_ends_no_lease_whose_holder_goes_on(
     fault: Callable[[Cluster, str], None],
 ) -> None:
-    """The lease clock stands meanwhile, but for the one step that a paused leader may add."""
+    """The lease clock pauses during the outage, except for one step that a paused leader may add."""
     cluster, tails = started(fault.__name__, canary=True)
     for number in range(10):
         tails.hold(f"i{number}", 2000, renewals=40)
@@ -156,8 +156,11 @@ def test_an_outage_longer_than_the_ttl_ends_no_lease_whose_holder_goes_on(
 @pytest.mark.slow
 @pytest.mark.parametrize("down", ["resigns", "is killed"])
 def test_a_change_of_leader_costs_the_commit_of_one_stamp_and_no_step(down: str) -> None:
-    """Leases outlive up to twenty leaders. A new leader counts the time since it applied the last stamp, so of a
-    hand-over, which is short, only that stamp's commit is lost; of the time without a leader it counts a part."""
+    """Leases outlive up to twenty leaders.
+
+    A new leader advances the lease clock by the time since it applied the last timestamp. So a quick leadership
+    transfer loses only the commit latency of that timestamp. A longer time without a leader is counted only in part.
+    """
     cluster, tails = started(f"a leader {down}", canary=down == "is killed")
     for ttl_ms in (9000, 15_000, 20_000):
         tails.hold(f"i{ttl_ms}", ttl_ms, renewals=0)
@@ -178,7 +181,7 @@ def test_a_change_of_leader_costs_the_commit_of_one_stamp_and_no_step(down: str)
 
 @pytest.mark.slow
 def test_a_dead_holder_goes_while_leaders_are_killed_every_half_ttl_for_ten_ttls() -> None:
-    """Each lives through four elections within its TTL; live ones stay all the time."""
+    """Each unrenewed lease expires although it spans several elections. The renewed lease stays throughout."""
     ttl_ms = 4000
     cluster, tails = started("every half TTL", canary=True)
     tails.hold("alive", ttl_ms, renewals=1_000)

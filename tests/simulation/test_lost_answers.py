@@ -39,7 +39,7 @@ def test_what_is_said_of_failed_writes_is_true_with_three_of_ten_answers_lost() 
         told.update(run.http.told)
         outcomes.update(o.outcome for o in run.history.operations if o.kind in ("add", "remove"))
         repeated += len(run.shared.repeatable)
-    # Both were said, of many writes; answers were lost; and what could be repeated was.
+    # The runs must have covered both failure outcomes many times, as well as lost responses and repeated requests.
     assert told["not-applied"] > 20, told
     assert told["unknown"] > 10, told
     assert set(told) == {"not-applied", "unknown"}

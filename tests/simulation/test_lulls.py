@@ -48,8 +48,11 @@ def test_draws_without_short_leases_live_long() -> None:
 
 @pytest.mark.slow
 def test_a_lull_costs_a_few_steps_per_second(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also with registrations: a step of the lease clock that is longer than the clock counts at once must be taken
-    when it is due, or the leader's timer rings at every period."""
+    """An idle cluster also stays cheap while it has registrations.
+
+    Here the lease clock's step interval exceeds the most time that the clock counts at once. The step must still be
+    taken when it is due, or the leader's timer would fire at every period.
+    """
     settings = Settings(clients=2, lease_owners=0, timing=RARE_STEPS, think=0.1, burst=3.0, lull=1000.0)
     run = Run("at rest with registrations", settings)
     run.start()

@@ -274,7 +274,7 @@ def test_a_member_that_the_followers_log_does_not_name_can_lead_it() -> None:
 
 
 def test_a_leader_commits_an_entry_of_its_own_term_before_a_change() -> None:
-    """Else n2 and n3 could commit {n2, n3, n4} without n4, while the old leader and a new member go another way."""
+    """Otherwise concurrent membership changes of the old and the new leader could commit with disjoint quorums."""
     cluster = cluster_of("own term", members=4)
     old = leader_of(cluster)
     cluster.kill(old)

@@ -26,7 +26,10 @@ TIMEOUT_S = 1800
 
 @pytest.fixture(scope="module")
 def verdicts() -> dict[str, str]:
-    """What was found, by name. All in one process tree of their own: a plant may leave traces in imported modules."""
+    """The verdict of each mutant, by name.
+
+    They run in separate processes, because planting may alter imported modules.
+    """
     done = subprocess.run(
         [sys.executable, "-m", "tests.simulation.mutants", "--fast", "--json"],
         cwd=ROOT,

@@ -21,7 +21,7 @@ from tests.simulation.harness.directed import (
 from tests.simulation.harness.world import Violation
 
 LEARNED_SECONDS = 3.0
-"""Until all members have stored how far the others are."""
+"""Time until every member has stored the log positions of the others."""
 
 
 def with_a_copy(seed: str, node: str) -> Cluster:
@@ -87,7 +87,7 @@ def test_an_older_copy_is_stopped_by_a_running_cluster() -> None:
 
 
 def test_a_copy_from_before_the_founding_is_no_slow_founder() -> None:
-    """Its journal is the one that the founders know, and it has no entry yet."""
+    """The copy resembles a founder that is merely slow: the other founders know its journal, and it has no entries."""
     cluster = new_cluster("before the founding")
     cluster.start("n1")
     cluster.world.run_for(1)

@@ -157,7 +157,7 @@ class Partitions(RuleBasedStateMachine):
         self.wait(0.01)
 
     def client(self, target: Target) -> Client:
-        """One that asks one thing."""
+        """Create a client for a single request."""
         name = f"c{len(self.run.clients)}"
         client = Client(name, self.run.door, self.run.history, 1.0, home=self.node(target))
         client.stop()
@@ -165,7 +165,7 @@ class Partitions(RuleBasedStateMachine):
         return client
 
     def teardown(self) -> None:
-        """Also of a machine that failed: then there is nothing to converge to."""
+        """Finish the run, unless it has already violated an invariant and so need not converge."""
         if hasattr(self, "run") and not self.run.world.violated:
             self.run.finish()
 
@@ -223,7 +223,7 @@ def _violation(program: Callable[[Partitions, int], None], seed: int) -> str:
 
 
 def test_a_failed_search_prints_its_program(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under a bug that every program meets, as each of them starts nodes."""
+    """Uses a planted bug that every generated program triggers, because they all start nodes."""
     monkeypatch.setattr(Invariants, "started", lambda watch, engine: watch.world.violate("planted"))
     with pytest.raises(Violation, match="planted") as found:
         run_state_machine_as_test(Partitions, settings=settings(SEARCH, phases=[Phase.generate]))

@@ -79,7 +79,7 @@ def test_a_trigger_fires_once_in_the_first_turn_in_which_it_holds() -> None:
 
 
 def test_a_leader_can_be_stopped_while_it_sends_a_snapshot() -> None:
-    """The kind of moment that times do not hit."""
+    """This needs a trigger: a fault at a fixed time would rarely coincide with the transfer."""
     limits = Limits(snapshot_log_entries=20, snapshot_trailing_entries=1, snapshot_chunk_bytes=200)
     settings = Settings(limits=limits)
     events = (

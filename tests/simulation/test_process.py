@@ -56,7 +56,7 @@ class Node:
         self.links.send(peer, messages.Heartbeat(1, TimeProof(int(self.clock() * 1e6), 0, 0)))
 
     def spin(self, reads: int) -> float:
-        """What a call does that waits for its clock; the time that it then shows."""
+        """Read the clock repeatedly, as a busy-wait does, and return the time afterwards."""
         for _ in range(reads):
             self.clock()
         return self.clock()

@@ -38,7 +38,7 @@ def restored(seed: str, data: bytes, *nodes: str) -> Cluster:
 
 
 def former_cluster(seed: str) -> tuple[Cluster, bytes]:
-    """It went on after its backup."""
+    """Return a cluster and its backup. The cluster has taken further writes since the backup."""
     cluster = settled_cluster(seed)
     assert write(cluster, "n1", "saved")
     settle(cluster)
@@ -150,7 +150,7 @@ def test_a_restored_member_does_not_join_the_former_cluster() -> None:
 
 @pytest.mark.slow
 def test_a_restored_cluster_changes_its_members_and_is_saved_again() -> None:
-    """Its backup is for any members."""
+    """A backup can be restored on other members than those that saved it."""
     cluster = restored("restored", former_cluster("former")[1], "n1", "n2", "n3")
     cluster.settings.timing = replace(cluster.settings.timing, promotion_ms=500)
     cluster.start_all()
@@ -168,7 +168,7 @@ def test_a_restored_cluster_changes_its_members_and_is_saved_again() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 8, 12])
 def test_a_restored_cluster_keeps_the_promises_under_faults(seed: int) -> None:
-    """Runs with operators, because of the others the log is checked from revision 0."""
+    """Uses only runs with operators, because other runs check the log from revision 0, which a restore skips."""
     run = drawn(seed)
     assert run.operators
     restore_all(run.cluster, former_cluster("former")[1], *run.cluster.members)

@@ -17,7 +17,7 @@ from tests.simulation.harness.settings import Settings
 from tests.simulation.harness.world import World
 
 ELECTION_SECONDS_MAX = 2.0
-"""Two followers that campaign together, once, and a slow answer."""
+"""Allows for one split vote and one slow response."""
 
 
 def started(settings: Settings | None = None, seed: str = "schedule") -> Cluster:
@@ -154,7 +154,7 @@ def test_a_paused_leader_comes_back_as_a_follower_of_the_new_one() -> None:
 
 
 def test_linearizable_reads_work_however_long_a_round_trip_takes() -> None:
-    """From a follower it takes two of them; each was given up after 100 ms, and so for ever."""
+    """A read at a follower takes two round trips. If each timed out after 100 ms, no read would ever finish here."""
     cluster = started(Settings(network=NetworkSettings(latency_min=0.06, latency_max=0.08)))
     _, (follower, _) = leader_and_followers(cluster)
     answers = barrier(cluster, follower)

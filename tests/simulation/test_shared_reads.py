@@ -54,7 +54,7 @@ def test_a_thousand_reads_that_wait_together_cost_what_one_costs(reader: str) ->
 
 
 def messages_under(reads_per_second: int) -> int:
-    """Sent for a second of that many reads on each node, all of which are answered."""
+    """Count the messages caused by one second of reads at this rate on each node. All reads must complete."""
     cluster = settled_cluster("reads under load")
     sent = counting(cluster)
     answered: list[ArtemisError | None] = []

@@ -111,7 +111,7 @@ def test_the_state_that_a_snapshot_replaced_goes_piece_by_piece_with_the_entries
     cluster.network.heal_all()
     converge(cluster, *names(12), *names(5, "later"))
     assert cluster.world.run_until_true(lambda: 0 in gone, within=60)
-    # Each record before another entry, and the end once.
+    # Each record is freed at a different log entry, and the end of the freeing is recorded only once.
     assert len(gone) > 12
     assert len(set(gone)) == len(gone)
 
@@ -209,7 +209,7 @@ def test_the_log_in_memory_is_bounded_in_bytes_and_by_the_snapshot_behind_it() -
 
 
 def restart(cluster: Cluster, node: str) -> None:
-    """Start and let the refusal come out."""
+    """Start the node, and let a startup error propagate."""
     cluster.start(node)
     cluster.world.run_for(0.1)
 

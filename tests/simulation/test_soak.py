@@ -1,4 +1,4 @@
-"""The long form says what it did, and fails when it found something or met too little."""
+"""The soak test reports what it ran, and fails on a violation or on too little coverage."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_run_that_met_too_little_has_shown_too_little() -> None:
 
 
 def test_a_few_seeds_meet_many_situations() -> None:
-    """That they are counted at all; that each is met ten times takes longer (``make sim``)."""
+    """Checks only that situations are counted. ``make sim`` runs long enough to reach each one ten times."""
     totals = Totals()
     for seed in range(40, 45):
         totals.add(soak.one_seed(seed, 10.0))
@@ -68,7 +68,7 @@ def test_a_violation_is_reported_with_its_seed() -> None:
 
 
 def test_looking_on_changes_nothing() -> None:
-    """The situations are counted in a subclass of the engine: it must not be another engine."""
+    """The situations are counted in a subclass of the engine, which must behave exactly like the engine."""
     from tests.simulation.harness.run import drawn
 
     for seed in (3, 4):

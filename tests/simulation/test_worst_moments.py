@@ -78,8 +78,10 @@ def test_what_was_forwarded_for_another_term_is_not_taken() -> None:
 
 @pytest.mark.slow
 def test_a_new_leader_does_not_vouch_for_what_it_has_not_applied() -> None:
-    """Restarted and elected it has applied nothing yet; a majority answers it before its first entry is on its disk.
-    Which disk is how slow decides whether it comes to that: in nearly every second run."""
+    """A restarted leader has applied nothing yet, and a quorum may respond before its first entry is on its disk.
+
+    That depends on the random disk speeds, and happens in nearly half of the attempts.
+    """
     for attempt in range(8):
         cluster = started(f"restart of all {attempt}")
         for number in range(5):

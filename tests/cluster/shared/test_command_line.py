@@ -75,13 +75,13 @@ def test_each_verb_has_the_documented_exit_code(
             cluster.kill(*cluster.ids)
         for verb, codes in VERBS.items():
             line = verb.format(service=service, file=tmp_path / "file", state=state)
-            # A member without a leader waits for one as long as it may.
+            # A member without a leader waits for the whole timeout, so keep the timeout short.
             patience = "" if "--timeout" in line else "--timeout 2s" if "--reason" in line else "--timeout 1200ms"
-            if state == 0:  # the last --timeout counts. Only one of these commands waits until it ends
+            if state == 0:  # the last --timeout wins. Only the command with --count runs until its timeout
                 patience = "--timeout 3s" if "--count" in line else "--timeout 30s"
             done = artemis(f"{line} {patience}")
             assert done.code == codes[state], (state, line, done)
-            if state == 1 and verb in ("status", "listeners {service}", "member list"):  # each member knows it
+            if state == 1 and verb in ("status", "listeners {service}", "member list"):  # these need no leader
                 missing = 2 if verb.startswith("listeners") else 0  # it names each node that it could not ask
                 assert (bool(done.out), len(done.err.splitlines())) == (True, missing), (line, done)
                 continue
@@ -216,7 +216,8 @@ class Process:
                 stdout=output,
                 stderr=output,
                 env=environ,
-                # As from a terminal. Shells let background jobs ignore it, maybe also this test.
+                # Restore the default SIGINT action, as in a terminal. If pytest runs as a background job, the child
+                # would inherit an ignored SIGINT.
                 preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
             )
 

@@ -17,7 +17,7 @@ from tests.cluster.calls import Calls, revision, succeeded
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 KEYS = 120
-"""Of each ordered pair of nodes, 20."""
+"""20 keys for each of the six ordered pairs of nodes."""
 NODES = ("n1", "n2", "n3")
 
 

@@ -530,7 +530,7 @@ def test_as_pid_1_without_its_proc_a_deposed_primary_stops_and_competes_again(
 def test_lock_waits_for_a_leader(start, cluster, client, service, tmp_path):
     cluster.kill("n2", "n3")
     waiters = [start("lock", service, "--timeout", "1s", *wait, "--", "true") for wait in (("--wait", "10m"), ())]
-    # It has failed several times when it gives up, and so have the others.
+    # By the time this third command gives up, the two waiters have also had several failed attempts.
     assert start("lock", service, "--timeout", "1s", "--wait", "5s", "--", "true").wait(60) in (3, 5)
     assert [each.poll() for each in waiters] == [None, None]
     cluster.heal()

@@ -92,7 +92,7 @@ class Scenario:
         self.connections = set()
         """The caller, the backend and the source address of each connection that has carried a call."""
         self.stderr = ""
-        """That of the last command."""
+        """The stderr of the last command."""
         self._runs = itertools.count()
         # Java cannot be given a name server, and Node uses one only with this variable.
         hosts = directory / "hosts"

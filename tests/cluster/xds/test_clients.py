@@ -247,7 +247,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
         return config.replace("STRICT_DNS\n", "STATIC" + ENVOY_TLS.replace("FOLDER", str(folder / "edge")))
 
     def expect_refusal(name, reason):
-        """Of a new caller in each language that has client certificates."""
+        """Expect that a new caller is refused, in each language that supports client certificates."""
         refused = scenario.start_grpc_callers(bootstrap(name), suffix=f"-{name}", languages=["python", "go"])
         until(lambda: {caller for caller, line in scenario.failures() if re.search(reason, line)}, equals=set(refused))
         scenario.stop_callers(refused)

@@ -122,7 +122,7 @@ def send(api: Api, start: Start, exchange: Exchange) -> httpx.Response:
 
 
 def seen(exchange: Exchange, answer: httpx.Response) -> tuple[int, dict[str, str], bytes]:
-    """Of the answer what the file speaks of."""
+    """Return the parts of a response that the golden file specifies."""
     headers = {name: answer.headers.get(name, ABSENT) for name in exchange.expected_headers}
     return answer.status_code, headers, answer.content
 

@@ -54,7 +54,7 @@ def test_a_backup_with_a_damaged_or_missing_byte_is_refused() -> None:
 
 def test_a_backup_of_a_newer_version_is_refused_with_both_numbers() -> None:
     def changed(position: int) -> bytes:
-        """With the next format at ``position``, and whole."""
+        """Return the backup with the format number at ``position`` incremented, and with a valid checksum."""
         body = data[:position] + bytes((data[position] + 1,)) + data[position + 1 : -16]
         return body + blake2b(body, digest_size=16).digest()
 

@@ -84,7 +84,7 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
     yield "log", LOG_FORMAT, "Instance", encode_instance(example(Instance))
     yield "log", LOG_FORMAT, "digest", filled().state_digest().to_bytes(8)
     yield "snapshot", snapshot.SNAPSHOT_FORMAT, "state", frozen_bytes(filled())
-    # With the number of the snapshot in it. Its own is in its bytes.
+    # A backup is listed under the format of the snapshot that it contains. Its own format number is in its bytes.
     saved = backup.encode(backup.Label("lab", "n1", "0.2.0", 1), filled().freeze())
     yield "backup", snapshot.SNAPSHOT_FORMAT, "state", b"".join(saved)
     for kind in get_args(messages.Message):

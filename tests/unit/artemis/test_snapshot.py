@@ -1,4 +1,4 @@
-"""The state as bytes: the same bytes for the same state, the same state from the bytes, and nothing from others."""
+"""Equal states encode to equal bytes, decoding restores the state, and invalid bytes are rejected."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def test_something_else_is_not_a_snapshot() -> None:
 
 Row = list[object]
 BEGINNING = snapshot.MAGIC + b"\x02"
-"""Of a snapshot without a row of rules, which is what version 0.1.0 writes."""
+"""The first bytes of a snapshot in format 2, which version 0.1.0 writes."""
 
 
 def rows_of(data: bytes) -> list[Row]:
@@ -259,7 +259,7 @@ def test_a_writer_that_contradicts_itself_is_refused_with_the_reason(fault: str)
 
 
 def _digest_of(rows: list[Row]) -> int:
-    """What a reader will compute, taken from its own complaint, so that the next check is reached."""
+    """Take the correct digest from the decoder's error message, so that a test can get past the digest check."""
     rows = [list(rows[0]), *rows[1:]]
     rows[0][5] = 0
     with pytest.raises(DataDamaged, match="digest") as caught:

@@ -57,7 +57,7 @@ def test_what_it_draws_and_changes_is_json_of_a_bounded_size() -> None:
 
 
 def test_honest_clients_are_served_beside_hostile_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The benchmark asks for more. No noise of a machine reaches these bounds."""
+    """These bounds are looser than the benchmark's, so that a noisy machine cannot fail the test."""
     monkeypatch.setattr(hostile_load, "HONEST", 60)
     monkeypatch.setattr(hostile_load, "SETTLED_S", 1.0)
     figures = hostile_load.measure(5.0)

@@ -75,7 +75,7 @@ def service(
 
 
 def test_a_service_is_listed_after_its_port_opens_and_unlisted_before_it_closes(tmp_path: Path) -> None:
-    """A second SIGTERM ends the time for callers."""
+    """A second SIGTERM cuts the drain short."""
     cluster = FakeCluster()
     was_open: list[bool] = []
     with serving(cluster, before=lambda: was_open.append(accepts(port))) as registry:

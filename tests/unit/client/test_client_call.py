@@ -421,8 +421,10 @@ def test_lookups_that_retry_through_an_outage_leave_the_heartbeats_their_retries
 
 @pytest.mark.parametrize(("kind", "renewed_at"), [("renew", 100.5), ("register", 100.0)])
 def test_a_lease_runs_from_the_attempt_that_may_have_set_it(kind: BatchKind, renewed_at: float) -> None:
-    """A repeated registration is answered with the outcome of the first copy, so its TTL may run since then. A repeated
-    renewal renews."""
+    """A retried registration gets the outcome of the first attempt, so its TTL may have started then.
+
+    A retried renewal is executed again, so its TTL starts at the retry.
+    """
     core = new_core()
     lease = core.registrations.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
     registration = core.registrations.register([(lease.instance, 1000, UNCONDITIONAL)], "registration")

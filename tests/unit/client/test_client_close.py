@@ -50,7 +50,7 @@ def test_close_unregisters_in_requests_that_nodes_take(
 def test_what_is_being_registered_when_the_client_closes_is_taken_out_by_threads_too(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The registry orders it after the unregistration, so nobody's instance would be listed for a TTL."""
+    """If the pending registration were applied after the unregistration, the instance would stay listed for a TTL."""
     monkeypatch.setattr("artemis.client.parts.CLOSE_STEP_S", 10.0)
     reached, closing = threading.Event(), threading.Event()
 

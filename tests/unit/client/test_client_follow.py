@@ -311,7 +311,7 @@ LONG_S = 60.0
 
 @pytest.fixture
 def address(cluster: PollingCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Of a node behind a port. The first poll for followed services is long already."""
+    """The address of a fake node on a real port. Even the first long poll lasts ``LONG_S``."""
     monkeypatch.setattr("artemis.client.discovery.service_cache.FIRST_WAIT_S", LONG_S)
     monkeypatch.setattr("artemis.client.discovery.service_cache.WAIT_S", LONG_S)
     with serving(cluster) as found:

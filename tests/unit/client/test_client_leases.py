@@ -47,7 +47,7 @@ def taken(plan: HeartbeatScheduler, now: float) -> HeartbeatBatch:
 
 
 class Run:
-    """The loop of a shell, on virtual time. ``works(now)`` says whether a call that begins now is answered."""
+    """The client's heartbeat loop, in virtual time. ``works(now)``: whether a call that begins now gets a response."""
 
     def __init__(
         self, plan: HeartbeatScheduler, works: Callable[[float], bool], call_share: Callable[[], float]
@@ -115,7 +115,7 @@ def test_a_short_outage_delays_a_renewal_to_half_of_the_ttl_at_most(
     run = Run(plan, lambda now: not outage_begins <= now < outage_ends, lambda: 0.02 * chance.random())
     run.to(3 * ttl_s)
     renewed = [0.0] + [began for began, _, works in run.calls if works]
-    # The last failing call may begin at the end of the outage and lasts up to 2 % of a sixth.
+    # The last failing call may begin as the outage ends. It takes up to 2 % of its timeout, a sixth of the TTL.
     assert max(after - before for before, after in pairwise(renewed)) <= ttl_s / 2 + ttl_s / 100
     assert run.notices == []
     assert lease.state == "active"
@@ -241,7 +241,7 @@ def test_large_fleets_are_renewed_in_bounded_requests() -> None:
 
 
 def test_a_request_that_is_too_large_is_cut_in_half_at_once() -> None:
-    """Nodes bound the instances of a request and its bytes; who repeated the same request would lose every lease."""
+    """Nodes limit the instances and bytes of a request. A client that retried it unchanged would lose every lease."""
     leases = [lease_of(str(number)) for number in range(12)]
     plan = plan_with(*leases)
     too_large = Refused("http-413", "instances: at most 5 are allowed in one request")

@@ -1,4 +1,4 @@
-"""What needs a socket, a second thread inside a request, or a fork: the rest of the shells."""
+"""Client tests that need a real socket, a second thread during a request, or a fork."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def present(cluster: LoopbackCluster) -> str | None:
 
 
 async def renewal(registration: AsyncRegistration) -> None:
-    """Return after the next acknowledged one."""
+    """Wait for the next acknowledged renewal."""
     before = registration.last_renewed
     for _ in range(500):
         if registration.last_renewed != before:
@@ -100,7 +100,7 @@ def test_workers_that_share_an_instance_keep_it_as_long_as_one_of_them_lives() -
 
 @pytest.mark.slow
 def test_a_renewal_of_the_own_registration_costs_no_more_than_any_other() -> None:
-    """The log checks conditions by key. An epoch is a lease id, by which it renews directly."""
+    """A condition would need a renewal by key. But the expected epoch is the lease id, so the node renews by id."""
 
     async def scenario(client: AsyncArtemisClient, cluster: LoopbackCluster, hosts: ByHost) -> None:
         mine = await client.register(ORDERS, SHORT_TTL_MS)

@@ -83,7 +83,10 @@ def test_addresses_are_normalised_and_counted_once() -> None:
 
 
 def test_a_node_that_failed_is_not_asked_again_while_another_works() -> None:
-    """Not even when its time is over: a client that calls once a minute would pay for a dead node each time."""
+    """This holds even after the node's backoff has expired.
+
+    Otherwise a client that calls once a minute would try the dead node on every call.
+    """
     chooser = NodeSelector(["http://a:1", "http://b:1"], random.Random(1))
     first = chooser.pick(0.0)
     chooser.failed(first, 0.0)
@@ -109,7 +112,7 @@ def test_a_node_that_keeps_failing_is_avoided_longer_up_to_a_bound() -> None:
 
 @given(st.lists(st.tuples(st.booleans(), st.floats(0, 3)), max_size=60), st.integers(0, 2**32))
 def test_there_is_always_a_node_to_ask(steps: list[tuple[bool, float]], seed: int) -> None:
-    """And never one that is avoided while another is not."""
+    """The selector picks a node that is in backoff only if all nodes are."""
     chooser = NodeSelector(["http://a:1", "http://b:1", "http://c:1"], random.Random(seed))
     now, clean = 0.0, set(chooser.nodes)
     for works, passed_s in steps:

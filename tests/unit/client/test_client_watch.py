@@ -56,7 +56,7 @@ def told(event: WatchEvent) -> tuple[Any, ...]:
 # --- the blocking and the asyncio shell, on a cluster that answers at once
 
 Take = Callable[[int], list[tuple[Any, ...]]]
-"""The next so many events."""
+"""Returns the given number of next events."""
 Watch = Callable[..., Take]
 
 

@@ -40,7 +40,7 @@ class Node:
         )
 
     def checkpoint(self, steps: int = 1) -> StateDigest:
-        """Pass a second of lease time; what was told of it."""
+        """Advance the lease clock by ``steps`` seconds, and return the last digest message sent."""
         for _ in range(steps):
             self.time += 1
             self.replica.step(self.replica.clock_ms + 1_000)
@@ -214,7 +214,7 @@ def test_a_pass_over_the_records_finds_the_one_that_changed_where_it_lies(at_onc
     for number in range(20):
         replica.register(instance(f"s{number % 3}", f"i{number}"))
     well = MemoryScrub(replica.registry)
-    # What is written during the pass is of the next one.
+    # A record that is written during a scrub pass is left to the next pass.
     replica.register(instance("s0", "new"))
     while not well.finished:
         assert well.advance(at_once) is None

@@ -21,7 +21,7 @@ from tests.support.small_histories import KINDS, Kind, draw
 pytestmark = pytest.mark.tools
 
 HISTORIES = int(os.environ.get("LINCHECK_HISTORIES", "8000"))
-"""Of each kind, half of them with unique values."""
+"""The number of histories of each kind. Half of them have unique values."""
 SEED = int(os.environ.get("LINCHECK_SEED", secrets.randbelow(10**9)))
 
 

@@ -193,8 +193,10 @@ def test_an_unknown_removal_is_not_tried_before_the_last_sighting() -> None:
 
 
 def test_equal_unknown_operations_are_tried_once_and_not_in_every_choice() -> None:
-    """Forty writes of unknown outcome, of which the reads need none: no 2**40 choices, and few more for an illegal
-    end."""
+    """The history is invalid, and has forty writes of unknown outcome that no read needs.
+
+    The search must reject it in a few steps, without trying all 2**40 subsets of those writes.
+    """
     ops: list[Op] = [write(at % 2 + 5, 0, None) for at in range(40)]
     ops += [op("write", 1, None, 1, 2), cas(9, 8, False, 3, 4), read(4, 5, 6)]
     search = Search(prepare(Register(), ops))

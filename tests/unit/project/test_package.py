@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 
 ROOMS = ("consensus", "api", "client")
 SUFFIXES = (".py", ".typed", ".html", ".css", ".js", ".svg", ".LICENSE")
-"""Of files that belong to the package: modules, and the pages of the console."""
+"""Suffixes of the files that belong to the package: modules, and the pages of the console."""
 TIMEOUT_S = 300
 
 

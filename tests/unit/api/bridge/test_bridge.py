@@ -496,7 +496,7 @@ async def test_clean_does_not_take_a_full_quota_of_sessions_for_a_stopped_bridge
 
 @bridged(MockEureka)
 async def test_an_instance_without_a_lease_is_no_copy_of_ours_although_it_has_the_marker(world):
-    """As those that a failover adds from a region whose bridge has the same name."""
+    """A failover adds such instances, from a region whose bridge has the same name."""
     far = {"service_id": "web", "instance_id": "far", "url": "http://127.0.0.1:3/", "status": "up", "permanent": True}
     await world.client.request("/api/registry/register", body={"instances": [far | {"metadata": {MARKER: "test"}}]})
     assert (await world.rows())["web/far"]["lease_ttl_ms"] == 0

@@ -33,7 +33,7 @@ GREEDY, HONEST, BALANCER = "192.0.2.1", "192.0.2.2", "10.0.0.1"
 LONG_S = 0.02
 SHORT_S = 0.0001
 STEPS = 5
-"""Of a request: it is parsed, begins, waits for the leader twice, and is answered."""
+"""Steps of one request: it is parsed, begins, waits for the leader twice, and gets its response."""
 
 
 class Loop(asyncio.SelectorEventLoop):
@@ -203,7 +203,7 @@ def test_the_callbacks_of_a_client_that_is_alone_lose_no_time(connections, step_
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("connections", [10, 40, 128, 500])
 def test_a_client_that_is_alone_waits_at_most_once(connections: int) -> None:
-    """Otherwise each pause would make it light again, and so cause the next one."""
+    """Otherwise each throttling pause would reclassify the client as light, which would cause another pause."""
 
     async def story(scene: Scene) -> None:
         await asyncio.sleep(1.0)
@@ -328,7 +328,7 @@ def test_work_that_is_cancelled_while_it_waits_for_its_turn_is_told() -> None:
 
 def test_nothing_of_a_request_that_failed_waits_for_a_garbage_collection() -> None:
     class Body:
-        """A large one."""
+        """Stands in for a large request body."""
 
     async def story(scene: Scene) -> None:
         async def failing(body: Body) -> None:

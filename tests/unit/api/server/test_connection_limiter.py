@@ -1,4 +1,4 @@
-"""Too many connections: who gives way, who is refused, and who is cut."""
+"""At the connection limit: which connections are evicted, refused or aborted."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_the_oldest_unread_answer_is_given_up_when_memory_is_short() -> None:
     scene = Scene(bytes_max=1_000)
     a, b, c = scene.connect(A), scene.connect(B), scene.connect(C)
     for transport, peer in ((a, A), (b, B)):
-        transport.unread = 5_000  # more than a client may have: for a single answer it is enough
+        transport.unread = 5_000  # over a client's limit, which is tolerated for a single response
         scene.limiter.stalled(transport, peer)
     assert [a.aborted, b.aborted] == [False, False]
     c.unread = 10

@@ -45,7 +45,7 @@ class Scene:
     def __init__(self) -> None:
         self.requests: list[str] = []
         self.ages_s: list[float] = []
-        """Of each request, when the application got it."""
+        """The age of each request when the application received it."""
         self.answered = 0
         self.answer = asyncio.Event()
         self.answer.set()
@@ -93,7 +93,7 @@ class Scene:
         self.answered += 1
 
     def sent(self, data: bytes, piece: int) -> int:
-        """Arrives in pieces, until the server closes; returns how much did."""
+        """Deliver ``data`` in pieces until the server closes the connection. Return the number of bytes delivered."""
         for start in range(0, len(data), piece):
             if self.transport.closing:
                 return start
@@ -313,7 +313,7 @@ def test_the_timer_of_an_earlier_answer_does_not_close_a_connection_that_is_in_u
 
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
         await until_async(lambda: scene.protocol.idle)
-        timer_goes_off()  # before its time, as when the answer is a newer one
+        timer_goes_off()  # too early, as if the timer had been set for an earlier response
         scene.sent(b"GET /y HTTP/1.1\r\n", PIECE)
         assert not scene.protocol.idle
         timer_goes_off()  # in the middle of a head
@@ -384,7 +384,7 @@ def test_an_answer_of_which_nothing_is_read_is_given_up(monkeypatch: pytest.Monk
 
         def connections() -> list[object]:
             aborted.append(scene.transport.aborted)
-            if len(aborted) < 5:  # a client that reads slowly is none that stopped
+            if len(aborted) < 5:  # a client that reads slowly must not count as stalled
                 scene.transport.unread -= 1
             return [scene.protocol]
 

@@ -67,7 +67,7 @@ class Scene:
         return Starlette(routes=[Route("/quick", quick), Route("/slow", slow)])
 
     async def _report(self, node: Node) -> None:
-        """Nobody wants to know."""
+        """Do nothing: these tests need no reports."""
 
     def serve(self) -> asyncio.Task[int]:
         http_socket = socket.socket()

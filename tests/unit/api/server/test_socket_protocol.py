@@ -352,7 +352,7 @@ def test_a_flood_of_messages_gives_others_a_turn_between_any_two_and_none_is_los
         while len(scene.heard) < len(texts):
             before = len(scene.heard)
             await asyncio.sleep(0)
-            assert len(scene.heard) - before <= 2  # one and, where a part was parsed, one of that
+            assert len(scene.heard) - before <= 2  # one queued message, and one from a newly parsed batch
         assert scene.heard == texts
         await until_async(lambda: scene.transport.reading)
 

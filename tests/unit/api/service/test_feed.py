@@ -33,7 +33,7 @@ class Scene:
         self.feed = ChangeFeed(self.node)
 
     async def register(self, service_id: str, *instance_ids: str, node: LoopbackNode | None = None) -> int:
-        """One entry; the revision after it."""
+        """Register the instances in one log entry, and return the new revision."""
         command = register(*(instance(service_id, instance_id) for instance_id in instance_ids or ("i1",)))
         return (await (node or self.node).propose(command, timeout_ms=1_000)).revision
 
@@ -143,12 +143,12 @@ def test_a_reader_of_a_service_is_never_called_for_another(monkeypatch: pytest.M
                 await scene.register("b", f"i{number % 7}")
             await turns()
             assert (looks, asked.done()) == (before, False)
-            # It is complete all the same, so that a bookmark goes forward ...
+            # The reader's revision advances without a wake-up, so that its bookmarks do too.
             assert reader.revision == 1_000
             await scene.register("a")
             assert shown(await asked) == [(1_001, "new", "a")]
 
-    # ... also when the ring does not reach back to its last change.
+    # The ring is so small that it no longer has the reader's last change.
     play(story, StateLimits(changes_max=10))
 
 

@@ -192,7 +192,7 @@ def test_a_service_that_was_scaled_down_by_killing_is_unprotected_once_the_hold_
 
 
 def test_protection_ends_although_instances_die_now_and_then() -> None:
-    """One death in 15 s: never more held than a scope may lose, so a look finds it calm for a window."""
+    """One instance dies every 15 s. That stays below the threshold for a whole window, so protection ends."""
     replica = fallen_silent(("s", 60))
     number = 0
 

@@ -46,7 +46,7 @@ def test_only_the_conflicting_suffix_is_replaced() -> None:
 
 
 def test_a_heartbeat_in_front_of_a_divergent_tail_verifies_only_up_to_its_anchor() -> None:
-    """Acknowledging the own end would count entries that differ."""
+    """If the follower acknowledged its whole log, the leader would count divergent entries as replicated."""
     member = Member()
     member.follow(1, (1, 0), [(2, 1), (3, 1), (4, 1)])
     member.follow(2, (2, 1), [], commit=9)

@@ -96,8 +96,10 @@ def test_a_closed_window_asks_where_the_follower_is_and_goes_on_from_the_gap() -
 
 
 def test_a_window_whose_answers_are_lost_opens_again() -> None:
-    """They travel on the follower's link; when that breaks, the leader's own goes on and tells it nothing. The window
-    stayed closed for ever: found by the simulator (lost-answers-keep-a-window-closed.json)."""
+    """Acknowledgements travel on the follower's connection, which can break without the leader noticing.
+
+    The send window must not stay closed for ever then (simulator schedule: lost-answers-keep-a-window-closed.json).
+    """
     member = Member(limits=Limits(append_window_bytes=10))
     term = member.lead()
     first = member.core.append(b"a" * 20)
@@ -105,7 +107,7 @@ def test_a_window_whose_answers_are_lost_opens_again() -> None:
     member.core.append(b"b" * 20)
     member.sync()
     member.take_sent()
-    # The batch was refused, and that answer was lost. The same is said again to the question.
+    # The follower has rejected the batch, but its response was lost. It repeats the rejection when the leader probes.
     member.time += 1
     member.core.replication.broadcast()
     assert any(isinstance(m, AppendEntries) for peer, m in member.take_sent() if peer == "n2")

@@ -158,7 +158,7 @@ def test_the_incarnation_grows_at_each_open_whatever_the_wall_clock_says() -> No
 
 
 def test_starts_on_a_disk_and_on_the_one_that_replaced_it_have_other_numbers() -> None:
-    """With the wall clock set back both may be one above the same start that others know."""
+    """If the wall clock was set back, both disks may count on from the same start number that peers remember."""
     lost, replaced = open_journal(SimDisk(), seed=1), open_journal(SimDisk(), seed=2)
     assert lost.incarnation != replaced.incarnation
     lost.number_start(7 << 60)
@@ -184,7 +184,7 @@ def test_after_a_failed_sync_nothing_is_vouched_for_until_reopened() -> None:
     assert failure is journal.failure
     assert "bad sector" in str(failure)
     journal.add(b"more", 4, 1)
-    (again,) = sync(journal, queue)  # the disk itself would say yes now
+    (again,) = sync(journal, queue)  # a new fsync would succeed now
     assert again is not None
     assert (journal.synced_index, journal.synced_lsn) == (2, 3)
     journal.close()

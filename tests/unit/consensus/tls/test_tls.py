@@ -58,7 +58,7 @@ def files(tmp_path: Path) -> Files:
 
 
 class Echo(asyncio.Protocol):
-    """Sends back what it gets. At the client's end, says so and closes."""
+    """Echoes all data. When the client closes its sending side, sends a last message and closes."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -107,7 +107,7 @@ class Talk:
         self.tcp.written = b""
 
     def ask(self, data: bytes) -> bytes:
-        """The echo."""
+        """Send ``data``, and return the server's echo."""
         sent = 0
         while sent < len(data):
             sent += self.client.write(data[sent:])
