@@ -2,7 +2,7 @@
 
 Nodes state the cause of an error in the headers ``x-artemis-reason`` and ``x-artemis-invalid-field``. These functions
 derive the same data where the headers are missing: from nodes before 0.7.0, from the Java and Rust servers, and for the
-failed items of a batch, whose format the Java SDK fixes.
+failed items of a batch, whose format the Java SDK dictates.
 
 Released clients match the same wording, so nodes must keep it. ``tests/contract/test_error_reasons.py`` pins it.
 """

@@ -75,7 +75,7 @@ class SessionNotFound(NotFound):
 
 
 class StaleAttempt(StateConflict):
-    """The session's numbered attempt to acquire a lock has already ended, or an attempt with a higher number has."""
+    """A session numbers its attempts to acquire a lock. This attempt, or a later one, has already ended."""
 
     code: ClassVar[str] = "stale-attempt"
 

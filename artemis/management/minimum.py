@@ -104,7 +104,7 @@ class MinimumCheck:
                 else:
                     loses_one = loses_one or self._gets_traffic(view, record, instance)
             elif record is not None and (record.lease_id in view.hidden or self._is_held(record)):
-                continue  # includes records that the sweep has not yet shown again after a large undrain
+                continue  # after a large undrain, a record stays hidden until the sweep reaches it
             elif self._gets_traffic(view, record, instance):
                 kept += 1
                 if kept >= self._minimum:

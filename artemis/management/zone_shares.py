@@ -1,8 +1,8 @@
 """The share of requests that a route rule gives each group in each zone.
 
-Reports show these shares. Lookups need them for the canary rule, because the Java SDK, and Python clients before 0.4.0,
-support only one weight per group and zone. These weights are derived from the current instances for each lookup, so the
-stored rule does not have to change when a group gains or loses a zone.
+Reports show these shares. Lookups need them for the rule named ``canary``, whose weights apply to a group across all
+zones: the Java SDK, and Python clients before 0.4.0, need a separate weight for each zone. Those are derived from the
+current instances for each lookup, so the stored rule does not have to change when a group gains or loses a zone.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from artemis.weights import WEIGHT_MAX, TrafficSplit, group_name, own_weight, we
 
 
 class ZoneShares:
-    """Adds up the shares of a service's instances by group and zone. ``add`` them first, in any number of batches."""
+    """Adds up the shares of a service's instances by group and zone. ``add`` all instances before reading a sum."""
 
     def __init__(self, rule: Route) -> None:
         self._rule = rule
@@ -56,7 +56,7 @@ class ZoneShares:
     def configured(self) -> dict[GroupKey, float]:
         """The canary rule's shares if every group had instances.
 
-        A group's share is split between its zones by their actual traffic, or by the stored weights if it has none.
+        A group's share is split between its zones by their actual traffic, or, without traffic, by the stored weights.
         """
         weights = weights_by_name(self._rule.weighted.groups)
         actual = _by_name((key, share) for key, share in self.shares().items() if share)

@@ -1,4 +1,4 @@
-"""The options of ``artemis xds-bootstrap``, and the part of the file that describes the caller."""
+"""The options of ``artemis xds-bootstrap``, and the part of the bootstrap file that describes the gRPC client."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def xds_bootstrap(
     caller = Caller(
         language, ca_file, cert_file, key_file, has_token=bool(caller_token_file or jwt_file), jwt_file=jwt_file
     )
-    node: dict[str, Any] = {"id": caller_id, "locality": {}}  # Node requires a locality
+    node: dict[str, Any] = {"id": caller_id, "locality": {}}  # gRPC for Node.js requires a locality
     if metadata:
         node["metadata"] = metadata
     bootstrap = {"xds_servers": xds_servers(members, caller, address), "node": node}

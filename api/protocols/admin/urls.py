@@ -28,8 +28,8 @@ from artemis.api.protocols.dialects.java import JAVA
 from artemis.api.protocols.dialects.snake import SNAKE
 from artemis.api.service import operations
 
-# Directly under /api/, these routes always default to snake_case. They ignore the setting snake_default, which exists
-# for clients of the Rust server, because those clients never call them.
+# Directly under /api/, these routes always default to snake_case, whatever the setting snake_default says. That
+# setting exists for clients of the Rust server, which never call these routes.
 route = partial(RouteSpec, root_dialects=DialectPolicy(SNAKE, JAVA))
 
 

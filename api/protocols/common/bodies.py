@@ -48,7 +48,7 @@ def decode_body(content: bytes, schema: type[S]) -> S:
         reason_code: ReasonCode | None = None
         if "unknown field" in problem:
             reason_code = None if where else "unknown-field"
-            # Each call of msgspec.structs.fields would leave a reference cycle.
+            # Avoids msgspec.structs.fields, each call of which would leave a reference cycle.
             inner = get_type_hints(schema, include_extras=True).get(where.partition("[")[0])
             names = (_struct_in(inner) or schema).__struct_encode_fields__
             problem += f"; the fields are {', '.join(names)}"

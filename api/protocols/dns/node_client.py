@@ -71,7 +71,7 @@ class NodeClient:
         return self._cache.size_bytes
 
     async def find(self, key: NameKey) -> CachedName:
-        """Return a fresh result for ``key``, or ``UNAVAILABLE`` if the node does not respond in time."""
+        """Return a fresh entry for ``key``, or an expired one with ``UNAVAILABLE`` if the node is too slow."""
         cached = self._cache.get(key)
         if cached is not None and cached.age(monotonic()) < 1:
             return cached

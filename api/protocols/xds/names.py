@@ -7,7 +7,7 @@
 | ``primary.orders`` | the instances of ``orders`` with the tag ``primary`` |
 
 The forms can be combined. A service id may itself look like any of them, and then takes precedence. A ``:port`` suffix
-is not stripped, because calls for a service named ``orders:2`` would then go to ``orders`` while it has no instances.
+is not stripped, because while a service named ``orders:2`` has no instances, its calls would then go to ``orders``.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class WatchService:
             raise Unavailable("this node knows no leader", definite=True)
 
     def may_deliver(self, batch: ChangeBatch) -> bool:
-        """Whether ``check_health`` passes for a batch. One that many watchers share is checked only once."""
+        """Whether ``check_health`` passes for a batch. A batch that many watchers share is checked only once."""
         if batch is not self._checked:
             try:
                 self.check_health(idle=not batch.changes)

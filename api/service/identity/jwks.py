@@ -20,7 +20,8 @@ _SECRET_PARAMETERS: Final = ("d", "k")
 def parse_jwks(document: object) -> tuple[SigningKey, ...]:
     """The usable keys of a set, in a fixed order. Raises ``ValueError``, whose message quotes no key.
 
-    As the RFC requires, keys of other kinds are skipped: providers publish their encryption keys in the same set.
+    As the RFC requires, other public keys are skipped: providers publish their encryption keys in the same set.
+    A private or symmetric key makes the whole set invalid.
     """
     entries = document.get("keys") if isinstance(document, dict) else None
     if not isinstance(entries, list) or not all(isinstance(each, dict) for each in entries):

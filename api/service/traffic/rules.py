@@ -81,7 +81,7 @@ class RuleService:
         self._region_id = region_id
 
     def rules(self, service_id: str, scope: ServiceScope | None = None) -> list[RouteRule]:
-        """The route rules of a canonical ``service_id``, or all in ``scope`` if it is empty."""
+        """The route rules of a canonical ``service_id``. An empty id selects all services in ``scope``."""
         rules = self._node.registry.management.routing.rules
         found = rules.of_service(service_id) if service_id else rules.values()
         return [rule for rule in found if not rule.deleted and may_read(scope, rule.service_id)]
@@ -371,7 +371,10 @@ def _summary(old: RuleShares | None, new: RuleShares) -> str:
 async def _rule_warnings(
     rule: RuleShares, route: Route | None, instances: Sequence[Availability], *, quiet: bool
 ) -> list[TrafficWarning]:
-    """Warn where the effective shares differ from the weights. ``quiet``: unknown groups were reported already."""
+    """Warn about groups with a weight but no traffic, with traffic but no weight, and outside the rule.
+
+    ``quiet`` omits the first kind, because the caller has already warned about unknown groups.
+    """
     warnings: list[TrafficWarning] = []
     wanted, effective = _by_name(rule, "share"), _by_name(rule, "effective_share")
     for name in wanted:
