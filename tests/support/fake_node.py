@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import json
 import os
 import sqlite3
@@ -37,7 +38,10 @@ class FakeNode:
         self.bug = bug
         data_dir.mkdir(parents=True, exist_ok=True)
         self.db = sqlite3.connect(data_dir.parent / "shared.db", timeout=10, isolation_level=None)
-        self.db.execute("pragma journal_mode=wal")
+        # If several nodes switch to WAL mode at once, SQLite may fail one of them without waiting for the timeout.
+        with (data_dir.parent / "shared.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            self.db.execute("pragma journal_mode=wal")
         self.db.execute(
             "create table if not exists item (rev integer primary key autoincrement, id text unique, body text)"
         )
