@@ -148,3 +148,5 @@ separate records of the dropped versions of session-owned keys and of such puts.
 EXPORT_ACTORS: Final = 10
 """An export token may be an ``ExtendedToken``. Version 0.6.0 would update such a token with a ``PutToken`` that cannot
 be decoded."""
+
+# Format 11, written by version 0.8.0, has the rules of format 10.
