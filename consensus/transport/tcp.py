@@ -32,12 +32,13 @@ from artemis.consensus.transport.handshake import (
     HandshakeRefused,
     PeerProcess,
     RefusalReason,
+    check_certificate,
 )
 from artemis.consensus.transport.handshake_dialer import DialerHandshake
 from artemis.consensus.transport.inbound import InboundConnection, InboundConnections
 from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.settings import ConnectionContext, RateLimitedLog, TransportCounters, TransportSettings
-from artemis.consensus.transport.tls import LinkTls
+from artemis.consensus.transport.tls import LinkTls, names_of
 from artemis.errors import InvalidInput
 
 # The logger name is fixed, because operators' logging settings may refer to it.
@@ -160,6 +161,8 @@ class TcpTransport:
                     writer = protocol if isinstance(protocol, TlsConnection) else tcp
                     writer.write(handshake.hello())
                     while not handshake.done and (data := await reader.read(HELLO_BYTES_MAX)):
+                        # Check before every reply. The handshake itself accepts a refusal from any listener.
+                        check_certificate(peer, names_of(writer))
                         writer.write(handshake.receive(data))
                 finally:
                     tcp.abort()

@@ -6,9 +6,11 @@ import asyncio
 import gc
 import itertools
 import random
+import socket
 import weakref
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -19,8 +21,9 @@ from artemis.api.cli.authority import CertificateAuthority
 from artemis.consensus import messages
 from artemis.consensus.members import PeerSet
 from artemis.consensus.tls.certificates import Certificates, TlsFiles
-from artemis.consensus.transport.handshake import NONCE_BYTES, PROCESS_MARK
+from artemis.consensus.transport.handshake import NONCE_BYTES, PROCESS_MARK, RefusalReason, refusal
 from artemis.consensus.transport.inbound import InboundConnection
+from artemis.consensus.transport.tcp import TcpTransport
 from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
 from jepsen_lite.proxy import Proxies
@@ -92,6 +95,28 @@ def test_a_second_process_is_refused_through_tls(member: Member, run: Run, monke
 
     monkeypatch.setattr("artemis.consensus.transport.tcp.SECOND_PROCESS_SECONDS", 0.0)
     run(scenario)
+
+
+@pytest.mark.parametrize(("name", "is_believed"), [("n2", True), ("orders", False)])
+def test_only_a_peer_with_its_own_certificate_can_report_a_second_process(member, monkeypatch, name, is_believed):
+    async def refuse(reader, writer):
+        await reader.read(1)
+        writer.write(refusal(RefusalReason.SECOND_PROCESS).reply)
+        writer.close()
+
+    async def scenario():
+        listener = await asyncio.start_server(refuse, "127.0.0.1", 0, ssl=member(name).certificates.current.listener)
+        async with listener:
+            with socket.create_server(("127.0.0.1", 0)) as own:
+                members = {"n1": own.getsockname(), "n2": listener.sockets[0].getsockname()}
+                identity = {"node_id": "n1", "cluster": "lab", "members": members, "secret": None}
+                starting = TcpTransport(**identity, server_socket=own, rng=random.Random(0), tls=member("n1"))
+                starting.settings = replace(starting.settings, first_answer_s=60)
+                with pytest.raises(InvalidInput, match="another process") if is_believed else nullcontext():
+                    await starting.refuse_second_process()
+
+    monkeypatch.setattr("artemis.consensus.transport.tcp.SECOND_PROCESS_SECONDS", 0.0)
+    asyncio.run(scenario())
 
 
 @pytest.mark.sample(1)
