@@ -2,6 +2,9 @@
 
 import asyncio
 import json
+import os
+import subprocess
+import sys
 
 import httpx
 import pytest
@@ -13,7 +16,7 @@ from jepsen_lite.waiting import until_async
 from tests.support.bridge import bridged
 from tests.support.consuls import MockConsul, MockNewerConsul, RealConsul
 
-REAL = pytest.param(RealConsul, marks=pytest.mark.slow)
+REAL = pytest.param(RealConsul, marks=[pytest.mark.slow, pytest.mark.needs("consul")])
 ONE_VERSION = MockConsul, REAL
 ALL_VERSIONS = MockConsul, MockNewerConsul, REAL
 KEYS = {"key_prefixes": ("config/",)}
@@ -432,3 +435,10 @@ async def test_an_address_with_a_trailing_dot_is_copied_in_both_directions(world
     world.run()
     await asyncio.wait_for(world.agree({"web/old": 1, "web/new": 2}), 20)
     assert (await world.rows())["web/old"]["url"] == "http://old.example.:1/"
+
+
+@pytest.mark.slow
+def test_the_cases_with_the_real_consul_skip_without_it():
+    command = [sys.executable, "-m", "pytest", "-n0", "-q", "-pno:cacheprovider", "-kRealConsul", __file__]
+    done = subprocess.run(command, env=os.environ | {"PATH": ""}, capture_output=True, text=True, check=False)
+    assert (done.returncode, "needs consul on PATH" in done.stdout) == (0, True), done.stdout
