@@ -144,3 +144,42 @@ def test_the_condition_is_refused_until_the_upgrade_is_final(site, monkeypatch, 
     site.finish_upgrade()
     site.run(f"{COMMAND} 1")
     assert list(site.lookup("billing")) == ["i2"]
+
+
+def at(name, port=80, weight="1", ip="10.0.1.2", **fields):
+    return member(name, "web", ip=ip, port=port, metadata={"weight": weight}, **fields)
+
+
+@pytest.mark.parametrize(
+    ("others", "kept"),
+    [
+        ([at(f"worker-{number}") for number in range(5)], 1),
+        ([at("a"), at("b", 81, weight="0")], 1),
+        ([at("a", weight="0"), at("b", 81, weight="0")], 0),
+        ([at("a"), at("b"), at("c", 81, status="down")], 1),
+        ([at("a", ip="fd00::1"), at("b", ip="FD00:0::1")], 1),
+        ([at(f"worker-{number}") for number in range(600)], 1),
+        ([at("a"), at("b", 81)], None),
+        ([at("a"), at("b", ip="10.0.1.3")], None),
+        ([at("a", weight="0"), at("b"), at("c"), at("d", 81, weight="9")], None),
+        ([*(at(f"worker-{number}") for number in range(600)), at("z", 81)], None),
+    ],
+)
+def test_a_minimum_that_only_shared_addresses_or_the_weight_0_meet_is_reported(site, others, kept):
+    site.post("registry/register", instances=[at("first", ip="10.0.1.1"), *others])
+    command = "pull-out web first --reason patch"
+    assert "minimum" not in site.run(f"{command} --dry-run")
+    for flag in ("--dry-run", ""):
+        printed = site.run(f"{command} --min-available 2 {flag}")
+        if kept is None:
+            assert "warning" not in printed
+        else:
+            assert "warning: 'web' meets the minimum of 2 only by" in printed
+            assert f"it keeps {kept}." in printed
+    assert "first" not in site.lookup("web")
+    assert "minimum" not in site.run(f"{command} --min-available 2")
+
+
+def test_a_service_that_loses_no_traffic_has_no_weak_minimum(site):
+    site.post("registry/register", instances=[at("first", ip="10.0.1.1", status="down"), at("a"), at("b")])
+    assert "minimum" not in site.run("pull-out web first --reason patch --min-available 2")

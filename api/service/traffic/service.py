@@ -160,7 +160,15 @@ class TrafficService:
                 measured = await measure(state, self._filters, target, self.read_scope(call), was_out=True, is_out=True)
                 text = f"The {describe(target)} is still out: it is in Consul's maintenance mode."
                 return replace(measured, warnings=[TrafficWarning("still-out", text)])
-            measured = await measure(state, self._filters, target, self.read_scope(call), was_out=was_out, is_out=out)
+            measured = await measure(
+                state,
+                self._filters,
+                target,
+                self.read_scope(call),
+                was_out=was_out,
+                is_out=out,
+                min_available=min_available or 0,
+            )
             return replace(measured, warnings=bounded([*replaced, *measured.warnings]))
 
         conditional = None
