@@ -13,7 +13,7 @@ import httpx
 
 from artemis.client.connection.certificates import Cert, Verify
 from artemis.client.connection.factory import CallFactory
-from artemis.client.connection.nodes import node_urls
+from artemis.client.connection.nodes import NodeSelector, node_urls
 from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.policy import RetryPolicy
 from artemis.client.connection.pool import HttpPool
@@ -231,3 +231,8 @@ def end_leases(client: AnyClient) -> None:
 def access_token_of(client: AnyClient) -> AccessToken:
     """Return the token of a client, for the CLI commands that use the client."""
     return client._parts.factory.token
+
+
+def nodes_of(client: AnyClient) -> NodeSelector:
+    """Return the node selector of a client, for the CLI commands that use the client."""
+    return client._parts.factory.nodes

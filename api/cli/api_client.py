@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,6 +17,9 @@ from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, durat
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
+    import ssl
+    from pathlib import Path
+
     import httpx
 
     from artemis.client import ArtemisClient, Reply, RetryPolicy
@@ -25,6 +29,8 @@ LONG_TIMEOUT_S = 50.0
 
 _CONSISTENCY = "artemis.consistency"
 _IS_LONG = "artemis.is_long"
+_PIPED_TOKEN = "artemis.piped_token"
+_PIPED_TLS = "artemis.piped_tls"
 
 REQUEST_ID = click.option(
     "--request-id", metavar="ID", help="Retry an attempt whose outcome is unknown. It is applied at most once."
@@ -76,25 +82,25 @@ def connect_to(url: str, wait_s: float) -> ArtemisClient:
     return _new_client([url], policy)
 
 
-def connect_briefly(budget_s: float) -> ArtemisClient:
+def connect_briefly(budget_s: float, *, with_token: bool = True) -> ArtemisClient:
     """Return a client for optional information, which tries each member at most once within ``budget_s``."""
     from artemis.client import RetryPolicy
 
     urls = servers()
     policy = RetryPolicy().within(budget_s)
-    return _new_client(
-        urls, replace(policy, connect_timeout_s=budget_s / 2, read_timeout_s=budget_s, attempts_max=len(urls))
-    )
+    policy = replace(policy, connect_timeout_s=budget_s / 2, read_timeout_s=budget_s, attempts_max=len(urls))
+    return _new_client(urls, policy, with_token)
 
 
-def _new_client(urls: Sequence[str], policy: RetryPolicy) -> ArtemisClient:
+def _new_client(urls: Sequence[str], policy: RetryPolicy, with_token: bool = True) -> ArtemisClient:
     from artemis.client import ArtemisClient
     from artemis.client.base import access_token_of
 
     logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands report errors themselves
     verify, certificate = _tls()
-    token_file = options().token_file
-    secret = token() if token_file is None else None  # the client reads a file itself, and again after a refusal
+    # The client reads a regular file itself, and again after a refusal.
+    token_file = options().token_file if with_token and not is_pipe(options().token_file) else None
+    secret = token() if with_token and token_file is None else None
     with _token_file_errors():
         client = ArtemisClient(
             urls, policy=policy, token=secret, token_file=token_file, verify=verify, cert=certificate
@@ -128,12 +134,22 @@ def token() -> str | None:
     from artemis.client.environment import environment_token
 
     if (path := options().token_file) is not None:
+        meta = click.get_current_context().meta
         with _token_file_errors():
-            return read_token(path)
+            if not is_pipe(path):
+                return read_token(path)
+            if _PIPED_TOKEN not in meta:
+                meta[_PIPED_TOKEN] = read_token(path)
+            return str(meta[_PIPED_TOKEN])
     try:
         return environment_token()
     except InvalidInput as exc:
         raise CommandError(str(exc), EXIT_USAGE) from exc
+
+
+def is_pipe(path: Path | None) -> bool:
+    """Whether a path, such as that of ``<(…)``, is no regular file or directory, and so may be readable only once."""
+    return path is not None and not os.path.isfile(path) and not os.path.isdir(path)
 
 
 @contextmanager
@@ -147,12 +163,21 @@ def _token_file_errors() -> Iterator[None]:
         raise CommandError(f"--token-file = {exc.rule}", EXIT_USAGE) from exc
 
 
-def _tls() -> tuple[str | bool, tuple[str, ...] | None]:
+def _tls() -> tuple[ssl.SSLContext | str | bool, tuple[str, ...] | None]:
     """Return the ``verify`` and ``cert`` arguments for a client."""
+    from artemis.client.connection.certificates import tls_context
+
     given = options()
     if given.key and not given.cert:
         raise CommandError("--key requires --cert", EXIT_USAGE)
-    return str(given.cacert or "") or True, tuple(str(path) for path in (given.cert, given.key) if path) or None
+    verify = str(given.cacert or "") or True
+    certificate = tuple(str(path) for path in (given.cert, given.key) if path) or None
+    if not any(map(is_pipe, (given.cacert, given.cert, given.key))):
+        return verify, certificate
+    meta = click.get_current_context().meta
+    if _PIPED_TLS not in meta:  # all clients of the command share what the pipes have delivered
+        meta[_PIPED_TLS] = tls_context(verify, certificate)
+    return meta[_PIPED_TLS], None
 
 
 def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]:

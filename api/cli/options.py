@@ -13,26 +13,25 @@ from typing import Any, NamedTuple, TypeVar
 import click
 from click.core import ParameterSource
 
+from artemis.api.service.times import parse_duration_s
 from artemis.text_files import env_file_warning
 
 F = TypeVar("F", bound=Callable[..., object])
 
 _KEY = "artemis.options"
 FILE = click.Path(path_type=Path, dir_okay=False)
-_UNITS = {"ms": 0.001, "": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_NUMBER, _UNIT = r"\d{1,9}(?:\.\d+)?", "(?:ms|s|m|h|d)"
 
 
 def seconds_or_zero(text: str) -> float:
     """Parse a duration option such as ``500ms``, ``2h`` or ``1h30m`` into seconds. Raises ``BadParameter``."""
-    if not re.fullmatch(rf"{_NUMBER}|(?:{_NUMBER}{_UNIT})+", text):
+    if (value := parse_duration_s(text)) is None:
         raise click.BadParameter(f"must be a duration such as 500ms, 30s, 5m, 2h or 7d, not {text!r}")
-    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(f"({_NUMBER})({_UNIT}?)", text))
+    return value
 
 
 def seconds(text: str) -> float:
     """Parse a duration option that must not be 0. Raises ``BadParameter``."""
-    if (value := seconds_or_zero(text)) < _UNITS["ms"]:
+    if (value := seconds_or_zero(text)) < 0.001:
         raise click.BadParameter(f"must be at least 1ms, not {text!r}")
     return value
 

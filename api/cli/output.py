@@ -7,6 +7,7 @@ Results go to stdout and everything else to stderr. Tables have an upper-case he
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 
@@ -113,6 +114,11 @@ def hint(text: str) -> None:
 def warn(text: str) -> None:
     """Print a warning on stderr, unless ``--quiet`` is set."""
     hint(f"warning: {printable(text)}")
+
+
+def stderr_is_terminal() -> bool:
+    """Whether stderr goes to a terminal, and not to a log, a pipe or nowhere."""
+    return sys.stderr is not None and sys.stderr.isatty()
 
 
 def table(*rows: Sequence[object]) -> Iterator[str]:

@@ -73,6 +73,10 @@ class NodeSelector:
         self._discover_at = now + DISCOVERY_INTERVAL_S
         return True
 
+    def disable_discovery(self) -> None:
+        """Use only the configured nodes."""
+        self._discover_at = math.inf
+
     def discovery_failed(self, now: float) -> None:
         """Try again soon if no other node is known, because the client then depends on the configured ones."""
         if len(self._order) == len(self._configured):

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any
 
 import click
 
 from artemis.api.cli.api_client import read
 from artemis.api.cli.commands.completion import instance_names, service_names
-from artemis.api.cli.options import CliCommand, not_blank, options, seconds, single_option
+from artemis.api.cli.options import CliCommand, not_blank, options, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import counted
+from artemis.api.service.times import parse_past_time_ms
 from artemis.errors import ArtemisError, InvalidInput
 
 
@@ -23,13 +22,8 @@ def _past_time(text: str) -> int:
     """Parse a time, or a duration before now, into Unix milliseconds. Raises ``BadParameter``."""
     if len(text) in (10, 13) and text.isascii() and text.isdigit():
         return int(text.ljust(13, "0"))
-    is_time_of_day = re.match(r"\d\d:\d\d", text) is not None  # as the console prints the times of today
-    with suppress(ValueError):
-        today = f"{datetime.fromtimestamp(time.time(), UTC):%Y-%m-%d}T" if is_time_of_day else ""
-        at = datetime.fromisoformat(today + text.removesuffix(" UTC"))
-        return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp() * 1000))
-    with suppress(click.BadParameter):
-        return max(0, int((time.time() - seconds(text)) * 1000))
+    if (at_ms := parse_past_time_ms(text, time.time())) is not None:
+        return at_ms
     raise click.BadParameter(f"must be a duration such as 2h, or a time such as 2026-03-02T09:14Z, not {text!r}")
 
 
@@ -61,13 +55,13 @@ def table_with_actors(
     header: Sequence[str], rows: Iterable[Sequence[object]], changes: Iterable[Mapping[str, Any]]
 ) -> Iterator[str]:
     """Format a table with one row per change. If any has an actor, append a column ACTOR, so no other column moves."""
-    actors = [_actor_text(change.get("actor")) for change in changes]
+    actors = [actor_text(change.get("actor")) for change in changes]
     if not any(actors):
         return table(header, *rows)
     return table((*header, "ACTOR"), *[(*row, actor) for row, actor in zip(rows, actors, strict=True)])
 
 
-def _actor_text(actor: Mapping[str, str] | None) -> str | None:
+def actor_text(actor: Mapping[str, str] | None) -> str | None:
     if actor is None:
         return None
     return f"{actor['subject']} ({actor['token']})" if actor.get("subject") else actor["token"]

@@ -36,8 +36,10 @@ from artemis.api.cli.output import (
     to_command_error,
     warn,
 )
+from artemis.api.cli.permissions import is_denied, skip_denied_discovery
 from artemis.api.service.coordination import limits
 from artemis.errors import ArtemisError
+from artemis.sorted_names import common_prefix
 
 if TYPE_CHECKING:
     from artemis.client import KeyEntry, Put
@@ -204,6 +206,7 @@ def watch(prefix: str, since: int | None) -> None:
     has_connected = is_interrupted = False
     with connect() as client:
         warn_of_expiry(client)
+        skip_denied_discovery(client)
         for event in client.keys.watch(prefix, since=since):
             match event:
                 case KeyState():
@@ -232,6 +235,7 @@ def export(prefix: str, from_backup: str | None) -> None:
     """
     if from_backup is None:
         with connect() as client:
+            skip_denied_discovery(client)
             entries = [(each.key, each.flags, each.value, each.session) for each in client.keys.list(prefix)]
     else:
         backup, _ = read_backup(from_backup)
@@ -256,11 +260,12 @@ def import_keys(file: Path) -> None:
     Example: artemis kv import keys.json
     """
     try:
-        steps, warnings = parse_export(_read_input(file, IMPORT_BYTES_MAX))
+        steps, warnings, valueless = parse_export(_read_input(file, IMPORT_BYTES_MAX))
     except ValueError as exc:
         raise CommandError(f"{file}: {exc}", EXIT_USAGE) from exc
     for warning in warnings:
         warn(warning)
+    with_content = _with_content(valueless)
     written = 0
     revisions = []
     with connect() as client:
@@ -268,15 +273,40 @@ def import_keys(file: Path) -> None:
             try:
                 revisions.append(client.keys.transaction(batch))
             except ArtemisError as exc:
+                _warn_of_emptied(steps[:written], valueless, with_content)
                 error = to_command_error(exc)
                 progress = f"{written} of {_count(len(steps))} were written before that; repeating the command is safe"
                 raise CommandError(f"{error.message}; {progress}", error.exit_code, error.code) from exc
             written += len(batch)
-        show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
-        if len(revisions) > 1:
-            hint_restore(client, [step.key for step in steps], revisions[0] - 1)
+    show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
+    _warn_of_emptied(steps, valueless, with_content)
     if len(revisions) > 1:
+        hint_restore([step.key for step in steps], revisions[0] - 1)
         hint(f"The import took several revisions, which kv undo reverts one by one: {' '.join(map(str, revisions))}")
+
+
+def _with_content(keys: set[str]) -> set[str] | None:
+    """Return those of ``keys`` whose value is not empty now, or None if that cannot be read."""
+    if not keys or options().quiet:
+        return set()
+    try:
+        if is_denied("write-keys", min(keys)):
+            return None
+        need_leader()
+        entries = _readable_keys(common_prefix(min(keys), max(keys)))["entries"]
+    except ArtemisError:
+        return None  # the write reports the cause
+    return {each["key"] for each in entries if each["size"] and each["key"] in keys}
+
+
+def _warn_of_emptied(written: list[Put], valueless: set[str], with_content: set[str] | None) -> None:
+    """Warn of the written keys that had content, but no value in the file."""
+    suspects, verb = (valueless, "may have lost") if with_content is None else (with_content, "lost")
+    if emptied := [step.key for step in written if step.key in suspects]:
+        warn(
+            f"{_count(len(emptied))} {verb} {'its' if len(emptied) == 1 else 'their'} content, because the value in "
+            f"the file is null or missing, as for {emptied[0]!r}. See artemis kv history."
+        )
 
 
 def _write(path: str, body: dict[str, Any], expected_revision: int | None, request_id: str | None) -> dict[str, Any]:
@@ -294,7 +324,10 @@ def _condition_error(key: str, revision: int) -> CommandError:
 
 
 def _existing_entry(key: str, revision: int | None) -> KeyEntry:
+    from artemis.client.base import nodes_of
+
     with connect() as client:
+        nodes_of(client).disable_discovery()  # no call follows, and a token for keys alone may not list the members
         entry = client.keys.get(key, revision=revision)
     if entry is None:
         message = f"there is no key {key!r}" if revision is None else f"there was no key {key!r} at revision {revision}"

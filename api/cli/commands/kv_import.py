@@ -24,10 +24,14 @@ class _Entry(NamedTuple):
     scope: str
     """The partition and namespace in Consul Enterprise, for messages. Empty if they are the default ones."""
     is_locked: bool
+    has_value: bool
 
 
-def parse_export(data: bytes) -> tuple[list[Put], list[str]]:
-    """Return the writes in a file, and warnings about what they do not preserve. Raises ``ValueError``."""
+def parse_export(data: bytes) -> tuple[list[Put], list[str], set[str]]:
+    """Return the writes in a file, warnings about what they do not preserve, and the keys that have no value in it.
+
+    Raises ``ValueError``.
+    """
     try:
         # json detects UTF-16 itself, even without a byte order mark, but does not explain a damaged file.
         rows = json.loads(decode_text(data) if bom_encoding(data) else data)
@@ -45,7 +49,8 @@ def parse_export(data: bytes) -> tuple[list[Put], list[str]]:
         except InvalidInput as exc:
             raise ValueError(f"entry {number}: {exc}; nothing was changed") from exc
         entries.append(entry)
-    return [entry.step for entry in entries], _warnings(entries)
+    valueless = {entry.step.key for entry in entries if not entry.has_value}
+    return [entry.step for entry in entries], _warnings(entries), valueless
 
 
 def _collision(entry: _Entry, earlier: _Entry, earlier_number: int) -> InvalidInput:
@@ -88,7 +93,9 @@ def _parse_entry(row: object) -> _Entry:
         if not isinstance(fields.get(name, ""), str):
             raise InvalidInput(name, "must be a string")
     scope = ", ".join(f"{name} {fields[name]!r}" for name in _SCOPES if fields.get(name, "") not in ("", "default"))
-    return _Entry(Put(key, _value(fields.get("value", "")), flags), scope, bool(fields.get("session")))
+    return _Entry(
+        Put(key, _value(fields.get("value", "")), flags), scope, bool(fields.get("session")), "value" in fields
+    )
 
 
 def _fields(row: object) -> dict[str, object]:

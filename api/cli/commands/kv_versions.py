@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, write
-from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, end_time, hint_extent, table_with_actors
+from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
+from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, actor_text, end_time, hint_extent, table_with_actors
 from artemis.api.cli.options import CliCommand, options
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
+from artemis.api.cli.permissions import is_denied
 from artemis.api.cli.removals.quoting import command_line
 from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.sorted_names import common_prefix
-
-if TYPE_CHECKING:
-    from artemis.client import ArtemisClient
 
 KEY = click.argument("name", metavar="KEY")  # the parameter "key" is the common option --key
 _YES_NO = {True: "yes", False: "no"}
@@ -48,14 +46,17 @@ def hint_undo(revision: int, undoable: str) -> None:
         warn(f"This deletion cannot be undone: {NOT_UNDOABLE[undoable]}. See artemis kv export --from-backup.")
 
 
-def hint_restore(client: ArtemisClient, keys: Sequence[str], revision: int) -> None:
+def hint_restore(keys: Sequence[str], revision: int) -> None:
     """Say how to revert several writes of ``keys`` at once, if those share a folder that can be restored."""
     shared = common_prefix(min(keys), max(keys))
     folder = shared[: shared.rfind("/") + 1]
     if not folder or options().quiet:
         return
     with suppress(ArtemisError):  # the cluster may be too old for a restore, or the import too large
-        client.keys.restore(folder, revision, dry_run=True)
+        if is_denied("write-keys", folder):
+            return
+        with connect() as client:
+            client.request("/api/keys/preview-restore", {"prefix": folder, "revision": revision})
         command = command_line("kv restore", [folder], [("to", revision)])
         hint(f"To return the whole folder to its earlier state, run {command}")
 
@@ -163,12 +164,42 @@ def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str |
         warn(f"No key with this prefix had been written by {time_of(to['at'])}.")
     elif "at" in to:
         hint(f"The state at {time_of(to['at'])} is that of revision {result['to_revision']}.")
+    _hint_writers(result)
+    if kept := result.get("same_second"):  # nodes before 0.8.0 do not report it
+        _warn_of_same_second(prefix, to["at"], kept, dry_run)
     if result["skipped"] and not dry_run:
         unnamed = result["skipped"] - len(result["session_keys"])
         names = ", ".join(result["session_keys"]) + (f", and {unnamed} more" if unnamed else "")
         warn(f"Skipped {counted(result['skipped'], 'key')} that a session holds or held then: {names}")
     if has_changes:
         _hint_undo_of_restore(result, dry_run)
+
+
+def _hint_writers(preview: Mapping[str, Any]) -> None:
+    """Name those whose changes a restore would revert. Only previews have them, from 0.8.0 on."""
+    writers = preview.get("writers")
+    if not writers or options().json:
+        return
+    hint("It would revert changes by:")
+    for each in writers:
+        example = each["key"] if each["keys"] == 1 else f"{each['keys']} keys, such as {each['key']}"
+        hint(printable(f"    {_writer(each)}: {example}"))
+    if unlisted := preview["writer_count"] - len(writers):
+        hint(f"    and {counted(unlisted, 'other writer')}")
+
+
+def _warn_of_same_second(prefix: str, at_ms: int, kept: Mapping[str, Any], is_dry_run: bool) -> None:
+    warn(f"A restore to {time_of(at_ms)} keeps {counted(kept['count'], 'write')} of that very second:")
+    for each in kept["writes"]:
+        hint(printable(f"    {each['key']} at revision {each['revision']}, by {_writer(each)}"))
+    if unlisted := kept["count"] - len(kept["writes"]):
+        hint(f"    and {unlisted} more")
+    command = command_line("kv restore", [prefix], [("to", kept["revision_before"]), ("dry-run", is_dry_run)])
+    hint(f"To return to the revision before: {command}")
+
+
+def _writer(change: Mapping[str, Any]) -> str:
+    return actor_text(change.get("actor")) or change["address"] or "an unknown client"
 
 
 def _hint_undo_of_restore(result: Mapping[str, Any], dry_run: bool) -> None:

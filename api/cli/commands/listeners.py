@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -12,7 +13,8 @@ from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.readers import BLIND_SPOTS, reader_table, services_of
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import hint, printable, show, table
-from artemis.errors import ArtemisError
+from artemis.api.cli.permissions import is_denied
+from artemis.errors import ArtemisError, Unavailable
 
 Row = Mapping[str, Any]
 
@@ -49,16 +51,25 @@ def listeners(service: str, all_members: bool, readers: bool) -> None:
     _hint_missing_watchers(result)
 
 
-def _show_with_readers(service: str) -> None:
+def _watchers_if_permitted(service: str) -> Row | None:
     from artemis.client import Refused
 
-    allow_long_requests()  # the node's wait for an unresponsive member exceeds the default request timeout
-    found = read("status/readers", service=service or None)
+    with suppress(Unavailable):
+        if is_denied("read-all"):
+            return None
     try:
-        watchers = read("status/listeners", service=service or None, members="all")
+        return read("status/listeners", service=service or None, members="all")
     except Refused as exc:
         if exc.code != "http-403":
             raise
+        return None
+
+
+def _show_with_readers(service: str) -> None:
+    allow_long_requests()  # the node's wait for an unresponsive member exceeds the default request timeout
+    found = read("status/readers", service=service or None)
+    watchers = _watchers_if_permitted(service)
+    if watchers is None:
         show(found, reader_table(found["readers"]))
         hint("Watchers are not listed, because that requires a token that may read all services.")
     else:

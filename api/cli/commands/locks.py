@@ -18,6 +18,7 @@ from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, 
 from artemis.api.cli.extras import require_unix
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
+from artemis.api.cli.permissions import skip_denied_discovery
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.traffic import election
 from artemis.api.cli.wrapper import flags
@@ -88,6 +89,7 @@ def lock(
             warn_of_expiry(client)
             programs.show_client_log()
             signals.ensure_witness()  # starts the helper process that detects Ctrl-C during the wait
+            skip_denied_discovery(client)
             acquired = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)
             signals.start()
             with GuardedProgram(command, acquired, ttl, signals) as program:

@@ -38,6 +38,7 @@ from artemis.api.cli.output import (
     time_of,
     warn,
 )
+from artemis.api.cli.permissions import is_denied
 from artemis.api.cli.removals.instances import permanent_instance
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.quoting import masked_url
@@ -146,6 +147,8 @@ def register(service: str, instance: str, ttl: float, permanent: bool, request_i
 def _other_urls(fields: Mapping[str, Any]) -> list[str]:
     """Return the URL of the instance that a registration is about to replace, if it differs from the new one."""
     try:
+        if is_denied("read", fields["service_id"]):
+            return []
         rows = read("instances", service=fields["service_id"], instance=fields["instance_id"])["instances"]
     except ArtemisError:
         return []  # the write reports the cause

@@ -6,6 +6,7 @@ passed on. A registry outage neither stops nor delays it, unless it runs as the 
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -104,7 +105,11 @@ def run(
     ttl_ms = round(ttl * 1000)
     described = Instance(**fields)
     port = program_port(described, listen_port, servers(), is_ip_detected=not given["ip"] and given["url"] is None)
-    announce_replacement(permanent_instance(service, described.instance_id, described.region_id or ""))
+    announce = partial(
+        announce_replacement, permanent_instance(service, described.instance_id, described.region_id or "")
+    )
+    if primary:
+        announce()
     with SignalRelay(is_same_job=same_job) as signals:
         with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
             warn_of_expiry(client)
@@ -115,7 +120,7 @@ def run(
             else:
                 readiness = Readiness(described, command, port)  # before the program can open its port
                 child = programs.start(command, signals)
-                process = RegisteredProcess(child, signals, client, described, ttl_ms, drain, checks)
+                process = RegisteredProcess(child, signals, client, described, ttl_ms, drain, announce, checks)
                 code = process.wait(readiness)
         return signals.finish(code)
 

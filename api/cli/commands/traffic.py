@@ -70,8 +70,7 @@ def pull_out(for_s: float | None, min_available: int | None, wait_s: float | Non
     kind, target = _target(params)
     if wait_s is not None and min_available is None:
         raise click.UsageError("--wait requires --min-available")
-    # With --token-file, each attempt reads the token again, so an expiring JWT can be replaced.
-    if wait_s and options().token_file is None:
+    if wait_s:
         with connect() as client:
             warn_of_expiry(client, wait_s)
     need_leader()

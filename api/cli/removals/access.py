@@ -24,7 +24,7 @@ def access_token(name: str) -> Subject:
     def read(get: Get) -> Rows:
         return {row["id"]: row for row in get("tokens", consistency=None)["tokens"] if row["id"] == name}
 
-    return Subject(read, _token_loss)
+    return Subject(read, _token_loss, needs_admin=True)
 
 
 def _token_loss(old: Row, new: Row | None) -> Loss | None:
@@ -80,7 +80,7 @@ def jwt_issuer(name: str) -> Subject:
     def read(get: Get) -> Rows:
         return {row["name"]: row for row in get("issuers", consistency=None)["issuers"] if row["name"] == name}
 
-    return Subject(read, _issuer_loss)
+    return Subject(read, _issuer_loss, needs_admin=True)
 
 
 def _issuer_loss(old: Row, new: Row | None) -> Loss | None:

@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from artemis.api.cli.commands.checks import check_fields
-from artemis.api.cli.output import exact_duration
+from artemis.api.cli.output import exact_duration, stderr_is_terminal
 from artemis.api.cli.removals.notice import Get, Loss, Row, Rows, Subject
 from artemis.api.cli.removals.quoting import MASK, Flag, command_line, masked_metadata, masked_url, repeated
 from artemis.errors import ArtemisError, InvalidInput
@@ -26,7 +26,7 @@ _WITHOUT_FLAG = ("machine_name", "protocol", "health_check_url")
 
 def permanent_instance(service: str, instance: str, region: str | None) -> Subject:
     """An instance in one region, or in all. The keys of its rows are the canonical regions."""
-    return Subject(partial(_read, service, instance, region), _loss)
+    return Subject(partial(_read, service, instance, region), _loss, service)
 
 
 def definitions_of(get: Get, section: str, service: str) -> Iterator[Row]:
@@ -80,10 +80,15 @@ def _loss(old: Row, new: Row | None) -> Loss | None:
     if not old.get("permanent"):
         return None
     what = f"the permanent instance {old['instance_id']} of {old['service_id']}"
+    # Outside a terminal, the notice ends up in a log, and tags and metadata may hold secrets under any name.
+    hides_values = not stderr_is_terminal()
     if new is not None:
-        if not (lost := list(_lost_fields(old, new))):
+        lost = list(_lost_fields(old, new))
+        if not lost or (hides_values and set(lost) <= {"tags", "metadata"} and not _drops_entries(old, new)):
             return None
         what += f" (dropped or changed: {', '.join(lost)})"
+    if hides_values:
+        old = _with_masked_values(old)
     names = [old["service_id"], old["instance_id"]]
     if old["definition"] is None:
         flags = _register_flags({**old, "checks": []})
@@ -95,6 +100,8 @@ def _loss(old: Row, new: Row | None) -> Loss | None:
         notes = []
         if _has_variables(old):
             notes.append('Set each variable ("env") to the URL or the header value that it stands for.')
+    if hides_values and (old["tags"] or any(old["metadata"].values())):
+        notes.append("The values of tags and metadata are shown only in a terminal.")
     if flags is None:
         return Loss(what, document={"instances": [_document(old)]}, notes=notes)
     return Loss(what, [command_line("register", names, flags)], notes=notes)
@@ -115,6 +122,23 @@ def _lost_fields(old: Row, new: Row) -> Iterator[str]:
         has_checks = all(check in new["checks"] for check in old["checks"])
     if not has_checks or ("targets" in old and "targets" in new and not old["targets"] <= new["targets"]):
         yield "checks"
+
+
+def _drops_entries(old: Row, new: Row) -> bool:
+    """Whether ``new`` has fewer tags or lacks a metadata name, as opposed to only having other values."""
+    return len(set(new["tags"])) < len(set(old["tags"])) or not old["metadata"].keys() <= new["metadata"].keys()
+
+
+def _with_masked_values(instance: Row) -> Row:
+    """Mask every tag and every metadata value, also in the instance's definition."""
+    masked = {
+        "tags": [MASK for _ in instance["tags"]],
+        "metadata": {name: MASK if value else value for name, value in instance["metadata"].items()},
+    }
+    definition = instance["definition"]
+    if definition is not None:
+        definition = {name: masked.get(name, value) for name, value in definition.items()}
+    return {**instance, **masked, "definition": definition}
 
 
 def _has_variables(instance: Row) -> bool:

@@ -5,7 +5,6 @@ The reads are best-effort. If one fails or is slow, the command continues withou
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ import click
 from artemis.api.cli.api_client import connect_briefly, timeout_s
 from artemis.api.cli.options import options
 from artemis.api.cli.output import EXIT_UNKNOWN, CommandError, hint, printable
+from artemis.api.cli.permissions import is_denied
 from artemis.api.cli.removals.quoting import MASK, command_line, document_line
 from artemis.errors import ArtemisError, Unavailable
 
@@ -54,6 +54,9 @@ class Subject(NamedTuple):
     read: Callable[[Get], Rows]
     loss: Callable[[Row, Row | None], Loss | None]
     """Compares an object with what took its place, if anything. Returns None if nothing durable is gone."""
+    service: str | None = None
+    """The service that the token must be permitted to read."""
+    needs_admin: bool = False
 
 
 @dataclass
@@ -90,19 +93,11 @@ def announce_replacement(subject: Subject) -> None:
 
 
 def _read_durable(subject: Subject) -> Rows:
-    given = options()
-    # Skip the optional read if a credential comes from a pipe, as with --token-file <(…). A pipe can be read only once,
-    # and the write needs the credential.
-    has_pipe = any(
-        path and not os.path.isfile(path) for path in (given.token_file, given.cacert, given.cert, given.key)
-    )
-    rows = {} if given.quiet or has_pipe else _read(subject) or {}
+    rows = {} if options().quiet else _read(subject) or {}
     return {key: row for key, row in rows.items() if subject.loss(row, None) is not None}
 
 
 def _read(subject: Subject) -> Rows | None:
-    deadline = time.monotonic() + min(READ_S_MAX, READ_SHARE * timeout_s())
-
     def get(path: str, **query: str | None) -> Row:
         if (left_s := deadline - time.monotonic()) <= 0:
             raise Unavailable("the time for optional reads has passed", definite=True)
@@ -110,6 +105,9 @@ def _read(subject: Subject) -> Rows | None:
             return client.request(f"/api/{path}", {"consistency": "linearizable", **query}).content
 
     try:
+        if is_denied("admin") if subject.needs_admin else is_denied("read", subject.service):
+            return None
+        deadline = time.monotonic() + min(READ_S_MAX, READ_SHARE * timeout_s())
         return subject.read(get)
     except (ArtemisError, CommandError, KeyError):  # KeyError: the response of an older node lacks a field
         return None

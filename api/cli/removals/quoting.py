@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 from click.core import ParameterSource
 
+from artemis.api.cli.api_client import is_pipe
 from artemis.api.cli.options import options
 
 MASK = "xxxxx"
@@ -95,4 +96,6 @@ def _connection_flags() -> list[Flag]:
         given.update(n for n in _CONNECTION_OPTIONS if context.get_parameter_source(n) == ParameterSource.COMMANDLINE)
         context = context.parent
     values = options()._asdict() | {"server": ",".join(map(masked_url, options().server))}
+    # A name such as /dev/fd/63 means nothing to a later command.
+    given -= {name for name in given if name != "server" and is_pipe(getattr(options(), name))}
     return [(name.replace("_", "-"), values[name]) for name in _CONNECTION_OPTIONS if name in given]

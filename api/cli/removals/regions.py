@@ -57,7 +57,7 @@ def failover_policy(service: str) -> Subject:
         rows = get("failover", service=service)["services"]
         return {row["policy"]: row for row in rows if row.get("policy") == canonical(service)}
 
-    return Subject(read, _policy_loss)
+    return Subject(read, _policy_loss, service)
 
 
 def _policy_loss(old: Row, new: Row | None) -> Loss | None:

@@ -28,7 +28,7 @@ _ALL = ServiceScope(("",))
 
 def token_restrictions(name: str, update: Row) -> Subject:
     """The restrictions of a token, to compare before and after an update. ``update`` has the request's fields."""
-    return Subject(access_token(name).read, partial(_loss, update))
+    return access_token(name)._replace(loss=partial(_loss, update))
 
 
 def _loss(update: Row, old: Row, new: Row | None) -> Loss | None:

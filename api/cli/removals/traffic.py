@@ -18,7 +18,7 @@ _GROUP_FIELDS = ("group_id", "weight", "zone_id")
 
 def route_rule(service: str, name: str) -> Subject:
     """A route rule with its staged weights. Used only for deletions, since a change prints the old weights itself."""
-    return Subject(partial(_read_rule, service, name), _rule_loss)
+    return Subject(partial(_read_rule, service, name), _rule_loss, service)
 
 
 def _read_rule(service: str, name: str, get: Get) -> Rows:
@@ -91,4 +91,4 @@ def election(service: str) -> Subject:
             notes.append(f"The primary was {chosen}. A new election may choose another; see artemis primary move.")
         return Loss(f"the election of {service}", [command_line("primary enable", [service])], notes=notes)
 
-    return Subject(read, loss)
+    return Subject(read, loss, service)

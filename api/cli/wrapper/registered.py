@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+
+import click
 
 from artemis.api.cli.output import hint
 from artemis.api.cli.wrapper import programs
@@ -30,7 +33,10 @@ class RegisteredProcess:
     _instance: Instance
     _ttl_ms: int
     _drain_s: float
+    _announce: Callable[[], None]
+    """Reads and prints what the registration is going to replace. It may take seconds if the registry hangs."""
     _checks: Sequence[Check] = ()
+    _announcer: threading.Thread | None = None
     _registration: Registration | None = None
     _terminate_at: float | None = None
     """When to forward SIGTERM. None until one has arrived, infinity once it was forwarded."""
@@ -39,9 +45,10 @@ class RegisteredProcess:
         """Supervise the process until it exits, and return its exit code in the shell's convention."""
         while (code := self._child.poll()) is None:
             if self._registration is None and self._terminate_at is None and readiness.is_ready():
-                self._registration = self._client.register(
-                    self._instance, self._ttl_ms, checks=self._checks, wait=False
-                )
+                if self._has_announced():
+                    self._registration = self._client.register(
+                        self._instance, self._ttl_ms, checks=self._checks, wait=False
+                    )
             elif self._registration is not None and self._terminate_at is None and readiness.has_closed():
                 hint(f"artemis: unlisted, because the process that had port {readiness.port} open has closed it")
                 with suppress(ArtemisError):  # on failure, the lease expires by itself
@@ -57,6 +64,20 @@ class RegisteredProcess:
                 self._child.terminate()
                 self._terminate_at = float("inf")
         return programs.shell_code(code)
+
+    def _has_announced(self) -> bool:
+        """Run ``_announce`` once, in a thread so that signals are still forwarded, and return whether it has ended."""
+        if self._announcer is None:
+            context = click.get_current_context()
+
+            def announce() -> None:
+                with context.scope(cleanup=False):
+                    self._announce()
+
+            self._announcer = threading.Thread(target=announce, name="notice", daemon=True)
+            self._announcer.start()
+            self._announcer.join(POLL_S)  # a healthy registry responds sooner than the next poll
+        return not self._announcer.is_alive()
 
     def _forward(self, received: Received, readiness: Readiness) -> None:
         child_has_it = received.has_reached(self._child.pid)

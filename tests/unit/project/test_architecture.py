@@ -163,7 +163,7 @@ LAYERS = {
         "context history validation",
         "access checks spelling",
         "clock pacing placement slicing waiters",
-        "bounded_cache endpoints errors operations replicated_registry text work",
+        "bounded_cache endpoints errors operations replicated_registry text times work",
         "json_depth",
     ),
     CLIENT: (

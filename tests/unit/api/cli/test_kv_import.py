@@ -5,6 +5,7 @@ import json
 import textwrap
 from pathlib import Path
 
+import httpx
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -40,7 +41,7 @@ def test_every_spelling_of_an_export_gives_the_same_keys(keys, rng, encoding):
             {spell(name): each or rng.choice([each, None]) for name, each in row.items() if each or rng.random() < 0.5}
         )
     expected = [Put(key, value, flags) for key, (value, flags) in keys.items()]
-    assert parse_export(json.dumps(rows, ensure_ascii=False).encode(encoding)) == (expected, [])
+    assert parse_export(json.dumps(rows, ensure_ascii=False).encode(encoding))[:2] == (expected, [])
 
 
 @pytest.mark.parametrize(
@@ -78,3 +79,38 @@ def test_what_is_not_kept_is_reported_on_stderr(site):
     assert (site.stdout, list(site.keys())) == ("imported 2 keys\n", ["a", "b"])
     assert "warning: Namespaces and partitions are not kept" in printed
     assert "warning: Sessions are not kept" in printed
+
+
+def import_rows(site, rows, code=0):
+    Path("keys.json").write_text(json.dumps(rows))
+    return site.run("kv import keys.json", code)
+
+
+@pytest.mark.parametrize("no_value", [{"value": None}, {"Value": None}, {}])
+def test_keys_that_lose_their_content_to_a_null_are_counted(site, no_value):
+    full = [f"{folder}/{number:04}" for folder in "az" for number in range(600)]  # more than a page
+    import_rows(site, [{"key": "a/empty", "value": ""}, *({"key": key, "value": "eA=="} for key in full)])
+    rows = [{"key": key, **no_value} for key in ("a/empty", "a/new", *full[2:])]
+    printed = import_rows(site, [*rows, {"key": full[0], "value": ""}])
+    assert site.stdout == "imported 1201 keys\n"
+    assert "warning: 1198 keys lost their content" in printed
+    assert [key for key, value in site.keys().items() if value] == [full[1]]
+    assert "warning" not in import_rows(site, rows)
+
+
+def test_a_failed_import_counts_only_the_keys_that_it_has_emptied(site):
+    import_rows(site, [{"key": f"{folder}/{number}", "value": "eA=="} for folder in "ab" for number in range(200)])
+    token = site.post("tokens/create", id="ci", right="none", write_keys=["a/"])["token"]
+    site.credentials = {"authorization": f"Bearer {token}"}
+    assert "lost" not in import_rows(site, [{"key": "a/0"}, {"key": "b/0"}], 4)
+    printed = import_rows(site, [{"key": key} for key in sorted(site.keys())], 4)
+    assert f"warning: {list(site.keys().values()).count(b'')} keys lost their content" in printed
+
+
+def test_without_the_earlier_values_every_null_is_reported(site):
+    def fail_reads(request):
+        if request.method == "GET":
+            raise httpx.ConnectError("refused")
+
+    site.before_request = fail_reads
+    assert "warning: 1 key may have lost its content" in import_rows(site, [{"key": "a"}, {"key": "b", "value": ""}])

@@ -1,12 +1,13 @@
 """What commands say about the durable objects that they replace or delete, and that their advice restores them."""
 
 import json
-import os
 import random
 import shlex
 import shutil
 import socket
 import subprocess
+import sys
+import threading
 import time
 from pathlib import Path
 
@@ -14,8 +15,10 @@ import click
 import httpx
 import pytest
 
-from artemis.api.cli.removals import notice, quoting
+from artemis.api.cli import output
+from artemis.api.cli.removals import instances, notice, quoting
 from artemis.api.protocols.common.deployment import of_http_settings
+from jepsen_lite.waiting import until
 from tests.support.applying import SETTINGS, Site, instance, rule, write
 from tests.support.command_line import ARTEMIS
 from tests.support.http import ADMIN, NOW_MS, Api
@@ -29,10 +32,18 @@ DB = "register db db-1 --url postgres://127.0.0.1:5432/"
 @pytest.fixture
 def site(monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(instances, "stderr_is_terminal", lambda: True)
     site = Site(monkeypatch, capsys, "eu", "ap")
     deployment = of_http_settings("n1", SETTINGS)
     deployment.links = Links()
     site.api = Api(site.node, SETTINGS, deployment)
+    return site
+
+
+@pytest.fixture
+def job(site, monkeypatch):
+    """The site, for commands whose stderr goes to a log."""
+    monkeypatch.setattr(instances, "stderr_is_terminal", output.stderr_is_terminal)
     return site
 
 
@@ -152,6 +163,60 @@ def test_nothing_is_said_if_nothing_durable_is_lost(site):
     for line in ("failover unset other", "token delete other", "issuer remove other", "primary disable db"):
         assert_silent(site, line)
     assert_silent(site, f"{DB} --check tcp=192.0.2.1:1", 1)
+
+
+def deploy(version):
+    labels = f"--tag api_token=t0ken{version} --metadata 'Authorization=Bearer b3arer{version}' --metadata v={version}"
+    return f"{DB} --permanent {labels}"
+
+
+def test_a_job_that_changes_only_values_gets_no_notice(job):
+    job.run(deploy(1))
+    assert stderr_of(job, deploy(2)) == ""
+    assert stderr_of(job, f"{deploy(3)} --tag new --metadata new=1") == ""
+
+
+def test_a_terminal_shows_the_changed_values(job, monkeypatch):
+    job.run(f"{deploy(1)} --metadata password=s3cret")
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    printed = stderr_of(job, f"{deploy(2)} --metadata password=s3cret")
+    assert "(dropped or changed: tags, metadata)" in printed
+    assert ("v=1" in printed, "api_token=t0ken1" in printed, "s3cret" in printed) == (True, True, False)
+
+
+@pytest.mark.parametrize(
+    ("old", "lost"),
+    [("--tag extra", "tags"), ("--metadata extra=1", "metadata"), ("--zone a", "zone"), ("--check tcp", "checks")],
+)
+def test_a_job_is_told_what_else_it_drops_without_the_values(job, old, lost):
+    job.run(f"{deploy(1)} {old}")
+    printed = stderr_of(job, deploy(2))
+    assert lost in printed.splitlines()[0]
+    assert "--tag xxxxx" in printed
+    assert "--metadata v=xxxxx" in printed
+    assert not any(secret in printed for secret in ("t0ken", "b3arer"))
+
+
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("seed", range(20))
+def test_no_notice_of_a_job_has_a_value_of_a_generated_instance(job, seed):
+    rng = random.Random(seed)
+    fields = random_instance(rng) | {"service_id": "db", "instance_id": "db-1", "region_id": "lab"}
+    fields["tags"] = [f"{text}s3cret" for text in ("", "name=", *fields["tags"])]
+    fields["metadata"] = {name: f"s3cret{value}" for name, value in {"a": "", **fields["metadata"]}.items()}
+    write(Path("team"), instances=[fields])
+    for command in ("unregister", "register --url tcp://127.0.0.1:1", "register --url tcp://127.0.0.1:1 --permanent"):
+        job.run("apply -f team --adopt")
+        printed = stderr_of(job, f"{command} db db-1 --region lab")
+        assert "To restore it" in printed
+        assert "s3cret" not in printed
+
+
+def test_a_job_is_not_shown_the_values_of_a_consul_service(job):
+    body = {"Name": "web", "ID": "w", "Address": "127.0.0.1", "Port": 80, "Tags": ["s3cret"], "Meta": {"a": "s3cret"}}
+    assert job.api.send("PUT", "/v1/agent/service/register", body=body, headers=ADMIN).status_code == 200
+    printed = stderr_of(job, "unregister web w")
+    assert ('{"a": "xxxxx"}' in printed, "s3cret" in printed) == (True, False)
 
 
 def test_secrets_of_checks_become_variables(site, monkeypatch):
@@ -277,15 +342,6 @@ def test_json_keeps_stdout_and_quiet_saves_the_read(site):
     assert methods == ["POST"]
 
 
-@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="requires named pipes")
-def test_a_token_from_a_pipe_is_left_for_the_write(site):
-    os.mkfifo("pipe")
-    methods = []
-    site.before_request = lambda request: methods.append(request.method)
-    site.run("failover unset db --token-file pipe")
-    assert methods == ["POST"]
-
-
 def test_the_printed_command_goes_to_the_same_cluster(site):
     site.run("failover set db --to eu")
     Path("a b").write_text("s3cret")
@@ -322,8 +378,8 @@ def test_the_notice_restores_a_generated_rule(site, seed):
     name, groups = rng.choice(("canary", "colors")), ["blue", "it's", rng.choice(("-x", "a=b"))]
     zones = rng.choice(([""], ["z1"], ["z1", "z2"], ["", "z1"]))
     places = [(group, zone) for group in groups for zone in zones for _ in range(rng.randint(1, 2))]
-    instances = [instance(f"i{at}", group_id=group, zone_id=zone) for at, (group, zone) in enumerate(places)]
-    write(Path("team"), instances=instances)
+    members = [instance(f"i{at}", group_id=group, zone_id=zone) for at, (group, zone) in enumerate(places)]
+    write(Path("team"), instances=members)
     site.run("apply -f team")
 
     def set_rule(weights, *flags):
@@ -420,11 +476,46 @@ def test_an_issuer_is_restored(site):
     assert_restores(site, "issuer remove corp", issuers)
 
 
-def test_run_announces_that_it_replaces_a_permanent_instance(site):
+RUN = "run db --url tcp://127.0.0.1:{port} --instance {name} -- sh -c '{script}'"
+WAIT_FOR = "for i in $(seq 6000); do test -e {0} && break; sleep 0.01; done"
+
+
+@pytest.fixture
+def port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield server.getsockname()[1]
+
+
+@pytest.mark.parametrize(("name", "is_replaced"), [("db-1", True), ("db-2", False)])
+def test_run_starts_its_program_and_then_announces_what_it_replaces(site, port, name, is_replaced):
+    def before_request(request):
+        until(Path("started").exists, "the program has started", 10)
+        if request.url.path.endswith("/register.json"):
+            Path("registered").touch()
+
     site.run(f"{DB} --permanent")
-    printed = site.run("run db --instance db-1 --url tcp://127.0.0.1:1 -- true")
-    assert "This will replace the permanent instance db-1 of db" in printed
-    assert_silent(site, "run db --instance db-2 --url tcp://127.0.0.1:1 -- true")
+    site.before_request = before_request
+    script = f"touch started; {WAIT_FOR.format('registered')}"
+    printed = site.run(RUN.format(port=port, name=name, script=script))
+    assert ("This will replace the permanent instance db-1 of db" in printed) == is_replaced
+
+
+def test_run_forwards_signals_and_exits_while_the_notice_is_being_read(site, port):
+    has_ended = threading.Event()
+
+    def hang(_request):
+        Path("reading").touch()
+        has_ended.wait(60)
+        raise httpx.ReadTimeout("no response")
+
+    site.before_request = hang
+    script = f'trap "exit 7" USR1; {WAIT_FOR.format("reading")}; kill -USR1 $PPID; {WAIT_FOR.format("never")}'
+    try:
+        site.run(RUN.format(port=port, name="db-1", script=script), 7)
+        (reader,) = [each for each in threading.enumerate() if each.name == "notice"]
+    finally:
+        has_ended.set()
+    reader.join()
 
 
 def test_the_previous_files_restore_a_prune_with_its_set(site, monkeypatch):
