@@ -9,7 +9,6 @@ from http import HTTPStatus
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url, command_line
-from artemis.api.console.events import end_of_second
 from artemis.api.console.forms import (
     Form,
     FormPage,
@@ -20,6 +19,7 @@ from artemis.api.console.forms import (
     required_field,
 )
 from artemis.api.service.text import whole_number
+from artemis.api.service.times import parse_past_time_ms
 
 
 async def key_version(api: ApiClient, query: Form) -> PageContent:
@@ -75,23 +75,23 @@ async def restore_keys(api: ApiClient, query: Form) -> PageContent:
     if not (prefix and to):
         return PageContent(fields)
     try:
-        plan = await api.read("keys/preview-restore", prefix=prefix, **_target(to))
+        plan = await api.read("keys/preview-restore", prefix=prefix, **_target(to, api.now_ms))
     except ConsoleError as error:
         if error.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT, HTTPStatus.GONE):
             raise
         return PageContent({**fields, "problem": error.message})  # the form stays, for another target
-    previewed = fingerprint(plan["to_revision"], plan["restored"], plan["deleted"], plan["steps"])
+    previewed = fingerprint(plan["to_revision"], plan["restored"], plan["deleted"], plan["steps"], plan["writers"])
     command = command_line("kv restore", prefix, options=[f"--to={plan['to_revision']}"])
     return PageContent({**fields, "plan": plan, "previewed": previewed}, command)
 
 
-def _target(text: str) -> Row:
+def _target(text: str, now_ms: int) -> Row:
     if (revision := whole_number(text)) is not None:
         return {"revision": revision}
-    try:
-        return {"at": end_of_second(text.removesuffix(" UTC"))}
-    except ConsoleError:
-        raise ConsoleError(HTTPStatus.BAD_REQUEST, "Enter a revision, or a time such as 2026-03-02T09:14.") from None
+    if (at_ms := parse_past_time_ms(text, now_ms / 1000)) is None:
+        message = "Enter a revision, or a time such as 2026-03-02T09:14, or a duration such as 15m."
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, message)
+    return {"at": at_ms // 1000 * 1000 + 999}  # the whole second, because the console shows no milliseconds
 
 
 async def _submit_restore_keys(api: ApiClient, form: Form) -> str | FormResponse:

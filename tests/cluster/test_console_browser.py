@@ -374,6 +374,13 @@ def test_each_page_fits_a_phone_and_a_zoom_of_400_percent(running: Browser, here
             assert page.evaluate("document.documentElement.scrollWidth") <= 320, name
 
 
+def test_the_restore_form_shows_a_whole_time(page: Page, here: str) -> None:
+    page.goto(f"{here}/ui/restore-keys")
+    field = page.get_by_label("Revision or time")
+    field.fill("2026-03-02 09:14:59")
+    assert field.evaluate("field => field.scrollWidth <= field.clientWidth")
+
+
 def test_states_differ_in_colour_and_shape_and_ports_do_not_wrap(running: Browser, here: str, service: str) -> None:
     url = "http://orders-0.orders.production.svc.cluster.local:18443/api"
     key = {"region_id": "eu", "service_id": service}

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from artemis.api.config.settings import AccessSettings
 from artemis.api.console import values
 from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
+from tests.support import loopback
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
-from tests.support.http import ADMIN
+from tests.support.http import ADMIN, NOW_MS
 
 
 def call(console, path, **body):
@@ -393,6 +394,33 @@ def test_a_folder_is_restored_from_its_history_but_never_beyond_what_the_preview
     assert "restores 0 and deletes 1" in console.get("restore-keys", prefix="a/", to="1999-01-01T00:00").text
     for to, problem in ("noon", "Enter a revision"), ("999", "in the future"):
         assert problem in console.get("restore-keys", prefix="a/", to=to).text
+
+
+def test_the_restore_form_takes_the_times_of_the_history_and_names_writers_and_kept_writes(monkeypatch):
+    def put_at(at_ms, key, value):
+        monkeypatch.setattr(loopback, "EPOCH_MS", at_ms - console.node.registry.clock_ms)
+        put(console, key, value)
+
+    def preview(to):
+        return console.get("restore-keys", prefix="a/", to=to)
+
+    console = Console()
+    second_ms = NOW_MS // 1000 * 1000 - 600_000
+    put_at(second_ms - 86_400_000, "a/k", b"good")
+    put_at(second_ms + 800, "a/k", b"wrong")
+    put_at(second_ms + 60_000, "a/later", b"")
+    _, today, yesterday = console.get("keys", prefix="a/", history=1).column("Time (UTC)")
+    for to in (yesterday, "15m"):
+        assert "restores 1 and deletes 1" in preview(to).text
+    assert "whole second" not in preview("15m").text
+
+    page = preview(today)
+    assert "restores 0 and deletes 1" in page.text
+    assert (page.column("Write that stays"), page.column("Such as")) == (["a/k"], ["a/later"])
+    assert page.column("Reverts changes by") == ["127.0.0.1"]
+    (before,) = [link for link in page.links() if link.startswith("restore-keys") and "to=" in link]
+    console.post("restore-keys", hidden_fields(console.get(before)))
+    assert entry(console, "a/k").value == b"good"
 
 
 PIECES = st.lists(st.sampled_from([b"a", b"\n", b"\r\n", b"\xff", "€".encode() * 200, b"x\n" * 2_100]), max_size=6)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import asdict
 
 from artemis.api.http.dependencies import Dependencies
@@ -47,15 +48,23 @@ class KeyVersionRoutes:
     async def preview_restore(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyRestore)
         wanted = RestoreRequest(query.prefix, query.revision, query.at)
-        plan, undoable = await self._reversals.preview_restore(request.principal, request.address, wanted)
-        fields = asdict(restore_outcome(plan, read.revision))
-        body = schemas.KeyRestorePreview(**fields, undoable=undoable, steps=steps_of(plan))
+        preview = await self._reversals.preview_restore(request.principal, request.address, wanted)
+        body = schemas.KeyRestorePreview(
+            **asdict(restore_outcome(preview.plan, read.revision)),
+            undoable=preview.undoable,
+            same_second=preview.same_second or UNSET,
+            steps=steps_of(preview.plan),
+            writers=preview.writers,
+            writer_count=preview.writer_count,
+        )
         return self._codec.respond(body, read.level)
 
     async def restore(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyRestore)
-        done, undoable = await self._reversals.restore(call, RestoreRequest(body.prefix, body.revision, body.at))
-        return self._codec.respond(schemas.KeyRestoreResponse(**asdict(done), undoable=undoable))
+        wanted = RestoreRequest(body.prefix, body.revision, body.at)
+        done, undoable, kept = await self._reversals.restore(call, wanted)
+        response = schemas.KeyRestoreResponse(**asdict(done), undoable=undoable, same_second=kept or UNSET)
+        return self._codec.respond(response)
 
     async def preview_purge(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyDeletionQuery)

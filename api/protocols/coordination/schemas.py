@@ -17,7 +17,9 @@ from artemis.api.service.coordination.views import (
     LockInfo,
     PrimaryInfo,
     PurgedValue,
+    RevertedWriter,
     Revision,
+    SameSecond,
     SessionInfo,
     Time,
     Undoable,
@@ -382,7 +384,7 @@ class KeyUndoPreview(KeyUndoResponse):
     steps: Annotated[list[UndoStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
 
 
-class KeyRestoreResponse(Struct):
+class KeyRestoreResponse(Struct, kw_only=True):
     revision: Annotated[Revision, Meta(description="That of the restore. If no key changed, the current revision.")]
     to_revision: Annotated[Revision, Meta(description="The revision to which the keys return.")]
     restored: Annotated[int, Meta(description="Keys that get their earlier value back.")]
@@ -390,10 +392,13 @@ class KeyRestoreResponse(Struct):
     skipped: Annotated[int, Meta(description="Keys that a session holds or held then. They stay as they are.")]
     session_keys: Annotated[tuple[str, ...], Meta(description="The first 100 of the skipped keys.")]
     undoable: Undoable
+    same_second: SameSecond | UnsetType = UNSET
 
 
-class KeyRestorePreview(KeyRestoreResponse):
+class KeyRestorePreview(KeyRestoreResponse, kw_only=True):
     steps: Annotated[list[UndoStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
+    writers: Annotated[list[RevertedWriter], Meta(description="Up to 20, those with the fewest keys first.")]
+    writer_count: int
 
 
 class KeyPurgeResponse(Struct):

@@ -13,8 +13,9 @@ from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.key_history import revision_at
 from artemis.api.service.coordination.key_versions import REASONS, KeyVersionService
 from artemis.api.service.coordination.keys import KeyService, audit_fields
-from artemis.api.service.coordination.views import Undoable, UndoStep, undoable
-from artemis.api.service.errors import NotRetained, PermissionDenied, UndoConflict
+from artemis.api.service.coordination.restore_context import reverted_writers, same_second
+from artemis.api.service.coordination.views import RevertedWriter, SameSecond, Undoable, UndoStep, undoable
+from artemis.api.service.errors import NotRetained, PermissionDenied, Rejected, UndoConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
@@ -40,6 +41,16 @@ class RestoreRequest(NamedTuple):
     prefix: str
     revision: int | None
     at_ms: int | None
+
+
+class RestorePreview(NamedTuple):
+    """What a restore would do."""
+
+    plan: Restore
+    undoable: Undoable
+    same_second: SameSecond | None
+    writers: list[RevertedWriter]
+    writer_count: int
 
 
 class KeyReversalService:
@@ -155,7 +166,7 @@ class KeyReversalService:
 
     async def preview_restore(
         self, principal: Principal | None, address: str | None, request: RestoreRequest
-    ) -> tuple[Restore, Undoable]:
+    ) -> RestorePreview:
         """What a restore would do in the applied state, and how much of it an undo could revert.
 
         Raises the error with which it would be refused.
@@ -166,10 +177,17 @@ class KeyReversalService:
         versions: list[Version] = []
         async for keys in slices(plan.changed_keys()):
             versions += [registry.key_versions.version_of(key, registry.keys.by_name.get(key), 0, 0) for key in keys]
-        return plan, undoable(versions)
+        table = registry.key_versions.table
+        kept = await same_second(table, request.prefix, request.at_ms)
+        return RestorePreview(plan, undoable(versions), kept, *await reverted_writers(table, plan))
 
-    async def restore(self, call: CallContext, request: RestoreRequest) -> tuple[KeysRestored, Undoable]:
-        """Return a prefix to an earlier moment, with one command. Also says how much of it an undo can revert."""
+    async def restore(
+        self, call: CallContext, request: RestoreRequest
+    ) -> tuple[KeysRestored, Undoable, SameSecond | None]:
+        """Return a prefix to an earlier moment, with one command.
+
+        Also says how much of it an undo can revert, and which changes of the target's second it keeps.
+        """
         node = self._node
         described: dict[str, object] = {"prefixes": [request.prefix[: limits.NAME_BYTES_MAX]]}
         call.describe = lambda: described
@@ -178,6 +196,8 @@ class KeyReversalService:
         command = RestoreKeys(request.prefix, 0)
         async with self._versions.exclusively(call):
             await read_barrier(node, call.deadline)
+            # Before the commit, because a deadline that passed afterwards would report a committed restore as failed.
+            kept = await same_second(node.registry.key_versions.table, request.prefix, request.at_ms)
             outcome = None if key is None else node.registry.outcome_of(key)
             if outcome is None:
                 command = await self._restore_command(request)
@@ -186,7 +206,8 @@ class KeyReversalService:
                 described |= _audit_fields(await self._plan_restore(call.principal, call.address, command))
                 outcome = await commit(node, call, command, (KeysRestored, Refused), key)
         if isinstance(outcome, KeysRestored):
-            return outcome, self._keys.undoable(outcome.revision) if outcome.restored or outcome.deleted else "none"
+            has_changes = outcome.restored or outcome.deleted
+            return outcome, self._keys.undoable(outcome.revision) if has_changes else "none", kept
         if isinstance(outcome, Refused) and outcome.reason in ("conflict", "too-large"):
             await self._plan_restore(call.principal, call.address, await self._restore_command(request))
             raise UndoConflict("other writes have interfered with the restore; nothing was changed")
@@ -198,9 +219,12 @@ class KeyReversalService:
             raise InvalidInput("revision", "give either revision or at")
         registry = self._node.registry
         if registry.log_format < RestoreKeys.since_format:
-            is_held = self._node.serving_status().format_cap < RestoreKeys.since_format
-            condition = "upgrade_hold is removed from all members" if is_held else "all members run 0.7.0"
-            raise Unavailable(f"keys can be restored once {condition}; until then, use kv undo", definite=True)
+            if self._node.serving_status().format_cap < RestoreKeys.since_format:
+                # Not ``Unavailable``, which clients retry: only an operator ends a hold.
+                raise Rejected(
+                    "keys can be restored once upgrade_hold is removed from all members; until then, use kv undo"
+                )
+            raise Unavailable("keys can be restored once all members run 0.7.0; until then, use kv undo", definite=True)
         if not registry.key_versions.is_enabled:
             raise NotRetained(f"{shown(request.prefix)} cannot be restored: {self._versions.retention()}")
         if request.revision is not None:

@@ -197,6 +197,32 @@ class UndoStep(Struct, gc=False):
     reason: Obstacle | None
 
 
+class RevertedWriter(Struct, gc=False):
+    """Someone whose changes a restore reverts: an `actor` or, without a token, an `address`."""
+
+    keys: Annotated[int, Meta(description="How many of the reverted keys it has changed since the target revision.")]
+    key: Annotated[str, Meta(description="One of those keys.")]
+    address: str | None
+    actor: EventActor | UnsetType = UNSET
+
+
+class KeptWrite(Struct, gc=False):
+    """A change of one key that a restore keeps."""
+
+    revision: Revision
+    key: str
+    address: str | None
+    actor: EventActor | UnsetType = UNSET
+
+
+class SameSecond(Struct):
+    """The changes that were made in the second of a restore's `at`, up to that time. The restore keeps them."""
+
+    revision_before: Annotated[Revision, Meta(description="A restore to this revision reverts them too.")]
+    count: int
+    writes: Annotated[list[KeptWrite], Meta(description="The first 20.")]
+
+
 class PurgedValue(Struct, gc=False):
     """An earlier value that a purge erases."""
 

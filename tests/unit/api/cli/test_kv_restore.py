@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from artemis import key_versions
 from artemis.api.cli.commands import kv
@@ -74,7 +75,7 @@ def test_single_writes_are_reverted_by_one_restore_which_can_be_undone(site):
     wrong, entries = site.keys(), len(site.cluster.log)
     preview = site.run(f"kv restore pay/ --to {before} --dry-run")
     assert re.search(r"restore +pay/099 .*\ndelete +pay/100 ", preview)
-    assert preview.endswith("would restore 99 keys and delete 100\n")
+    assert site.stdout.endswith("would restore 99 keys and delete 100\n")
     assert len(site.cluster.log) == entries
 
     printed = site.run(f"kv restore pay/ --to {before} --request-id once")
@@ -252,6 +253,99 @@ def test_a_time_selects_the_last_write_up_to_the_end_of_its_second(site, monkeyp
     put_at(noon_ms - 30_000, b"from a leader whose clock is behind")
     assert "is ambiguous" in site.run("kv restore k --to 2023-03-02T12:00", 2)
     assert "is in the future" in site.run("kv restore k --to 2031-01-01", 2)
+
+
+def as_writer(site, name):
+    """Return a function that writes keys with a new token."""
+    token = site.post("tokens/create", id=name, right="none", write_keys=[""])["token"]
+
+    def write_keys(*keys, value=b"wrong"):
+        body = {"operations": [{"op": "put", "key": key, "value": encoded(value)} for key in keys]}
+        return site.api.post("/api/keys/transaction", body, authorization=f"Bearer {token}").json()["revision"]
+
+    return write_keys
+
+
+@pytest.fixture
+def set_time(site, monkeypatch):
+    """Sets the time of the next writes, in milliseconds after 2023-03-02T20:00."""
+    start_ms = int(datetime(2023, 3, 2, 20, tzinfo=UTC).timestamp() * 1000)
+    return lambda after_ms: monkeypatch.setattr(loopback, "EPOCH_MS", start_ms + after_ms - site.cluster.clock_ms)
+
+
+@pytest.mark.parametrize("has_later_write", [False, True])
+def test_the_kept_writes_of_the_target_second_are_named_with_the_revision_before(site, set_time, has_later_write):
+    cron = as_writer(site, "cron")
+    set_time(-1)
+    put(site, "k/a", "k/same")
+    good = site.keys()
+    set_time(800)
+    put(site, "k/same")
+    mistake = cron("k/a", "other")
+    put(site, "k/lock", session=(session := site.post("sessions/create")["session"]["id"]))
+    site.post("sessions/close", id=session)
+    set_time(1_000)
+    if has_later_write:
+        put(site, "k/later")
+    for time in ("19:59:58", "20:00:00.5", "20:00:02"):
+        assert "very second" not in site.run(f"kv restore k/ --to 2023-03-02T{time} --dry-run")
+    for flag in ("--dry-run", ""):
+        printed = site.run(f"kv restore k/ --to 2023-03-02T20:00 {flag}")
+        assert f"keeps 1 write of that very second:\n    k/a at revision {mistake}, by cron\n" in printed
+        assert f"artemis kv restore k/ --to {mistake - 1} {flag}".strip() + "\n" in printed
+        assert "second" not in site.stdout
+    assert site.keys()["k/a"] == b"wrong"
+    assert "very second" not in site.run(advised(printed, "restore"))
+    assert site.keys() == {**good, "other": b"wrong"}
+
+
+def test_many_writes_of_the_target_second_are_counted(site, set_time):
+    set_time(0)
+    first = put(site, *NAMES[:100])
+    set_time(999)
+    put(site, *NAMES[100:])
+    printed = site.run("kv restore pay/ --to 2023-03-02T20:00")
+    assert ("keeps 200 writes" in printed, "and 180 more" in printed) == (True, True)
+    assert advised(printed, "restore") == f"kv restore pay/ --to {first - 1}"
+
+
+def test_the_revision_before_a_second_is_not_one_of_its_dropped_writes(site, set_time):
+    set_time(-1_000)
+    put(site, "k")
+    set_time(500)
+    for number in range(12):
+        put(site, "k", value=b"%d" % number)
+    assert "cannot be restored that far" in site.run(
+        advised(site.run("kv restore k --to 2023-03-02T20:00"), "restore"), 1
+    )
+
+
+def test_a_preview_names_the_writers_of_what_it_reverts_and_no_others(site):
+    cron, ann, bob = (as_writer(site, name) for name in ("cron", "ann", "bob"))
+    before = bob(*NAMES[:3], "pay/same", value=b"good")
+    for value in (b"1", b"2"):
+        cron(*NAMES[:3], value=value)
+    ann("pay/new")
+    bob(NAMES[0], value=b"2")  # changes nothing
+    bob("pay/same", "payroll/a")
+    bob("pay/same", value=b"good")
+    printed = site.run(f"kv restore pay/ --to {before} --dry-run")
+    assert printed == f"{site.stdout}It would revert changes by:\n    ann: pay/new\n    cron: 3 keys, such as pay/000\n"
+    assert site.run(f"kv restore pay/ --to {before} --dry-run --json") == site.stdout
+    assert [each["actor"]["token"] for each in json.loads(site.stdout)["writers"]] == ["ann", "cron"]
+    for number in range(21):
+        as_writer(site, f"job-{number}")(f"pay/job-{number}")
+    assert "and 3 other writers" in site.run(f"kv restore pay/ --to {before} --dry-run")
+
+
+@pytest.mark.parametrize("flag", ["", "--dry-run"])
+def test_a_hold_is_reported_without_retries(site, monkeypatch, flag):
+    site.use_log_format(9)
+    monkeypatch.setattr(site.node, "serving_status", lambda: replace(site.node.status(), format_cap=9))
+    requests = []
+    site.before_request = requests.append
+    assert "once upgrade_hold is removed" in site.run(f"kv restore k/ --to 1 {flag}", 2)
+    assert len(requests) == 1
 
 
 @pytest.mark.parametrize(
