@@ -25,11 +25,15 @@ def capped_format(hold: int | None, current: int) -> int:
     return LOG_FORMAT if hold is None else max(hold, current)
 
 
+def hold_for(log_format: int) -> str | None:
+    """The value of ``upgrade_hold`` that keeps a format, or None if it is the newest or too old to be held."""
+    return next((version for version, newest in RELEASE_FORMATS.items() if newest == log_format), None)
+
+
 def release_of(log_format: int) -> str:
     """Name the oldest release that reads a held format, such as "version 0.6.0"."""
-    for version, newest in RELEASE_FORMATS.items():
-        if newest == log_format:
-            return f"version {version}"
+    if version := hold_for(log_format):
+        return f"version {version}"
     return f"a version with log format {log_format}"  # the hold of a member that runs a later version
 
 

@@ -1,5 +1,7 @@
 """Under an upgrade hold, a release opens the data and the backups that this version writes."""
 
+import re
+
 import pytest
 
 from artemis.commands import LOG_FORMAT
@@ -8,6 +10,7 @@ from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.releases import reads
 from tests.releases.content import assert_same_registry
+from tests.releases.installation import Installation
 from tests.releases.writes import Writer, instance
 from tools.releases import releases
 
@@ -76,3 +79,27 @@ def test_a_late_hold_is_reported_by_reload_status_restore_and_log(current, tmp_p
     with current.node(tmp_path / "restored", ports, f"--config={config}") as node:
         assert warning in node.log_path.read_text()
         assert Writer(node).listed("stock") == {"a"}
+
+
+@pytest.mark.parametrize("command", ["snapshot restore", "recover"])
+def test_a_restore_without_the_hold_warns_and_its_advice_keeps_the_way_back(command, current, tmp_path):
+    release, ports, backup = HOLDABLE[-1], free_ports(2), tmp_path / "artemis.backup"
+    with current.node(tmp_path, ports, f"--upgrade-hold={release.version}") as node:
+        Writer(node).register(instance("stock", "a"))
+        artemis(current, "snapshot", "save", backup, **node.cli_environment)
+    settings = settings_of(tmp_path, ports)
+    arguments = ["recover", "--confirm=artemis"] if command == "recover" else [*command.split(), backup, "--replace"]
+
+    printed = artemis(current, *arguments, *settings).stderr
+    assert f"warning: Without upgrade_hold, the data now has log format {LOG_FORMAT}" in printed
+    assert f"cannot roll back to version {release.version}" in printed
+    file, flags = re.search(r"restore (\S+) again with (.*) before", printed).groups()
+    assert "Without upgrade_hold" not in artemis(current, "snapshot", "restore", file, *flags.split(), *settings).stderr
+    with Installation(release.install()).node(tmp_path, ports) as node:
+        assert Writer(node).listed("stock") == {"a"}
+
+    # A cluster that has finalized its upgrade has no way back to lose.
+    artemis(current, "recover", "--confirm=artemis", *settings)
+    with current.node(tmp_path, ports) as node:
+        artemis(current, "snapshot", "save", backup, **node.cli_environment)
+    assert "upgrade_hold" not in artemis(current, *arguments, *settings).stderr

@@ -11,7 +11,8 @@ import click
 
 from artemis.api.cli.api_client import read, write
 from artemis.api.cli.options import CliGroup
-from artemis.api.cli.output import EXIT_UNKNOWN, CommandError, hint, show, table
+from artemis.api.cli.output import EXIT_UNKNOWN, CommandError, hint, show, table, warn
+from artemis.api.cli.permissions import is_denied
 from artemis.api.config.addresses import NAME, NAME_RULE, Address
 from artemis.errors import ArtemisError, InvalidInput
 
@@ -71,24 +72,48 @@ def add(node_id: str, address: str, read_replica: bool) -> None:
 def _add(node_id: str, address: str, flags: Sequence[str] = ()) -> None:
     found = write("members/change", {"id": node_id, "change": "add", "address": address}).content
     peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
+    report = _optional_report()
+    hold = report.get("rollback_version") if report.get("upgrade_hold_members") else None
+    if hold:
+        flags = [*flags, "--upgrade-hold", hold]
     start = shlex.join(("artemis-node", "--node-id", node_id, "--raft-listen", address, "--peers", peers, *flags))
     hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
-    warnings = _bootstrap_warnings()
+    warnings = _bootstrap_warnings(report)
     show({**found, "start": start, "warnings": warnings}, [start])
     for warning in warnings:
         hint(f"warning: {warning}")
+    if hold:
+        warn(f"The upgrade is held. To finalize it later, also restart {node_id} without --upgrade-hold.")
 
 
-def _bootstrap_warnings() -> list[str]:
+def _optional_report() -> Mapping[str, Any]:
+    """Return the status report, or an empty one if it cannot be read. A change of members does not depend on it."""
+    try:
+        return {} if is_denied("read") else read("status/report")
+    except ArtemisError:
+        return {}
+
+
+def _bootstrap_warnings(report: Mapping[str, Any]) -> list[str]:
     from artemis.client import legacy_messages
 
-    try:
-        report = read("status/report")
-    except ArtemisError:
-        return []  # the member is added, so the command has not failed
     if "bootstrap_warnings" in report:
         return list(report["bootstrap_warnings"])
-    return legacy_messages.bootstrap_warnings(report["warnings"])
+    return legacy_messages.bootstrap_warnings(report.get("warnings", []))
+
+
+def _warn_of_finalization(report: Mapping[str, Any], removed: str) -> None:
+    """Warn if a removed member was all that kept an upgrade from being finalized. ``report`` is from before."""
+    version, holders = report.get("rollback_version"), set(report.get("upgrade_hold_members", ()))
+    if version is None or holders - {removed}:
+        return
+    # The hold of a stopped member is unknown, but the cluster has waited for that member in any case.
+    is_stopped = any(each["node_id"] == removed and not each["connected"] for each in report["members"])
+    if removed in holders or is_stopped:
+        warn(
+            f"No other running member has upgrade_hold. Without {removed}, the upgrade is finalized as soon as all "
+            f"members run the new version, and you can then no longer roll back to version {version}."
+        )
 
 
 @member.command()
@@ -110,7 +135,9 @@ def remove(node_id: str) -> None:
 
     Example: artemis member remove n2
     """
+    report = _optional_report()
     _change("remove", node_id, "is removed")
+    _warn_of_finalization(report, node_id)
 
 
 @member.command()
@@ -124,9 +151,10 @@ def replace(old: str, new: str, address: str) -> None:
 
     Example: artemis member replace n2 n5 10.0.0.5:9080
     """
-    _check_replacement(old, new, address)
+    report = _check_replacement(old, new, address)
     write("members/change", {"id": old, "change": "remove"})
     hint(f"{old} is removed.")
+    _warn_of_finalization(report, old)
     try:
         _add(new, address)
     except ArtemisError as exc:
@@ -135,8 +163,11 @@ def replace(old: str, new: str, address: str) -> None:
         ) from exc
 
 
-def _check_replacement(old: str, new: str, address: str) -> None:
-    """Detect up front the errors that the cluster would report only after the irreversible removal."""
+def _check_replacement(old: str, new: str, address: str) -> Mapping[str, Any]:
+    """Detect up front the errors that the cluster would report only after the irreversible removal.
+
+    Returns the status report.
+    """
     if not re.fullmatch(NAME, new):
         raise InvalidInput("NEW_ID", f"must be {NAME_RULE}")
     try:
@@ -160,6 +191,7 @@ def _check_replacement(old: str, new: str, address: str) -> None:
             raise InvalidInput(
                 "NEW_ID" if name == new else "address", f"{name} is already a member, at {current_address}"
             )
+    return found
 
 
 @member.command()

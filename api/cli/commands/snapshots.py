@@ -142,10 +142,11 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
     from artemis.consensus.storage.disk import FileDisk
     from artemis.consensus.storage.restore import restore as write
     from artemis.errors import ArtemisError, InvalidInput
-    from artemis.upgrade_hold import too_late
+    from artemis.upgrade_hold import hold_for, too_late
 
     found, _ = read_backup(file, spool_dir=config.data_dir)
     digest = backup.digest(found.registry)
+    former_version = hold_for(found.registry.log_format)
     beginning = backup.initial_state(found, config.held_format)
     del found
     gc.collect()  # reading back builds a second registry, and the machine may have room for only one
@@ -172,6 +173,12 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
         warn(warning)
     elif config.upgrade_hold:
         hint(f"Version {config.upgrade_hold} can open this data. Give all members the same upgrade_hold.")
+    elif former_version:
+        warn(
+            f"Without upgrade_hold, the data now has log format {registry.log_format}, so you cannot roll back to "
+            f"version {former_version}. To keep that possible, restore {'the backup' if file == STANDARD else file} "
+            f"again with --replace --upgrade-hold {former_version} before you start a member."
+        )
     return {
         "data_dir": str(config.data_dir),
         "node_id": config.node_id,

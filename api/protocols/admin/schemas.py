@@ -204,6 +204,12 @@ class Report(Struct, kw_only=True):
     committed_index: int
     revision: Revision
     log_format: int
+    rollback_version: Annotated[
+        str | None, Meta(description="Until an upgrade is finalized, the earlier version that can open the data.")
+    ] = None
+    upgrade_hold_members: Annotated[
+        Sequence[str], Meta(description="The node and the members connected to it that have an `upgrade_hold`.")
+    ] = ()
     services: int
     instances: int
     differing: Annotated[Sequence[str], Meta(description="Members whose state differs.")]

@@ -34,6 +34,7 @@ from artemis.api.server.logs import RECENT_LINES, recent
 from artemis.api.service.cluster import healthy_peers
 from artemis.api.service.reports.health import warning_texts
 from artemis.consensus.status import UNKNOWN_MS
+from artemis.upgrade_hold import hold_for
 
 VERSION = version("artemis-registry")
 
@@ -82,6 +83,8 @@ class NodeRoutes:
             committed_index=status.commit_index,
             revision=state.revision,
             log_format=state.log_format,
+            rollback_version=hold_for(status.stored_format),
+            upgrade_hold_members=sorted(status.upgrade_holds),
             services=state.service_count,
             instances=state.instance_count,
             differing=status.differing,

@@ -624,6 +624,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "committed_index": 2,
                 "revision": 1,
                 "log_format": 6,
+                "upgrade_hold_members": [],
                 "services": 1,
                 "instances": 1,
                 "differing": [],
