@@ -148,8 +148,46 @@ class RegistryState(State):
         copies, leases, checks = self._copies, self._leases.table.held, self.health.census.held_records
         return bool(leases.until_ms_by_id or checks.until_ms_by_id or copies.stale_regions or copies.held_counts)
 
-    def service_ids(self) -> list[str]:
-        """The canonical ids of all services. Unlike ``services``, this triggers no copy-on-write."""
+    def services_with_holds(self, region: str | None = None) -> set[str]:
+        """The canonical ids of the services whose view may have something in ``held``, and possibly of others.
+
+        With ``region``, of the services that are imported from it instead of the local ones.
+        """
+        copies = self._copies
+        if region is not None:
+            return set(self.service_ids(region) if region in copies.stale_regions else copies.held_counts)
+        found = {*self._leases.table.held.services, *self.health.census.held_records.services}
+        return found.union(copies.failover_counts) if copies.stale_regions or copies.held_counts else found
+
+    def own_count(self, view: ServiceView) -> int:
+        """Number of the instances of a local service that are registered in this cluster."""
+        return len(view) - self._copies.failover_counts[canonical(view.service_id)]
+
+    def is_remnant(self, view: ServiceView) -> bool:
+        """Whether a service has no instance, logical instance or route rule left.
+
+        Deleted rules and their groups are never forgotten, so lookups keep returning such a service.
+        """
+        if len(view):
+            return False
+        routing, service_id = self.management.routing, canonical(view.service_id)
+        has_rule = any(not rule.deleted for rule in routing.rules.of_service(service_id))
+        return not has_rule and not routing.logical.of_service(service_id)
+
+    @property
+    def remnant_count(self) -> int:
+        """Number of the services in ``service_count`` that ``is_remnant`` accepts."""
+        views = map(self._index.service, self.management.routing.services())
+        return sum(view is not None and self.is_remnant(view) for view in views)
+
+    def service_ids(self, region: str | None = None) -> list[str]:
+        """The canonical ids of all local services, or of those that are imported from ``region``.
+
+        Unlike ``services``, this triggers no copy-on-write.
+        """
+        if region is not None:
+            index = self._copies.indexes.get(region)
+            return [] if index is None else index.ids()
         ids = self._index.ids()
         return [each for each in ids if each != NODES_SERVICE] if self.nodes.has_instances else ids
 

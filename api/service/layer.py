@@ -46,6 +46,7 @@ from artemis.api.service.registration.checks import CheckService
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryService
 from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.reports.service import ReportService
@@ -94,9 +95,10 @@ class ServiceLayer:
         self.traffic = TrafficService(node, self.consistency, self.clock, filters, self.authorizer, validator)
         self.rules = RuleService(node, self.traffic, filters, settings.region_id)
         self.eureka = EurekaService(node, self.registration, self.traffic, validator, self.authorizer, self.clock)
-        self.inventory = InventoryService(node, self.clock)
+        self.counter = ServiceCounter(node)
+        self.inventory = InventoryService(node, self.clock, self.counter)
         self.mirror = MirrorService(node, self.registration, self.inventory, self.router, validator, self.authorizer)
-        self.reports = ReportService(node, self.router, self.clock)
+        self.reports = ReportService(node, self.router, self.clock, self.counter)
         self.losses = LossService(node, self.authorizer, self.clock)
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)
         self.issuers = IssuerService(node)

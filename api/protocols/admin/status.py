@@ -60,7 +60,7 @@ class NodeRoutes:
         if scope is None:
             key_prefixes = layer.authorizer.visible_prefixes(request.principal, "read-keys")
             findings = await layer.reports.quota_users.explain(self._deployment.findings(self._deps), key_prefixes)
-            state = layer.reports.summary()
+            state = layer.reports.status_summary()
         else:
             state, findings = await layer.reports.status_within(scope)
         status = self._deps.node.status()

@@ -31,7 +31,7 @@ from artemis.api.service.reports.actions import (
     RuleEventName,
     collect_actions,
 )
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, weight
+from artemis.api.service.slicing import LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices, weight
 from artemis.api.service.traffic.service import PULL_OUT
 from artemis.api.service.validation import INT64_MAX
 from artemis.auth.actor import Actor
@@ -255,7 +255,14 @@ class _Search:
         self._places = _Places(set(), set(), set())
 
     async def run(self, changes: Sequence[Change]) -> _Page:
-        await self._select_instances(changes)
+        tombstones = list(self._registry.tombstones.by_key.values())
+        if not self._query.service_id and (since_ms := self._page_start_ms(changes)) > self._query.since_ms:
+            # The console's overview asks for such a page after every change, so skip all that is too old for it.
+            self._query = self._query._replace(since_ms=since_ms)
+            effects_since_ms = since_ms - EFFECT_WINDOW_MS
+            changes = [each for each in changes if not each.at_ms or each.at_ms >= effects_since_ms]
+            tombstones = [each for each in tombstones if each.at_ms >= since_ms]
+        await self._select_instances(changes, tombstones)
         if not self._query.collapse:
             page = _Page(self._query)
             await self._search_instances(page, self._changes)
@@ -271,10 +278,24 @@ class _Search:
                 return await self._collapsed(0)
         return page
 
-    async def _select_instances(self, changes: Sequence[Change]) -> None:
+    def _page_start_ms(self, changes: Sequence[Change]) -> int:
+        """A time from which the newest changes alone overfill the page, or 0. No older event can be on the page."""
+        query, times = self._query, []
+        for change in reversed(changes[-LIGHT_BATCH_SIZE:]):
+            # A change that an operator's action may absorb is not sure to be an event.
+            if change.type == "reload" or change.because in ("pulled-out", "brought-back"):
+                continue
+            at_ms = self._time_of(change)
+            position = at_ms, _REVISION, change.revision
+            if query.selects(change.key) and query.filter.matches(position, at_ms, change.actor):
+                times.append(at_ms)
+                if len(times) > query.limit:
+                    return min(times)
+        return 0
+
+    async def _select_instances(self, changes: Sequence[Change], tombstones: Sequence[Tombstone]) -> None:
         """Find the changes, tombstones and places of the query's instances. These are the same for every page."""
         query = self._query
-        tombstones = list(self._registry.tombstones.by_key.values())
         view = self._registry.whole_service(query.service_id) if query.service_id else None
         records = () if view is None else view.all_records
 

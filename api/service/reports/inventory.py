@@ -7,7 +7,7 @@ instance is one that an operator has drained. Protection is self-preservation: i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter
 from typing import Annotated, Literal, NamedTuple, TypeVar
@@ -16,10 +16,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from artemis.api.service.access.read_limits import readable
-from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.clock import WallClock
-from artemis.api.service.discovery.routing import RoutingTable, State, rule_of, warns
+from artemis.api.service.discovery.routing import RoutingTable, State, warns
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.counts import ServiceCounter, StateCounts
 from artemis.api.service.reports.sorting import Cursor, Sort, first_rows, health_rank
 from artemis.api.service.slicing import (
     LIGHT_BATCH_SIZE,
@@ -34,15 +34,11 @@ from artemis.api.service.text import shown
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.errors import InvalidInput
-from artemis.leases.table import NONE_HELD
 from artemis.machines import machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, InstanceHealth, Record, canonical, is_available
 
 ROWS_MAX = 1_000
-SUMMARY_BYTES = 600
-SUMMARY_CACHE_BYTES_MAX = 8 * 1024 * 1024
-"""Summaries are cached because counting 100,000 instances takes 0.2 s."""
 
 SERVICE_COLUMNS = ("service", "up", "health")
 INSTANCE_COLUMNS = ("service", "instance", "health", "address", "machine", "zone", "group", "version", "tags")
@@ -50,6 +46,9 @@ INSTANCE_COLUMNS = ("service", "instance", "health", "address", "machine", "zone
 _STATE_RANKS = {"failing": 1, "held": 2, "silent": 2, "stale": 2, "starting": 3, "pulled-out": 5, "up": 6}
 """The order of ``health``, worst first. Any other status ranks 0."""
 _WARNING_RANK = 4
+_UNHEALTHY_STATES = (State.FAILING, State.STARTING, State.DOWN, State.HELD)
+_STATES_OF_FILTER = {"unhealthy": _UNHEALTHY_STATES, "unavailable": (*_UNHEALTHY_STATES, State.PULLED_OUT)}
+"""The ``health`` filters that select exactly the instances in some states of the routing table."""
 
 T = TypeVar("T")
 
@@ -168,19 +167,13 @@ class InstanceState(NamedTuple):
     """The region of an imported or failover instance. It has no lease here, so all its times are 0."""
 
 
-class _CacheEntry(NamedTuple):
-    revision: int
-    held: Set[int]
-    summary: ServiceCounts
-
-
 class InventoryService:
     """Lists services and instances. Each method returns a page and the cursor of the next one, if there is one."""
 
-    def __init__(self, node: ReplicatedRegistry, clock: WallClock) -> None:
+    def __init__(self, node: ReplicatedRegistry, clock: WallClock, counter: ServiceCounter) -> None:
         self._node = node
         self._clock = clock
-        self._summaries: BoundedCache[str, _CacheEntry] = BoundedCache(SUMMARY_CACHE_BYTES_MAX, _size_of)
+        self._counter = counter
 
     async def services(self, query: InventoryQuery) -> tuple[list[ServiceCounts], Cursor | None]:
         """The services whose id contains ``query.text``, and that have an instance which ``query.wanted`` selects."""
@@ -189,17 +182,21 @@ class InventoryService:
             service_id = canonical(view.service_id)
             return (service_id,) if query.text in service_id else None
 
-        views = await self._all_services(query)
-        if query.unhealthy_only:
-            views = [view async for chunk in slices(views) for view in await self._unhealthy(chunk, query)]
-        if query.wanted != NO_FILTER:
+        def has_problem(counts: StateCounts) -> bool:
+            row = _row_of(counts)
+            return not row.is_healthy or (query.with_warnings and bool(row.warning))
+
+        views = await self._candidates(query, has_problem)
+        # The counts have already decided a filter that consists of such a state alone.
+        is_decided = query.wanted.health in _STATES_OF_FILTER and query.wanted._replace(health=None) == NO_FILTER
+        if query.wanted != NO_FILTER and not is_decided:
             views = await self._having(views, query.wanted)
         if (sort := query.sort) is None:
             page, following = await _page([views], cursor_of, query)
-            return list(map(self._with_roles, await self._summarize(page))), following
+            return list(map(self._with_roles, await self._summarize(page, query))), following
         matching = [view async for chunk in slices(views) for view in chunk if cursor_of(view)]
         rows, following = await paginate_sorted(
-            [await self._summarize(matching)],
+            [await self._summarize(matching, query)],
             lambda row: (sort.key(_service_value(row, sort.column)), canonical(row.service_id)),
             query,
         )
@@ -235,24 +232,47 @@ class InventoryService:
             ids = key.service_id, key.region_id, key.instance_id
             return ids if query.sort is None else (query.sort.key(self._value(record, query.sort.column)), *ids)
 
+        def has_problem(counts: StateCounts) -> bool:
+            return bool(counts.of(*_UNHEALTHY_STATES) or (query.with_warnings and counts.of(State.WARNING)))
+
         if query.service_id:
             named = self._node.registry.whole_service(query.service_id)
             views = [] if named is None else [named]
         else:
-            views = await self._all_services(query)
+            views = await self._candidates(query, has_problem)
         if query.sort is None:
             ordered = await _sorted_by_id(views, "".join(query.after[:1]))
             return await _page((view.all_records for view in ordered), cursor_of, query)
         return await paginate_sorted((view.all_records for view in views), cursor_of, query)
 
-    async def _all_services(self, query: InventoryQuery) -> list[ServiceView]:
-        """The local services, or those of one imported region. Raises ``InvalidInput`` for an unknown region."""
-        registry = self._node.registry
-        if not query.imported_from:
-            return await readable(query.scope, registry.frozen_services())
-        if query.imported_from not in registry.imports.by_name:
-            raise InvalidInput("from", f"{shown(query.imported_from)} is not an imported region")
-        return await readable(query.scope, registry.imports.frozen_services(query.imported_from))
+    async def _candidates(self, query: InventoryQuery, has_problem: Callable[[StateCounts], bool]) -> list[ServiceView]:
+        """The local services, or those of one imported region, in which ``query`` may select something.
+
+        ``has_problem`` decides ``query.unhealthy_only``. Raises ``InvalidInput`` for an unknown region.
+        """
+        registry, region = self._node.registry, query.imported_from
+        if region and region not in registry.imports.by_name:
+            raise InvalidInput("from", f"{shown(region)} is not an imported region")
+        if not query.unhealthy_only and query.wanted.health in (None, "healthy", "up"):
+            views = registry.imports.frozen_services(region) if region else registry.frozen_services()
+            views = [
+                view async for some in slices(views) for view in some if len(view) or not registry.is_remnant(view)
+            ]
+            return await readable(query.scope, views)
+
+        table = await self._counter.all(region)
+        states = _STATES_OF_FILTER.get(query.wanted.health or "")
+        views = []
+        async for service_ids in slices(list(table.not_all_up), MEDIUM_BATCH_SIZE):
+            for service_id in service_ids:
+                counts = table.by_service.get(service_id)
+                if counts is None or (states and not counts.of(*states)):
+                    continue
+                if query.unhealthy_only and not has_problem(counts):
+                    continue
+                if (view := self._node.registry.frozen_service(service_id)) is not None:
+                    views.append(view)
+        return await readable(query.scope, views)
 
     def _value(self, record: Record, column: str) -> str | int | None:
         """The value of an instance in one of ``INSTANCE_COLUMNS``."""
@@ -288,6 +308,8 @@ class InventoryService:
             return False
         if not wanted.matches(instance):
             return False
+        if wanted.health == "unhealthy":  # decided first, because it needs no lease
+            return self._is_unhealthy(record)
         state = None if wanted.health is None else self._state_of(record)
         if state is None:
             return wanted.health is None
@@ -296,8 +318,6 @@ class InventoryService:
                 return state.available
             case "unavailable":
                 return not state.available
-            case "unhealthy":
-                return self._is_unhealthy(record)
             case "held":
                 return state.held
             case "down":
@@ -307,23 +327,9 @@ class InventoryService:
             case _:
                 return wanted.health in (state.state, state.health and state.health.verdict)
 
-    async def _unhealthy(self, views: Sequence[ServiceView], query: InventoryQuery) -> list[ServiceView]:
-        summaries = zip(views, await self._summarize(views), strict=True)
-        return [view for view, row in summaries if not row.is_healthy or (query.with_warnings and row.warning)]
-
-    async def _summarize(self, views: Iterable[ServiceView]) -> list[ServiceCounts]:
-        summaries: list[ServiceCounts] = []
-        slicer = Slicer()
-        for view in views:
-            held, work = self._held(view.service_id), 1
-            entry = self._summaries.get(view.service_id)
-            if entry is None or (entry.revision, entry.held) != (view.revision, held):
-                entry = _CacheEntry(view.revision, held, await _count(view, held))
-                self._summaries.put(view.service_id, entry)
-                work += total_weight(view.all_records)
-            summaries.append(entry.summary)
-            await slicer.spend(work)
-        return summaries
+    async def _summarize(self, views: Sequence[ServiceView], query: InventoryQuery) -> list[ServiceCounts]:
+        found = await self._counter.some(views, query.imported_from)
+        return [_row_of(counts) async for some in slices(found, MEDIUM_BATCH_SIZE) for counts in some]
 
     def _state_of(self, record: Record) -> InstanceState | None:
         """None if the lease has expired since ``record`` was read."""
@@ -361,11 +367,6 @@ class InventoryService:
             return with_warnings
         return state is not State.PULLED_OUT and not state.is_up
 
-    def _held(self, service_id: str) -> Set[int]:
-        """The lease ids of a service's instances that protection holds, or whose import is stale."""
-        view = self._node.registry.whole_service(service_id)
-        return NONE_HELD if view is None else view.held
-
 
 def _searched_text(instance: Instance) -> str:
     address = f"{instance.ip or machine_of(instance)}:{instance.port or ''}"
@@ -398,38 +399,19 @@ def _service_value(row: ServiceCounts, column: str) -> str | int:
     return row.up if column == "up" else row.service_id
 
 
-async def _count(view: ServiceView, held: Set[int]) -> ServiceCounts:
-    zones: set[str] = set()
-    in_traffic = up = failing = doubtful = warning = 0
-    table = RoutingTable(view.with_held(frozenset(held)))
-    async for chunk in slices(view.all_records, MEDIUM_BATCH_SIZE):
-        for record in chunk:
-            instance = record.instance
-            state = table.state(record, instance)
-            zones.add(instance.zone_id or "")
-            in_traffic += state.is_listed
-            failing += state.fails_check
-            doubtful += state is State.HELD
-            warning += state is State.WARNING
-            up += state.is_up
-    zones.discard("")
-    rule = rule_of(view)
-    weighted_groups = set() if rule is None else {group.name for group in rule.groups if group.weight}
+def _row_of(counts: StateCounts) -> ServiceCounts:
+    up = counts.of(State.UP, State.WARNING)
     return ServiceCounts(
-        service_id=view.service_id,
-        registered=len(view),
-        in_traffic=in_traffic,
+        service_id=counts.service_id,
+        registered=counts.registered,
+        in_traffic=up + counts.of(State.HELD, State.DOWN),
         up=up,
-        zones=sorted(zones),
-        failing=failing or UNSET,
-        held=doubtful or UNSET,
-        warning=warning or UNSET,
-        canary=len(weighted_groups) > 1 or UNSET,
+        zones=list(counts.zones),
+        failing=counts.of(State.FAILING, State.STARTING) or UNSET,
+        held=counts.of(State.HELD) or UNSET,
+        warning=counts.of(State.WARNING) or UNSET,
+        canary=counts.has_canary or UNSET,
     )
-
-
-def _size_of(service_id: str, entry: _CacheEntry) -> int:
-    return SUMMARY_BYTES + len(service_id) + 100 * (len(entry.summary.zones) + len(entry.held))
 
 
 async def _sorted_by_id(views: Sequence[ServiceView], first: str) -> Iterator[ServiceView]:

@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from artemis.api.service.access.read_limits import readable
+from artemis.api.service.access.read_limits import may_read, readable
 from artemis.api.service.discovery.routing import RoutingTable, State
-from artemis.api.service.discovery.service import has_instances
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted
 from artemis.api.service.reports.sorting import Cursor, health_rank
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
 from artemis.auth.scopes import ServiceScope
+from artemis.catalog.part import Catalog, machine_bucket
 from artemis.catalog.services import ServiceView
 from artemis.machines import machine_of
 from artemis.management.model import Target
-from artemis.model import Record, canonical
+from artemis.model import Instance, Record, canonical
 from artemis.registry import Registry
 
 MACHINE_COLUMNS = ("address", "name", "zone", "up", "health")
 """The columns by which the list can be sorted."""
 NAMES_MAX = 20
+_ServiceRecords = Iterable[tuple[ServiceView, Sequence[Record]]]
+"""Frozen services, each with some of its records."""
 _Names = Annotated[list[str], Meta(description="At most 20.")]
 
 
@@ -42,7 +47,9 @@ class MachineCounts(Struct):
     warning: Annotated[int, Meta(description="Instances that are up although a check warns.")] | UnsetType = UNSET
 
 
-async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
+async def list_machines(
+    node: ReplicatedRegistry, counter: ServiceCounter, query: InventoryQuery
+) -> tuple[list[MachineCounts], Cursor | None]:
     """One page of the machines whose address or name contains ``query.text``, and the cursor of the next page.
 
     A machine without instances is listed while it is pulled out, except for a client that may read only some services.
@@ -55,24 +62,83 @@ async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list
         ids = row.ip, row.region_id
         return ids if query.sort is None else (query.sort.key(_value(row, query.sort.column)), *ids)
 
-    return await paginate_sorted([await _count_machines(registry, query.scope)], cursor_of, query)
+    if query.unhealthy_only:
+        addresses = await _addresses_with_problems(node, counter, query.scope)
+        services = await _records_at(node.registry, addresses, query.scope)
+    else:
+        views = await readable(query.scope, node.registry.frozen_services())
+        services = ((view, view.all_records) for view in views)
+    # In the order of addresses, the machines of earlier pages need no counts.
+    first_ip = query.after[0] if query.after and query.sort is None else ""
+    machines = await _count_machines(node.registry, services, first_ip, query.scope)
+    return await paginate_sorted([machines], cursor_of, query)
 
 
-async def _count_machines(registry: Registry, scope: ServiceScope | None) -> list[MachineCounts]:
-    """Count the local instances in ``scope`` by machine. Without a scope, include empty pulled-out machines."""
+async def _addresses_with_problems(
+    node: ReplicatedRegistry, counter: ServiceCounter, scope: ServiceScope | None
+) -> set[str]:
+    """The addresses of the pulled-out machines, and of the instances in ``scope`` whose state is not ``up``."""
+    counts = await counter.all()
+    addresses = {target.name for target in node.registry.management.operations if target.kind == "server"}
+    slicer = Slicer(MEDIUM_BATCH_SIZE)
+    for service_id in list(counts.not_all_up):
+        if not may_read(scope, service_id) or (view := node.registry.whole_service(service_id)) is None:
+            continue
+        table = RoutingTable(view.frozen())
+        for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
+            for record in chunk:
+                instance = record.instance
+                if table.state(record, instance) is not State.UP:
+                    addresses.add(machine_of(instance))
+            await slicer.spend(total_weight(chunk))
+    return addresses
+
+
+async def _records_at(registry: Registry, addresses: set[str], scope: ServiceScope | None) -> _ServiceRecords:
+    """The own instances in ``scope`` at some addresses, in the order in which a scan of all services finds them."""
+    found: dict[str, set[str]] = {}
+    slicer = Slicer()
+    for bucket in set(map(machine_bucket, addresses)):
+        for chunk in chunks(list(registry.part(Catalog).in_bucket(bucket)), MEDIUM_BATCH_SIZE):
+            for record in chunk:
+                if machine_of(record.instance) in addresses:
+                    found.setdefault(record.service_id, set()).add(record.instance_id)
+            await slicer.spend(total_weight(chunk))
+    service_ids = [each for each in registry.service_ids() if each in found and may_read(scope, each)]
+
+    def services() -> Iterator[tuple[ServiceView, Sequence[Record]]]:
+        for service_id in service_ids:
+            if (view := registry.frozen_service(service_id)) is not None:
+                instance_ids = found[service_id]
+                # Another region may have an instance with the same id at another address.
+                named = [record for record in view if record.instance_id in instance_ids]
+                yield view, [record for record in named if machine_of(record.instance) in addresses]
+
+    return services()
+
+
+async def _count_machines(
+    registry: Registry, services: _ServiceRecords, first_ip: str, scope: ServiceScope | None
+) -> list[MachineCounts]:
+    """Count own instances by machine, from the address ``first_ip`` on. Without a scope, add empty pulled-out ones."""
     machines: dict[Cursor, MachineCounts] = {}
     async for targets in slices(list(registry.management.operations)):
         for target in targets:
             if target.kind == "server" and scope is None:
                 _row_of(machines, registry, target.name, target.region_id)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
-    for frozen in filter(has_instances, await readable(scope, registry.frozen_services())):
+    for frozen, records in services:
         # Only ``whole_service`` knows which leases self-preservation holds.
         view = (registry.whole_service(frozen.service_id) or frozen).frozen()
-        for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
+        table = RoutingTable(view)
+        if view.revision != frozen.revision:  # it has changed while this task yielded
+            records = list(filter(None, (view.find(record.key) for record in records)))
+        for chunk in chunks(records, MEDIUM_BATCH_SIZE):
             for record in chunk:
-                if record.source == "own" and (ip := machine_of(record.instance)):
-                    _add(_row_of(machines, registry, ip, record.place.region_id), view, record)
+                instance = record.instance
+                if record.source == "own" and (ip := machine_of(instance)) and ip >= first_ip:
+                    machine = _row_of(machines, registry, ip, record.place.region_id)
+                    _add(machine, view.service_id, instance, table.state(record, instance))
             await slicer.spend(total_weight(chunk))
     return list(machines.values())
 
@@ -99,22 +165,22 @@ def _value(machine: MachineCounts, column: str) -> str | int:
     return ",".join({"name": machine.names, "zone": machine.zones}.get(column, [machine.ip]))
 
 
-def _add(machine: MachineCounts, view: ServiceView, record: Record) -> None:
-    instance = record.instance
-    state = RoutingTable(view).state(record, instance)
+def _add(machine: MachineCounts, service_id: str, instance: Instance, state: State) -> None:
     machine.registered += 1
-    machine.in_traffic += state.is_listed
-    machine.up += state.is_up
+    if state.is_up:
+        machine.up += 1
+    if state.is_listed:
+        machine.in_traffic += 1
     if state.fails_check:
         machine.failing = (machine.failing or 0) + 1
-    if state is State.HELD:
+    elif state is State.HELD:
         machine.held = (machine.held or 0) + 1
-    if state is State.WARNING:
+    elif state is State.WARNING:
         machine.warning = (machine.warning or 0) + 1
     for names, name in (
         (machine.names, instance.machine_name),
         (machine.zones, instance.zone_id),
-        (machine.services, view.service_id),
+        (machine.services, service_id),
     ):
         if name and name not in names and len(names) < NAMES_MAX:
             names.append(name)

@@ -11,6 +11,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import Router
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_checks
+from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
 from artemis.api.service.reports.health import HealthFinding, member_findings
 from artemis.api.service.reports.history import History, HistoryQuery, read_history
@@ -54,10 +55,11 @@ class StateSummary(NamedTuple):
 class ReportService:
     """Status, leases, machines, checks, history and diagnosis. ``InventoryService`` lists services and instances."""
 
-    def __init__(self, node: ReplicatedRegistry, router: Router, clock: WallClock) -> None:
+    def __init__(self, node: ReplicatedRegistry, router: Router, clock: WallClock, counter: ServiceCounter) -> None:
         self._node = node
         self._router = router
         self._clock = clock
+        self._counter = counter
         self.quota_users = QuotaUsers(node, clock)
 
     def summary(self) -> StateSummary:
@@ -77,6 +79,11 @@ class ReportService:
             failover_count=len(registry.failover.in_use),
             failover_services=list(islice(registry.failover.in_use, FAILOVER_SERVICES_MAX)),
         )
+
+    def status_summary(self) -> StateSummary:
+        """``summary`` for the status report, which does not count services of which only deleted rules remain."""
+        state = self.summary()
+        return state._replace(service_count=state.service_count - self._node.registry.remnant_count)
 
     def findings(self, *, services: bool) -> Iterator[HealthFinding]:
         """Yield the findings that follow from the node's status and state. ``services``: include lost services."""
@@ -103,10 +110,10 @@ class ReportService:
         service_count = instance_count = 0
         slicer = Slicer()
         for view in await readable(scope, registry.frozen_services()):
-            if own := sum(record.source == "own" for record in view.all_records):
+            if own := registry.own_count(view):
                 service_count += 1
                 instance_count += own
-            await slicer.spend(1 + len(view))
+            await slicer.spend()
         in_failover = list(filter(scope.covers, registry.failover.in_use))
         state = self.summary()._replace(
             service_count=service_count,
@@ -141,7 +148,7 @@ class ReportService:
 
     async def machines(self, query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
         """One page of machines, and the cursor of the next."""
-        return await list_machines(self._node.registry, query)
+        return await list_machines(self._node, self._counter, query)
 
     async def checks(self, query: CheckQuery) -> CheckPage:
         return await list_checks(self._node.registry, query)
