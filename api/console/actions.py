@@ -168,7 +168,7 @@ async def _other_pull_outs(api: ApiClient, query: Form) -> list[Row]:
         hidden = next(iter(workers["instances"]), None)
     if hidden is None:
         return []
-    traffic = await api.read("traffic", service=hidden["service_id"])
+    traffic = await api.read_traffic(hidden["service_id"])
     others = (each for each in map(target_of, traffic["out"]) if _covers(each, hidden, traffic["home_regions"]))
     return [each for each in others if canonical(each.get("instance")) != canonical(query["instance"])]
 

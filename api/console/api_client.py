@@ -83,6 +83,16 @@ class ApiClient:
             headers.append((b"x-artemis-min-revision", self._min_revision.encode()))
         return (await self._request("GET", path, headers, urlencode(params, doseq=True).encode())).content
 
+    async def read_traffic(self, service: str) -> Row:
+        """GET every page of the pull-outs and route rules that concern a service."""
+        page = await self.read("traffic", service=service)
+        out, rules = [*page["out"]], [*page["rules"]]
+        while "cursor" in page:
+            page = await self.read("traffic", service=service, cursor=page["cursor"])
+            out += page["out"]
+            rules += page["rules"]
+        return {**page, "out": out, "rules": rules}
+
     async def dry_run(self, path: str, body: Mapping[str, object]) -> Row:
         """Return what the action at ``/api/<path>`` would do."""
         payload = orjson.dumps({**body, "reason": "?", "by": "?", "dry_run": True})

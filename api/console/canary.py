@@ -29,7 +29,7 @@ SUGGESTED_GROUPS_MAX = 20
 async def canary(api: ApiClient, query: Form) -> PageContent:
     """Ask for a group and its share. Once both are given, also preview the effect and ask for confirmation."""
     service, group = required_field(query, "service"), query.get("group", "").strip()
-    rules = (await api.read("traffic", service=service))["rules"]
+    rules = (await api.read_traffic(service))["rules"]
     rule = next((rule for rule in rules if canonical(rule["name"]) == CANARY), None)
     fields = {"current": rule, "groups": await _groups(api, service, rule)}
     if not (group and query.get("percent")):

@@ -26,7 +26,7 @@ async def instance(api: ApiClient, query: QueryParams) -> PageContent:
     if not all(value.strip() for value in ids.values()):
         raise ConsoleError(HTTPStatus.NOT_FOUND, "The address must name a service and an instance.")
     namesakes = (await api.read("instances", **ids))["instances"]
-    traffic = await api.read("traffic", service=ids["service"])
+    traffic = await api.read_traffic(ids["service"])
     homes = traffic["home_regions"]
     regions = region_names({"region_id": query["region"]}, homes) if "region" in query else None
     matching = [row for row in namesakes if regions is None or regions & region_names(row, homes)]

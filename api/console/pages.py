@@ -21,6 +21,8 @@ from artemis.model import canonical
 OVERVIEW_EVENTS = 200
 """The number of recent events that the overview collapses into at most ``EVENT_ROWS`` rows."""
 READERS_SHOWN = 200
+TRAFFIC_ROWS = 50
+"""Half of the usual page, because each route rule is a table of its own."""
 
 
 def _list_command(listing: Listing, name: str, argument: str) -> str:
@@ -85,7 +87,7 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
         **regional,
         "found": found,
         "listing": listing,
-        "traffic": await api.read("traffic", service=name),
+        "traffic": await api.read_traffic(name),
         "election": next(iter((await api.read("primaries", service_id=name))["primaries"]), None) if row else None,
         "events": history["events"],
         "steps": sparkline(0 if row is None else row["registered"], events, since_ms, api.now_ms),
@@ -174,9 +176,10 @@ async def checks(api: ApiClient, query: QueryParams) -> PageContent:
 async def traffic(api: ApiClient, query: QueryParams) -> PageContent:
     """Active pull-outs (drains) and route rules."""
     service = query.get("service", "").strip()
-    found = await api.read("traffic", service=service)
+    params = {"service": service or None, "cursor": query.get("cursor") or None}
+    found = await api.read("traffic", **params, limit=TRAFFIC_ROWS)
     out = [(target_of(row), row["orders"]) for row in found["out"]]
-    path = build_url("traffic", service=service or None)
+    path = build_url("traffic", **params)
     return PageContent({"out": out, "found": found}, command_line("traffic", service), path)
 
 

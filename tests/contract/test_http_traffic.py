@@ -248,7 +248,7 @@ def test_what_is_out_is_listed_with_who_wanted_it_and_until_when() -> None:
 @pytest.mark.parametrize(
     ("command", "told"),
     [
-        ("traffic", "These are 2 of 3 targets out of traffic, the newest. Name a SERVICE to see the others."),
+        ("traffic", "These are 2 of 3 targets out of traffic, the newest. --all lists the others."),
         ("history --limit {most}", "These are the newest 2 events. There are older ones."),
         ("why --ip 10.0.0.1", "There are more. Name one INSTANCE of a SERVICE."),
         ("listeners", "These are 2 of 3 clients."),

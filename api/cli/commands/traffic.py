@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import time
 from collections.abc import Iterable, Mapping
@@ -16,7 +17,7 @@ from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import hint_other_spelling, subject_of, table_with_actors
 from artemis.api.cli.commands.readers import advise_on_readers
 from artemis.api.cli.options import CliCommand, combine, options, seconds, seconds_or_zero, single_option
-from artemis.api.cli.output import hint, printable, show, table, time_of
+from artemis.api.cli.output import hint, printable, show, table, time_of, warn
 from artemis.api.service.text import percent
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.machines import canonical_address, machine_of
@@ -26,6 +27,7 @@ from artemis.region_ids import suffix_of
 from artemis.worker_ids import configured_id
 
 GROUPS_SHOWN = 10
+ZONE_HINTS_MAX = 10
 
 Row = Mapping[str, Any]
 
@@ -130,10 +132,24 @@ def bring_back(**params: Any) -> None:
     """
     kind, target = _target(params)
     need_leader()
-    out = read("traffic", service=params["service"])["out"]
-    standing = [row for row in out if row["target"] == kind and _matches(row, target)]
+    found = _read_all_traffic(params["service"])
+    standing = [row for row in found["out"] if row["target"] == kind and _matches(row, target)]
+    if found.get("truncated") and not standing and params["region"] is None:
+        warn("This node lists only the newest pull-outs. If the target stays out, name its --region.")
     what = {kind: _located(target, params, standing or _registered(target, params))}
     change_traffic("bring-back", what, params, done="brought back", name=_name(params))
+
+
+def _read_all_traffic(service: str | None) -> dict[str, Any]:
+    """Read every page of the pull-outs and rules. Nodes before 0.8.0 return only the first, as ``truncated``."""
+    found = page = read("traffic", service=service)
+    while cursor := page.pop("cursor", None):
+        page = read("traffic", service=service, cursor=cursor)
+        found = {**page, "out": found["out"] + page["out"], "rules": found["rules"] + page["rules"]}
+    found.pop("cursor", None)
+    # A pull-out is repeated if an older one has ended between two pages.
+    by_target = {json.dumps({**row, "orders": None}): row for row in found["out"]}
+    return {**found, "out": list(by_target.values())}
 
 
 def _name(params: Row) -> str:
@@ -250,7 +266,10 @@ def _values(rows: Iterable[Row], field: str) -> list[str]:
 
 @click.command(cls=CliCommand, short_help="List pull-outs and route rules.")
 @click.argument("service", default="", shell_complete=service_names)
-def traffic(service: str) -> None:
+@click.option(
+    "--all", "is_complete", is_flag=True, help="List all, not only the newest 1,000 pull-outs and 1,000 rules."
+)
+def traffic(service: str, is_complete: bool) -> None:
     """List the pull-outs and route rules of SERVICE, or of all services.
 
     SHARE is the part of the requests that a group gets now, which is 0% while UP, its number of available instances, is
@@ -258,7 +277,8 @@ def traffic(service: str) -> None:
 
     Example: artemis traffic orders
     """
-    found = read("traffic", service=service or None)
+    found = _read_all_traffic(service or None) if is_complete else read("traffic", service=service or None)
+    has_cursor = found.pop("cursor", None) is not None
     out = [
         (each.get("service_id"), subject_of(each), time_of(entry["at"]), entry.get("by"), _reason(entry))
         for each in found["out"]
@@ -285,24 +305,31 @@ def traffic(service: str) -> None:
         ]
     show(found, lines)
     if not options().json:
-        for rule in found["rules"]:
-            _hint_shares_across_zones(rule)
+        _hint_shares_across_zones(found["rules"])
     if service and not rules and not any("service_id" in each for each in found["out"]):
         hint_other_spelling(service)
+    advice = "--all lists the others." if has_cursor else "Name a SERVICE to see the others."
     for name, what in (("out", "targets out of traffic, the newest"), ("rules", "rules")):
-        if len(found[name]) < found[f"{name}_total"]:
-            hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. Name a SERVICE to see the others.")
+        if found.get("truncated") and len(found[name]) < found[f"{name}_total"]:
+            hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. {advice}")
 
 
-def _hint_shares_across_zones(rule: Row) -> None:
+def _hint_shares_across_zones(rules: list[Row]) -> None:
     """Print each group's total share. The table has a row per zone, so 10% in two zones shows as 5% twice."""
-    shares: dict[str, float] = {}
-    for group in rule["groups"]:
-        name = canonical(group["group_id"])
-        shares[name] = shares.get(name, 0.0) + group.get("effective_share", group["share"])
-    if len(shares) < len(rule["groups"]):
-        text = ", ".join(f"{name} {percent(shares[name])}" for name in sorted(shares, key=lambda name: -shares[name]))
-        hint(printable(f"{rule['name']} of {rule['service_id']}, across zones: {text}"))
+    lines = []
+    for rule in rules:
+        shares: dict[str, float] = {}
+        for group in rule["groups"]:
+            name = canonical(group["group_id"])
+            shares[name] = shares.get(name, 0.0) + group.get("effective_share", group["share"])
+        if len(shares) < len(rule["groups"]):
+            largest_first = sorted(shares, key=lambda name: -shares[name])
+            text = ", ".join(f"{name} {percent(shares[name])}" for name in largest_first)
+            lines.append(printable(f"{rule['name']} of {rule['service_id']}, across zones: {text}"))
+    if len(lines) > ZONE_HINTS_MAX and len({rule["service_id"] for rule in rules}) > 1:
+        lines = [f"{len(lines)} rules have a row for each zone of a group. Name a SERVICE to see each group's total."]
+    for line in lines:
+        hint(line)
 
 
 def _reason(entry: Row) -> str:

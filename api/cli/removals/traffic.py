@@ -22,15 +22,21 @@ def route_rule(service: str, name: str) -> Subject:
 
 
 def _read_rule(service: str, name: str, get: Get) -> Rows:
-    traffic = get("traffic", service=service)
-    rule = next((each for each in traffic["rules"] if canonical(each["name"]) == canonical(name)), None)
+    page = get("traffic", service=service)
+    rules = [*page["rules"]]
+    while "cursor" in page and len(rules) < page["rules_total"]:
+        page = get("traffic", service=service, cursor=page["cursor"])
+        rules += page["rules"]
+    rule = next((each for each in rules if canonical(each["name"]) == canonical(name)), None)
     if rule is None:
         return {}
     linked = [group for group in rule["groups"] if group.get("weight") is not None]
     definition = None
     with suppress(ArtemisError):
-        rules = definitions_of(get, "rules", service)
-        definition = next((each for each in rules if canonical(each.get("name", CANARY)) == canonical(name)), None)
+        definitions = definitions_of(get, "rules", service)
+        definition = next(
+            (each for each in definitions if canonical(each.get("name", CANARY)) == canonical(name)), None
+        )
     staged = [
         {**group, "weight": group.get("new_weight", group.get("weight"))}
         for group in rule["groups"]

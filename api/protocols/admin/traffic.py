@@ -18,7 +18,7 @@ from msgspec.structs import asdict
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse
 from artemis.api.protocols.admin import schemas
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
@@ -27,6 +27,7 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
 from artemis.api.service.errors import BelowMinimum
 from artemis.api.service.history import ActorInfo
+from artemis.api.service.text import whole_number
 from artemis.api.service.traffic.service import PULL_OUT, UNTIL_MS_MAX, Intent
 from artemis.errors import InvalidInput
 from artemis.management.minimum import WORK_MAX
@@ -180,20 +181,31 @@ class TrafficRoutes:
         return await self._change(request, await parse_body(request, self._deps.settings, BringBack), out=False)
 
     async def traffic(self, request: DialectRequest) -> ApiResponse:
-        """List the newest pull-outs and the first route rules, with their totals."""
-        service_id = canonical(read_parameters(request.query, ("service", *READ_PARAMETERS)).get("service"))
+        """List one page of the pull-outs, the newest first, and of the route rules, with their totals."""
+        given = read_parameters(request.query, ("service", "cursor", "limit", *READ_PARAMETERS))
+        service_id = canonical(given.get("service"))
+        limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
+        out_left, last_rule_id = _parse_cursor(given["cursor"]) if "cursor" in given else (None, 0)
         scope = self._deps.layer.discovery.read_scope(request.principal, service_id)
 
         async def query() -> Fields:
-            out = await self._traffic.pull_outs(service_id, scope)
-            rules = self._deps.layer.rules.rules(service_id, scope)
-            newest, first = list(_first_page(reversed(out))), list(_first_page(rules))
+            all_out = await self._traffic.pull_outs(service_id, scope)
+            all_rules = self._deps.layer.rules.rules(service_id, scope)
+            # The cursor counts pull-outs from the oldest one. So new ones do not move it, and a bring-back between two
+            # pages can only repeat a row, never skip one.
+            out = all_out[:out_left]
+            rules = [rule for rule in all_rules if rule.id > last_rule_id]
+            newest, first = list(_first_page(reversed(out), limit)), list(_first_page(rules, limit))
+            is_truncated = len(newest) < len(out) or len(first) < len(rules)
+            cursor = f"{len(out) - len(newest)}-{first[-1].id if first else last_rule_id}"
             return {
                 "out": list(map(self._pull_out_fields, newest)),
-                "outTotal": len(out),
+                "outTotal": len(all_out),
                 "rules": list(map(to_fields, await self._deps.layer.rules.shares(first))),
-                "rulesTotal": len(rules),
-                "truncated": len(newest) < len(out) or len(first) < len(rules),
+                "rulesTotal": len(all_rules),
+                "truncated": is_truncated,
+                # Not "next": released commands follow that field wherever they find it, and would print other rows.
+                **({"cursor": cursor} if is_truncated else {}),
                 "homeRegions": self._traffic.home_regions(),
             }
 
@@ -296,10 +308,18 @@ def target_fields(target: Target) -> schemas.TargetFields:
     return schemas.TargetFields(kind, target.region_id, target.zone_id or None, target.service_id or None, **name)
 
 
-def _first_page(rows: Iterable[T]) -> Iterator[T]:
+def _parse_cursor(text: str) -> tuple[int, int]:
+    """Return how many pull-outs are left, and the id of the last rule that was listed. Raises ``HTTPException``."""
+    out_left, _, last_rule_id = map(whole_number, text.partition("-"))
+    if out_left is None or last_rule_id is None:
+        raise bad_request("cursor: must be the cursor of a previous response")
+    return out_left, last_rule_id
+
+
+def _first_page(rows: Iterable[T], limit: int) -> Iterator[T]:
     """The leading rows that fit into one response."""
     size = 0
-    for row in islice(rows, ROWS_MAX):
+    for row in islice(rows, limit):
         yield row
         if (size := size + len(msgspec.msgpack.encode(row))) > ROWS_BYTES_MAX:
             return

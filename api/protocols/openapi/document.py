@@ -68,6 +68,10 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         }.items()
     },
     "verdict": ("Only checks with this verdict.", {**_TEXT, "enum": list(get_args(Verdict))}),
+    "cursor": (
+        "The `cursor` of the previous page. A pull-out may recur if others end meanwhile.",
+        {**_TEXT, "pattern": "^[0-9]{1,19}-[0-9]{1,19}$"},
+    ),
     "after": ("The `next` value of the previous page.", _TEXT),
     "service": ("The service.", _TEXT),
     "instance": ("The instance of the service.", _TEXT),

@@ -421,6 +421,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 rules=list[RuleShares],
                 rules_total=int,
                 truncated=admin.Truncated,
+                cursor=schemas.described(str, "The `cursor` of the next page. Absent on the last page."),
                 home_regions=list[str],
             ),
             {
@@ -437,7 +438,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "truncated": False,
                 "home_regions": ["lab"],
             },
-            ("service", *_READ),
+            ("service", "cursor", "limit", *_READ),
         ),
         DocumentedOperation(
             "setRule",
