@@ -11,6 +11,7 @@ are evicted first.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain
@@ -27,7 +28,15 @@ from artemis.keys.model import RECEIPTS, KeyEntry, KeysChanged
 from artemis.keys.part import Keys
 from artemis.keys.past import PastKeys, Unknown
 from artemis.keys.reversals import Restore, Reversal, Undo
-from artemis.keys.version_table import SESSIONS_ACCOUNT, VERSION_BYTES, Version, VersionTable, Withheld, Write
+from artemis.keys.version_table import (
+    SESSIONS_ACCOUNT,
+    VERSION_BYTES,
+    Version,
+    VersionTable,
+    Withheld,
+    Write,
+    low_watermark,
+)
 from artemis.outcomes import Configured, KeyPurged, KeysRestored, KeysReverted, Outcome, Refused
 from artemis.ownership import ObjectRef, Ownership
 from artemis.part import Command, Part, Section, SectionReader, State
@@ -210,6 +219,14 @@ class KeyVersions(Part):
         """Whether the budget has room for the versions of one write."""
         size = _write_size(len(versions), actor) + sum([each.size for each in versions])
         return self.table.has_room(_account(actor, address, versions[0].key), size, self.settings.key_versions_bytes)
+
+    def room_bytes(self, actor: Actor | None, address: str | None, key: str) -> int:
+        """The largest total size of new versions that the budget retains for a writer of ``key``."""
+        if not self.is_enabled:
+            return 0
+        account, budget = _account(actor, address, key), self.settings.key_versions_bytes
+        sizes = range(1, low_watermark(budget) + 1)
+        return bisect_left(sizes, True, key=lambda size: not self.table.has_room(account, size, budget))
 
     def payer_of(self, plan: Restore, actor: Actor | None, address: str | None) -> str | None:
         """The account that has room for the versions of a restore, so that it can be undone. None if there is none."""
@@ -444,6 +461,14 @@ def _new_write(change: KeysChanged, account: str, key_count: int, repeat_count: 
     clock_ms = state.clock_ms if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK else 0
     origin = change.revision, change.at_ms, change.address, change.actor
     return Write(*origin, account, key_count, size, {}, clock_ms, repeat_count)
+
+
+def estimate_write_bytes(key_count: int, changed_count: int, content_bytes: int) -> int:
+    """The memory that the versions of one write take, not counting its identical puts and the name of its writer.
+
+    ``content_bytes``: the size of the changed keys, and of the values that they had.
+    """
+    return _write_size(key_count, None) + VERSION_BYTES * changed_count + content_bytes
 
 
 def _write_size(version_count: int, actor: Actor | None) -> int:

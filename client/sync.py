@@ -367,7 +367,8 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     ) -> tuple[Reason, ...]:
         """Explain why an instance is missing from lookups. Identify it by its IDs or by the ``ip`` of its machine.
 
-        With only ``service_id``, explain each instance of the service that is not available.
+        With only ``service_id``, explain each instance of the service that is not available. If there are over 100
+        reasons, the first 100 are followed by one with the code ``more``.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """

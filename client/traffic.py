@@ -152,11 +152,18 @@ class Reason(msgspec.Struct, frozen=True, rename="camel"):
 
 class _ReasonsResponse(BaseResponse):
     reasons: tuple[Reason, ...] = ()
+    truncated: bool = False
+
+
+def _reasons_of(response: _ReasonsResponse) -> tuple[Reason, ...]:
+    if not response.truncated:
+        return response.reasons
+    return (*response.reasons, Reason("more", "Further reasons are omitted. Ask about one instance."))
 
 
 parse_effect = make_parser(BaseResponse, lambda _response, _, raw: msgspec.json.decode(raw.body, type=Effect))
 parse_history = make_parser(BaseResponse, lambda _response, _, raw: msgspec.json.decode(raw.body, type=History))
-parse_reasons: Parser[tuple[Reason, ...]] = make_parser(_ReasonsResponse, lambda response, *_: response.reasons)
+parse_reasons: Parser[tuple[Reason, ...]] = make_parser(_ReasonsResponse, lambda response, *_: _reasons_of(response))
 
 
 def override_call(factory: CallFactory, path: str, target: Target, body: bytes, *, dry_run: bool) -> Call[Effect]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import random
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +27,8 @@ if TYPE_CHECKING:  # imported lazily, to keep --help fast
 
 TIMEOUT_S = 5.0
 LONG_TIMEOUT_S = 50.0
+CONFIRMED_MS_MAX = 1_000
+"""A node whose state is at most this old has just heard from a leader."""
 
 _CONSISTENCY = "artemis.consistency"
 _IS_LONG = "artemis.is_long"
@@ -82,11 +85,11 @@ def connect_to(url: str, wait_s: float) -> ArtemisClient:
     return _new_client([url], policy)
 
 
-def connect_briefly(budget_s: float, *, with_token: bool = True) -> ArtemisClient:
+def connect_briefly(budget_s: float, urls: Sequence[str] | None = None, *, with_token: bool = True) -> ArtemisClient:
     """Return a client for optional information, which tries each member at most once within ``budget_s``."""
     from artemis.client import RetryPolicy
 
-    urls = servers()
+    urls = urls or servers()
     policy = RetryPolicy().within(budget_s)
     policy = replace(policy, connect_timeout_s=budget_s / 2, read_timeout_s=budget_s, attempts_max=len(urls))
     return _new_client(urls, policy, with_token)
@@ -189,29 +192,93 @@ def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]
     meta = click.get_current_context().meta
     query["consistency"] = meta.get(_CONSISTENCY)
     strict = query["consistency"] == "linearizable"
-    with connect(budget_s=timeout_s() if strict else timeout_s() / 2) as client:
+    with _PatientReader(f"/api/{path}", timeout_s() if strict else timeout_s() / 2) as reader:
         try:
-            reply = client.request(f"/api/{path}", query)
+            reply = reader.get(query)
         except Unavailable as exc:
             if strict:
                 raise Unavailable(f"nothing was changed: {exc.message}", definite=True) from exc
+            if isinstance(exc, _TooSlow):
+                raise
             query["consistency"] = "stale"
             try:
-                reply = client.request(f"/api/{path}", query)
+                reply = reader.get(query)
             except Unavailable:
                 raise exc from None
             meta[_CONSISTENCY] = "stale"  # so that this command's next read does not wait for a leader
-            age = "of unknown age" if reply.age_ms is None else f"at most {duration(reply.age_ms)} old"
-            hint(f"There is no leader, or it is slow. This is the local state of {reply.node}, {age}.")
+            _hint_stale(reply)
         content = dict(reply.content)
         after = content.pop("next", None)
         while after:
-            page = client.request(f"/api/{path}", {**query, "after": after}).content
+            page = reader.get({**query, "after": after}).content
             for name, rows in page.items():
                 if isinstance(rows, list):
                     content[name].extend(rows)
+            if "truncated" in page:
+                content["truncated"] = page["truncated"]  # it describes the end of the list
             after = page.get("next")
     return content
+
+
+def _hint_stale(reply: Reply) -> None:
+    has_leader = reply.age_ms is not None and reply.age_ms <= CONFIRMED_MS_MAX
+    cause = "A linearizable read took too long." if has_leader else "There is no leader, or it is slow."
+    age = "of unknown age" if reply.age_ms is None else f"at most {duration(reply.age_ms)} old"
+    hint(f"{cause} This is the local state of {reply.node}, {age}.")
+
+
+class _TooSlow(Unavailable):
+    """A node is running, but has not finished a response in time."""
+
+
+class _PatientReader(ExitStack):
+    """Reads one route, and tells a slow response from a node that hangs.
+
+    Short timeouts let a command leave a hung node quickly, but a report on a large registry can take longer. So after a
+    timeout, a cheap request tests whether that node responds at all. If it does, it gets the command's whole timeout,
+    or ``LONG_TIMEOUT_S`` by default.
+    """
+
+    def __init__(self, path: str, budget_s: float) -> None:
+        super().__init__()
+        self._path = path
+        self._client = self.enter_context(connect(budget_s=budget_s))
+        self._is_patient = False
+
+    def get(self, query: Mapping[str, str | int | Sequence[str] | None]) -> Reply:
+        try:
+            return self._client.request(self._path, query)
+        except Unavailable as exc:
+            attempts = getattr(exc, "attempts", ())
+            timed_out = [each.node for each in attempts if each.reached and each.status is None]
+            if not self._is_patient:
+                url = next(filter(_responds, _configured_urls(timed_out)), None)
+                if url is None:
+                    raise
+                self._is_patient = True
+                self._client = self.enter_context(connect_to(url, options().timeout or LONG_TIMEOUT_S))
+                return self.get(query)
+            if timed_out:
+                raise _TooSlow(
+                    f"{exc.message}; the node was running, so a longer --timeout may help", definite=True
+                ) from exc
+            raise
+
+
+def _configured_urls(nodes: Sequence[str]) -> list[str]:
+    """Return the URLs in ``--server`` of some nodes. The client names nodes without the credentials in their URLs."""
+    from artemis.client.connection.nodes import NodeSelector
+
+    return [url for url in servers() if NodeSelector([url], random.Random()).nodes[0] in nodes]
+
+
+def _responds(url: str) -> bool:
+    try:
+        with connect_briefly(timeout_s() / 4, [url], with_token=False) as client:
+            client.request("/api/whoami")  # public, and cheap at any size. An older node responds with an error
+    except ArtemisError as exc:
+        return not isinstance(exc, Unavailable)
+    return True
 
 
 def need_leader() -> None:

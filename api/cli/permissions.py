@@ -59,6 +59,20 @@ def is_denied(need: Literal["admin", "read", "read-all", "write-keys"], name: st
     return need == "read-all" or (name is not None and not any(_may_read(each, name) for each in readers))
 
 
+def write_prefixes() -> list[str]:
+    """The prefixes of the keys that the command's tokens may write, even if the cluster only warns of others.
+
+    Returns ``[""]`` if no limit is known. Raises ``Unavailable`` if no node responds.
+    """
+    if token() is None and options().cert is None:
+        return [""]
+    anonymous = _whoami(with_token=False)
+    identity = None if anonymous is None or anonymous["access"] == "off" else _whoami(with_token=True)
+    if identity is None or identity["right"] == "admin":
+        return [""]
+    return [prefix for each in identity["tokens"] for prefix in each.get("write_keys", ())] or [""]
+
+
 def skip_denied_discovery(client: ArtemisClient) -> None:
     """Keep a client for keys or locks from asking for the other members, if its token lacks the read permission."""
     from artemis.client.base import nodes_of

@@ -5,7 +5,7 @@ A restored member does not rejoin its old cluster: it bootstraps a new cluster w
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from artemis import snapshot
@@ -58,12 +58,20 @@ def restore(disk: Disk, beginning: InitialState, *, node_id: str, cluster: str, 
 
 
 def read_survivor(
-    disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_ms: int, before: int | None = None
+    disk: Disk,
+    *,
+    node_id: str,
+    cluster: str,
+    rng: Random,
+    wall_ms: int,
+    before: int | None = None,
+    on_progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> Registry:
     """Return the registry after the last entry in the log, committed or not. Blocks.
 
     The commit index is not stored, and any entry may have been acknowledged, so all of them are applied.
     ``before``: leave out the entry with this index, which must be later than the snapshot, and all that follow it.
+    ``on_progress`` gets the number of applied entries, and of all that follow the snapshot.
 
     Raises ``InvalidInput`` if there is no data or the member runs, else ``EntryFailed``, ``DataDamaged`` or
     ``OSError``.
@@ -94,6 +102,7 @@ def read_survivor(
                 if payload[0] > LOG_FORMAT or isinstance(exc, MemoryError):
                     raise
                 raise EntryFailed(at, exc, [(at, payload), *entries]) from exc
+            on_progress(at - index, log[-1][1] - index)
         return registry
     finally:
         journal.close()

@@ -16,6 +16,7 @@ from artemis.api.cli import api_client
 from artemis.api.cli.changes import user_name
 from artemis.api.cli.options import CliCommand, options, service_prefix, single_option
 from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, hint, printable, show, warn
+from artemis.api.cli.progress import DELAY_S, progress_bar
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, InvalidInput
 
@@ -83,7 +84,8 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
 
     if not all(paths):  # an unset shell variable must not mean the current directory
         raise click.BadParameter("must not be empty", param_hint="--file")
-    files = FileSet([Path(each) for each in paths], os.environ)
+    with progress_bar("Reading the files", is_measured=False, delay_s=DELAY_S):
+        files = FileSet([Path(each) for each in paths], os.environ)
     for ignored in [each for each in files.ignored if not _HARMLESS_FILE.fullmatch(each.name)][:10]:
         warn(f"{ignored} is ignored, because it does not end in .toml, .yaml, .yml or .json.")
     for warning in files.warnings:

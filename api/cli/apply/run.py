@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from typing import NoReturn
 
 import click
@@ -31,6 +32,7 @@ from artemis.api.cli.output import (
     to_command_error,
     warn,
 )
+from artemis.api.cli.progress import DELAY_S, Progress, progress_bar
 from artemis.api.service.declarative.definitions import Definition, Objects
 from artemis.api.service.declarative.describing import HIDDEN, may_hold_secret
 from artemis.api.service.declarative.service import ApplyRequest, ApplyResult, Change
@@ -39,6 +41,8 @@ from artemis.errors import ArtemisError
 
 ERRORS_SHOWN_MAX = 200
 NAMES_SHOWN_MAX = 5
+LARGE_APPLY_CHANGES = 500
+"""An apply with more changes gets its progress bar at once."""
 STALLED_ROUNDS_MAX = 100
 """Give up after this many rounds without progress, as when two applies undo each other's changes.
 
@@ -79,13 +83,23 @@ class Run:
         self._revision: int | None = None
         self._prune_warnings: list[str] = []
         self._sends_variables = False
+        self._bar = ExitStack()
+        """Holds the current progress bar. Close it before printing anything."""
+        self._bar_progress = Progress()
+        self._planned_count = 0
 
     def execute(self) -> int:
         """Apply the set, or only compare it, and return the exit code."""
+        with self._bar:
+            return self._execute()
+
+    def _execute(self) -> int:
         api_client.allow_long_requests()
+        self._bar.enter_context(progress_bar("Comparing", is_measured=False, delay_s=DELAY_S))
         # Always start with a dry run. If a response is lost, the retry lists only the changes that are still pending,
         # and ``_record`` finds the applied ones by comparing that list with this plan.
         plan = self._send(replace(self._request, dry_run=True))
+        self._bar.close()
         self._sends_variables = plan.records_variables
         if not self._request.prune_all:
             self._review_deletions(plan)
@@ -93,6 +107,9 @@ class Run:
             self._report(plan, plan.changes)
             return EXIT_NO if plan.changes else 0
 
+        self._planned_count = len(plan.changes)
+        delay_s = 0 if self._planned_count > LARGE_APPLY_CHANGES else DELAY_S
+        self._bar_progress = self._bar.enter_context(progress_bar("Applying", delay_s=delay_s))
         pending, first = plan.changes, None
         fewest_pending, stalled_rounds = len(pending), 0
         while stalled_rounds < STALLED_ROUNDS_MAX:
@@ -101,6 +118,7 @@ class Run:
             pending = self._record(pending, result)
             first = first or (plan if result.replayed else result)
             if not result.more:
+                self._bar.close()
                 self._report(first, self._done)
                 return 0
             stalled_rounds += len(pending) >= fewest_pending
@@ -152,6 +170,7 @@ class Run:
             left = {change.object for change in result.changes}
             self._done += [change for change in expected if change.object not in left]
         self._done += [change for change in result.changes if change.applied]
+        self._bar_progress.set(len(self._done), self._planned_count)
         return [change for change in result.changes if not change.applied]
 
     def _send(self, request: ApplyRequest, whole_paths: Mapping[str, str] | None = None) -> ApplyResult:
@@ -193,6 +212,7 @@ class Run:
 
     def _progress(self, *, is_unknown: bool = False) -> str:
         """Print the changes that were made before a failure, and return a clause about them."""
+        self._bar.close()
         if self._done:
             self._show(self._done, {}, [])
         made = f"{counted(len(self._done), 'change')} had been made"

@@ -11,7 +11,7 @@ from artemis.api.cli.api_client import REQUEST_ID, read
 from artemis.api.cli.changes import submit
 from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.history import table_with_actors
-from artemis.api.cli.options import CliGroup, combine
+from artemis.api.cli.options import CliGroup, combine, options
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.regions import failover_policy
@@ -87,6 +87,10 @@ def _change(done: str, policy: Mapping[str, object], params: Mapping[str, Any]) 
     if policy["service_id"] == "*" and found["services"]:
         lines += table(("SERVICE", "NEEDS"), *[(each["service_id"], each["regions"]) for each in found["services"]])
     show(found, lines)
+    if policy["service_id"] == "*" and found.get("truncated") and not options().json:
+        hint(
+            f"These are the first {len(found['services'])} services. artemis failover list shows all that use a region."
+        )
 
 
 def _row(each: Mapping[str, Any]) -> tuple[object, ...]:

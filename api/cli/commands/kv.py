@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, warn_of_expiry, write
+from artemis.api.cli.commands.kv_impact import assess
 from artemis.api.cli.commands.kv_import import parse_export
 from artemis.api.cli.commands.kv_versions import (
     KEY,
     NOT_UNDOABLE,
-    hint_restore,
     hint_undo,
     history,
     purge,
@@ -36,10 +36,10 @@ from artemis.api.cli.output import (
     to_command_error,
     warn,
 )
-from artemis.api.cli.permissions import is_denied, skip_denied_discovery
+from artemis.api.cli.permissions import skip_denied_discovery
+from artemis.api.cli.progress import DELAY_S, progress_bar
 from artemis.api.service.coordination import limits
 from artemis.errors import ArtemisError
-from artemis.sorted_names import common_prefix
 
 if TYPE_CHECKING:
     from artemis.client import KeyEntry, Put
@@ -157,6 +157,7 @@ def delete(name: str, prefix: bool, dry_run: bool, expected_revision: int | None
 def _preview_deletion(name: str, is_prefix: bool, expected_revision: int | None) -> None:
     need_leader()
     result = read("keys/preview-delete", **{"prefix" if is_prefix else "key": name})
+    result.pop("room_bytes", None)  # it depends on others' writes, and equal input must give equal output
     if is_prefix:
         keys = [each["key"] for each in read("keys", prefix=name, values="false")["entries"]]
     else:
@@ -234,7 +235,9 @@ def export(prefix: str, from_backup: str | None) -> None:
     Example: artemis kv export config/ > keys.json
     """
     if from_backup is None:
-        with connect() as client:
+        # If the keys themselves go to the terminal, there are usually few.
+        delay_s = DELAY_S if sys.stdout is not None and sys.stdout.isatty() else 0
+        with connect() as client, progress_bar("Exporting", is_measured=False, delay_s=delay_s):
             skip_denied_discovery(client)
             entries = [(each.key, each.flags, each.value, each.session) for each in client.keys.list(prefix)]
     else:
@@ -259,54 +262,34 @@ def import_keys(file: Path) -> None:
 
     Example: artemis kv import keys.json
     """
-    try:
-        steps, warnings, valueless = parse_export(_read_input(file, IMPORT_BYTES_MAX))
-    except ValueError as exc:
-        raise CommandError(f"{file}: {exc}", EXIT_USAGE) from exc
+    data = _read_input(file, IMPORT_BYTES_MAX)
+    with progress_bar("Checking", is_measured=False, delay_s=DELAY_S):
+        try:
+            steps, warnings, valueless = parse_export(data)
+        except ValueError as exc:
+            raise CommandError(f"{file}: {exc}", EXIT_USAGE) from exc
+        del data
+        batches = list(_batches(steps))
+        impact = assess(batches, valueless)
     for warning in warnings:
         warn(warning)
-    with_content = _with_content(valueless)
+    impact.warn_if_irreversible()
     written = 0
     revisions = []
-    with connect() as client:
-        for batch in _batches(steps):
-            try:
-                revisions.append(client.keys.transaction(batch))
-            except ArtemisError as exc:
-                _warn_of_emptied(steps[:written], valueless, with_content)
-                error = to_command_error(exc)
-                progress = f"{written} of {_count(len(steps))} were written before that; repeating the command is safe"
-                raise CommandError(f"{error.message}; {progress}", error.exit_code, error.code) from exc
-            written += len(batch)
-    show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
-    _warn_of_emptied(steps, valueless, with_content)
-    if len(revisions) > 1:
-        hint_restore([step.key for step in steps], revisions[0] - 1)
-        hint(f"The import took several revisions, which kv undo reverts one by one: {' '.join(map(str, revisions))}")
-
-
-def _with_content(keys: set[str]) -> set[str] | None:
-    """Return those of ``keys`` whose value is not empty now, or None if that cannot be read."""
-    if not keys or options().quiet:
-        return set()
     try:
-        if is_denied("write-keys", min(keys)):
-            return None
-        need_leader()
-        entries = _readable_keys(common_prefix(min(keys), max(keys)))["entries"]
-    except ArtemisError:
-        return None  # the write reports the cause
-    return {each["key"] for each in entries if each["size"] and each["key"] in keys}
-
-
-def _warn_of_emptied(written: list[Put], valueless: set[str], with_content: set[str] | None) -> None:
-    """Warn of the written keys that had content, but no value in the file."""
-    suspects, verb = (valueless, "may have lost") if with_content is None else (with_content, "lost")
-    if emptied := [step.key for step in written if step.key in suspects]:
-        warn(
-            f"{_count(len(emptied))} {verb} {'its' if len(emptied) == 1 else 'their'} content, because the value in "
-            f"the file is null or missing, as for {emptied[0]!r}. See artemis kv history."
-        )
+        with connect() as client, progress_bar("Importing", delay_s=0 if len(batches) > 1 else DELAY_S) as progress:
+            for batch in batches:
+                revisions.append(client.keys.transaction(batch))
+                written += len(batch)
+                progress.set(written, len(steps))
+    except ArtemisError as exc:
+        impact.warn_of_emptied(steps[:written])
+        error = to_command_error(exc)
+        done = f"{written} of {_count(len(steps))} were written before that; repeating the command is safe"
+        raise CommandError(f"{error.message}; {done}", error.exit_code, error.code) from exc
+    show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
+    impact.warn_of_emptied(steps)
+    impact.hint_reversal(steps, revisions)
 
 
 def _write(path: str, body: dict[str, Any], expected_revision: int | None, request_id: str | None) -> dict[str, Any]:

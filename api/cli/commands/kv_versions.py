@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 import click
@@ -46,19 +45,20 @@ def hint_undo(revision: int, undoable: str) -> None:
         warn(f"This deletion cannot be undone: {NOT_UNDOABLE[undoable]}. See artemis kv export --from-backup.")
 
 
-def hint_restore(keys: Sequence[str], revision: int) -> None:
-    """Say how to revert several writes of ``keys`` at once, if those share a folder that can be restored."""
+def hint_restore(keys: Sequence[str], revision: int) -> bool:
+    """Say how to revert several writes of ``keys`` at once. Returns False unless they share a restorable folder."""
     shared = common_prefix(min(keys), max(keys))
     folder = shared[: shared.rfind("/") + 1]
-    if not folder or options().quiet:
-        return
-    with suppress(ArtemisError):  # the cluster may be too old for a restore, or the import too large
-        if is_denied("write-keys", folder):
-            return
+    try:
+        if not folder or is_denied("write-keys", folder):
+            return False
         with connect() as client:
             client.request("/api/keys/preview-restore", {"prefix": folder, "revision": revision})
-        command = command_line("kv restore", [folder], [("to", revision)])
-        hint(f"To return the whole folder to its earlier state, run {command}")
+    except ArtemisError:
+        return False  # the cluster may be too old for a restore, or the import too large
+    command = command_line("kv restore", [folder], [("to", revision)])
+    hint(f"To return the whole folder to its earlier state, run {command}")
+    return True
 
 
 @click.command(cls=CliCommand)
@@ -165,7 +165,7 @@ def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str |
     elif "at" in to:
         hint(f"The state at {time_of(to['at'])} is that of revision {result['to_revision']}.")
     _hint_writers(result)
-    if kept := result.get("same_second"):  # nodes before 0.8.0 do not report it
+    if (kept := result.get("same_second")) and not options().json:  # nodes before 0.8.0 do not report it
         _warn_of_same_second(prefix, to["at"], kept, dry_run)
     if result["skipped"] and not dry_run:
         unnamed = result["skipped"] - len(result["session_keys"])

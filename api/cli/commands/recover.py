@@ -6,7 +6,6 @@ import gc
 import random
 import time
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,6 +14,7 @@ from artemis.api.cli.commands.snapshots import load_node_config, restore_data_di
 from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of
+from artemis.api.cli.progress import progress_bar
 
 if TYPE_CHECKING:
     from artemis.api.config.settings import Config
@@ -61,7 +61,8 @@ def recover(confirm: str | None, discard_from: int | None, settings: tuple[str, 
         found, discarded = _read_state(config, discard_from, now_ms)
         label = backup.Label(name, config.node_id, VERSION, now_ms)
         file = data_dir / BACKUP
-        write(file, backup.encode(label, found.freeze()), verify)
+        with progress_bar(f"Writing {BACKUP}", is_measured=False):
+            write(file, backup.encode(label, found.freeze()), verify)
         del found
         gc.collect()  # the restore builds another registry
     except (ArtemisError, OSError) as exc:
@@ -89,12 +90,24 @@ def _read_state(config: Config, discard_from: int | None, now_ms: int) -> tuple[
     from artemis.consensus.storage.disk import FileDisk
     from artemis.consensus.storage.restore import EntryFailed, read_survivor
 
-    read = partial(
-        read_survivor, node_id=config.node_id, cluster=config.cluster_name, rng=random.SystemRandom(), wall_ms=now_ms
-    )
+    def read(before: int | None = None) -> Registry:
+        # The bar for the log stays at 0 while the snapshot is loaded.
+        with progress_bar("Reading the snapshot and the log") as progress:
+            registry = read_survivor(
+                FileDisk(config.data_dir),
+                node_id=config.node_id,
+                cluster=config.cluster_name,
+                rng=random.SystemRandom(),
+                wall_ms=now_ms,
+                before=before,
+                on_progress=progress.set,
+            )
+            progress.set(1, 1)
+        return registry
+
     # Always try the whole log first, so that a mistyped index cannot discard entries that can be applied.
     try:
-        registry = read(FileDisk(config.data_dir))
+        registry = read()
     except EntryFailed as exc:
         writes = [write for index, payload in exc.unapplied for write in _writes_of(index, payload)]
         if discard_from != exc.index:
@@ -107,7 +120,7 @@ def _read_state(config: Config, discard_from: int | None, now_ms: int) -> tuple[
         return registry, []
     # The failed entry may have changed a part of that registry, so free it and start again from the snapshot.
     gc.collect()
-    return read(FileDisk(config.data_dir), before=discard_from), writes
+    return read(before=discard_from), writes
 
 
 def _writes_of(index: int, payload: bytes) -> Iterator[dict[str, Any]]:

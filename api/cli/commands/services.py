@@ -125,8 +125,11 @@ def describe(service: str, instance: str) -> None:
         fail_not_found(service, instance or "-")
     history = read("history", **query, limit=EVENTS_SHOWN)
     result = {"instances": rows, "events": history["events"]}
+    has_more_reasons = False
     if instance:
-        result["reasons"] = read("why", **query)["reasons"]
+        explanation = read("why", **query)
+        result["reasons"] = explanation["reasons"]
+        has_more_reasons = explanation.get("truncated", False)
         lines = [line for row in rows for line in _fields(row)]
         lines += ["", *(printable(reason["text"]) for reason in result["reasons"])]
     else:
@@ -135,6 +138,8 @@ def describe(service: str, instance: str) -> None:
         title = f"{rows[0]['service_id']}: {up} of {len(rows)} instances are up; zones: {', '.join(zones) or '-'}"
         lines = [printable(title), "", *_table(rows)]
     show(result, [*lines, "", *event_table(history["events"])])
+    if has_more_reasons:
+        hint("There are more reasons than those shown.")
     if history["truncated"]:
         hint("There are older events; artemis history shows them.")
 

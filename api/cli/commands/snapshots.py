@@ -28,6 +28,7 @@ from artemis.api.cli.output import (
     time_of,
     warn,
 )
+from artemis.api.cli.progress import DELAY_S, progress_bar
 from artemis.api.cli.streams import FILE_OR_DASH, STANDARD, binary_stdout, open_source, output_name, source_of
 from artemis.api.service.text import counted
 
@@ -151,7 +152,10 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
     del found
     gc.collect()  # reading back builds a second registry, and the machine may have room for only one
     try:
-        with _previous_data_moved(config.data_dir) if replace else nullcontext() as previous:
+        with (
+            _previous_data_moved(config.data_dir) if replace else nullcontext() as previous,
+            progress_bar("Writing and verifying the data", is_measured=False),
+        ):
             registry = write(
                 FileDisk(config.data_dir),
                 beginning,
@@ -325,8 +329,16 @@ def read_backup(file: str, spool_dir: Path | None = None) -> tuple[Backup, int]:
 
     name = "standard input" if file == STANDARD else file
     try:
-        with open_source(file, spool_dir) as source:
-            return backup.decode(source), source.size
+        with open_source(file, spool_dir) as source, progress_bar("Reading the backup", delay_s=DELAY_S) as progress:
+            read_bytes = 0
+
+            def read_at(offset: int, length: int) -> bytes | memoryview:
+                nonlocal read_bytes
+                read_bytes += length
+                progress.set(read_bytes, 2 * source.size)  # once for the checksum, and once to decode it
+                return source.read_at(offset, length)
+
+            return backup.decode(source._replace(read_at=read_at)), source.size
     except OSError as exc:
         raise CommandError(f"{exc.filename or name}: {exc.strerror}", EXIT_USAGE) from exc
     except DataDamaged as exc:

@@ -31,7 +31,8 @@ class KeyVersionRoutes:
         read, query = await self._codec.read(request, schemas.KeyDeletionQuery)
         deletion = parse_deletion(query.key, query.prefix, "")
         deleted, undoable = await self._versions.preview_deletion(request.principal, request.address, deletion)
-        return self._codec.respond(schemas.KeyDeletionPreview(read.revision, deleted, undoable), read.level)
+        room_bytes = self._versions.room_bytes(request.principal, request.address, query.key or query.prefix or "")
+        return self._codec.respond(schemas.KeyDeletionPreview(read.revision, deleted, undoable, room_bytes), read.level)
 
     async def preview_undo(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyUndo)

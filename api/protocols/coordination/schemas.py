@@ -371,6 +371,7 @@ class KeyDeletionPreview(Struct):
     revision: Revision
     deleted: int
     undoable: Undoable
+    room_bytes: Annotated[int, Meta(description="The size of the versions that the caller's next writes can keep.")]
 
 
 class KeyUndoResponse(Struct):

@@ -92,6 +92,10 @@ class KeyVersionService:
             return len(names), "too-large"
         return len(names), undoable(versions)
 
+    def room_bytes(self, principal: Principal | None, address: str | None, key: str) -> int:
+        """How many bytes of versions the caller's next writes near ``key`` can keep. The caller is authorized."""
+        return self._node.registry.key_versions.room_bytes(None if principal is None else principal.actor, address, key)
+
     async def preview_purge(self, principal: Principal | None, command: PurgeKey) -> PurgePreview:
         """Which values a purge would erase. Raises the error with which it would be refused."""
         self._authorize_purge(principal, command)

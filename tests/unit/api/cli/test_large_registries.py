@@ -1,0 +1,219 @@
+"""What commands do when a response is slow, a list has several pages, or an import exceeds the retained versions."""
+
+import asyncio
+import json
+import re
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from artemis.api.cli.commands import kv, traffic
+from artemis.api.console import pages
+from artemis.api.protocols.admin import traffic as traffic_routes
+from artemis.client import ArtemisClient
+from artemis.key_versions import KeyVersionSettings, SetKeyVersions
+from tests.support.applying import Site, write
+from tests.support.console import Elements
+from tests.support.coordination import encoded
+from tests.support.http import ADMIN
+from tests.support.operating import ANN, member
+
+
+@pytest.fixture
+def site(monkeypatch, capsys, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    site = Site(monkeypatch, capsys)
+    monkeypatch.setattr(kv, "connect", site._connect)
+    site.post("registry/register", instances=[member("a", ip="10.0.0.1")])
+    return site
+
+
+# Slow responses
+
+
+@pytest.fixture
+def slow(site, monkeypatch):
+    """Gives each client its real timeouts, and lets a scan take ``slow.scan_s`` without waiting."""
+
+    def handle(request):
+        is_scan = request.url.path in ("/api/machines", "/api/instances")
+        if site.is_hung or (is_scan and request.extensions["timeout"]["read"] < site.scan_s):
+            raise httpx.ReadTimeout("timed out")
+        return site._handle(request)
+
+    def connect(urls, policy, *_):
+        return ArtemisClient(urls, policy=policy, transport=httpx.MockTransport(handle))
+
+    site.is_hung, site.scan_s = False, 8
+    monkeypatch.setattr(site, "_connect", connect)
+    return site
+
+
+@pytest.mark.parametrize("line", ["machines", "pull-out orders a --reason r"])
+def test_a_slow_response_is_awaited_and_not_taken_for_a_missing_leader(slow, line):
+    printed = slow.run(line)
+    assert ("orders" in slow.stdout, "leader" in printed) == (True, False)
+
+
+def test_a_timeout_that_the_user_has_set_still_holds(slow):
+    printed = slow.run("machines --timeout 2s", 3)
+    assert ("a longer --timeout" in printed, "leader" in printed) == (True, False)
+
+
+def test_a_hung_node_is_not_awaited(slow):
+    slow.is_hung = True
+    assert "--timeout" not in slow.run("machines", 3)
+
+
+@pytest.mark.parametrize("scan_s", [0, 8])
+def test_a_missing_leader_is_still_reported(slow, scan_s):
+    slow.scan_s = scan_s
+    slow.node.cut_off, slow.node.apply_lag_ms = True, 4_000
+    assert "There is no leader" in slow.run("machines")
+    assert "10.0.0.1" in slow.stdout
+
+
+# Traffic
+
+
+def pull_out(site, *numbers):
+    for number in numbers:
+        site.post("pull-out", instance={"service_id": "orders", "instance_id": str(number)}, **ANN)
+
+
+def test_a_machine_without_instances_is_brought_back_from_a_later_page(site, monkeypatch):
+    monkeypatch.setattr(traffic_routes, "ROWS_MAX", 2)
+    site.post("pull-out", machine={"ip": "10.9.9.9", "region_id": "far"}, **ANN)
+    pull_out(site, *range(5))
+    site.run("bring-back --ip 10.9.9.9 --reason r")
+    assert site.get("traffic")["out_total"] == 5
+
+
+def test_paging_skips_no_pull_out_while_others_begin_and_end(site):
+    pull_out(site, *range(10))
+    seen, query = [], ""
+    for ended in (9, 0, 5, 1, 2):
+        page = site.get(f"traffic?limit=3{query}")
+        seen += [int(row["instance_id"]) for row in page["out"]]
+        assert ("next" in page, page["truncated"]) == (False, "cursor" in page)
+        if "cursor" not in page:
+            break
+        query = f"&cursor={page['cursor']}"
+        site.post("bring-back", instance={"service_id": "orders", "instance_id": str(ended)}, **ANN)
+        pull_out(site, 100 + ended)
+    assert (seen[:3], "cursor" in page) == ([9, 8, 7], False)
+    assert {3, 4, 6, 7, 8} <= set(seen) <= set(range(10))
+    assert site.api.send("GET", "/api/traffic?cursor=x", headers=ADMIN).status_code == 400
+
+
+def set_rules(site, count):
+    for name in (f"s{number}" for number in range(count)):
+        site.post("registry/register", instances=[member(zone, name, zone_id=zone) for zone in "ab"])
+        site.post("rules/set", service_id=name, rule="colors", groups=[{"group_id": "default", "weight": 2}], **ANN)
+
+
+@pytest.mark.parametrize(("count", "hints"), [(2, 2), (3, 1)])
+def test_many_hints_about_zones_become_a_summary(site, monkeypatch, count, hints):
+    monkeypatch.setattr(traffic, "ZONE_HINTS_MAX", 2)
+    set_rules(site, count)
+    printed = site.run("traffic").removeprefix(site.stdout)
+    assert (len(printed.splitlines()), "3 rules have" in printed) == (hints, count == 3)
+    assert len(site.stdout.splitlines()) == 1 + 2 * count
+    assert "across zones: default 100%" in site.run("traffic s0")
+
+
+def test_the_console_has_pages_of_pull_outs_and_rules(site, monkeypatch):
+    monkeypatch.setattr(pages, "TRAFFIC_ROWS", 2)
+    pull_out(site, *range(3))
+    set_rules(site, 5)
+    targets, rules, link = [], [], "traffic"
+    while link:
+        source = site.api.send("GET", f"/ui/{link}", headers=ADMIN).text
+        page = Elements(source)
+        targets += page.column("Target")
+        rules += sorted(set(re.findall(r"service\?id=(s\d)", source)))
+        link = next((each["href"] for _, each in page.found if each.get("rel") == "next"), None)
+    assert (len(set(targets)), len(targets), rules) == (3, 3, [f"s{number}" for number in range(5)])
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_a_service_is_gone_from_the_reports_with_its_last_rule(site, is_deleted):
+    site.run("rule set orders colors default=1 --reason r")
+    if is_deleted:
+        site.run("rule delete orders colors --reason r")
+    assert site.get("status/report")["services"] == 1
+    site.run("unregister orders a")
+    counts = [
+        site.get("status/report")["services"],
+        *(len(site.get(each)["services"]) for each in ("services", "services?sort=up")),
+    ]
+    assert counts == [0 if is_deleted else 1] * 3
+    assert site.node.registry.service("orders") is not None  # for the lookups of Java clients
+
+
+# Imports
+
+
+def import_values(site, size, count=1_000, code=0):
+    rows = [{"key": f"k{number}", "value": encoded(b"%d" % size + bytes(size))} for number in range(count)]
+    Path("keys.json").write_text(json.dumps(rows))
+    return site.run("kv import keys.json", code)
+
+
+def limit_versions(site, size):
+    asyncio.run(site.node.propose(SetKeyVersions(KeyVersionSettings(key_versions_bytes=size)), timeout_ms=1_000))
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("old", "new", "budget", "fits"),
+    [
+        (1_000, 1_001, 1_000_000, False),
+        (1_000, 1_001, 1_500_000, True),
+        (10, 1_000, 1_000_000, False),
+        (10, 1_000, 1_500_000, True),
+        (1_000, 10, 1_400_000, False),
+        (1_000, 10, 1_500_000, True),
+    ],
+)
+def test_an_import_warns_first_or_else_its_advice_works(site, capsys, old, new, budget, fits):
+    limit_versions(site, budget)
+    assert "warning" not in import_values(site, old)
+    before, early = site.keys(), []
+    site.before_request = lambda request: early.append(capsys.readouterr().err) if request.method == "POST" else None
+    printed = import_values(site, new)
+    site.before_request = lambda request: None
+    assert ("overwrites 1000 keys, and cannot be undone completely" in early[0]) != fits
+    advice = re.search(r"one by one: (.*)", printed)
+    assert (advice is not None) == fits
+    for revision in advice[1].split() if fits else ():
+        site.run(f"kv undo {revision}")
+    assert (site.keys() == before) == fits
+
+
+def test_an_import_of_the_same_values_does_not_warn(site):
+    limit_versions(site, 600_000)
+    import_values(site, 1_000)
+    assert "warning" not in import_values(site, 1_000)
+
+
+def test_no_undo_is_advised_without_versions(site):
+    limit_versions(site, 0)
+    printed = import_values(site, 10) + import_values(site, 11)
+    assert ("one by one" in printed, "warning" in printed) == (False, False)
+
+
+# Progress
+
+
+@pytest.mark.parametrize(("is_terminal", "flag"), [(True, ""), (True, "--quiet"), (False, "")])
+@pytest.mark.parametrize("command", ["kv import keys.json", "kv export", "apply -f team"])
+def test_long_commands_show_a_bar_only_in_a_terminal(site, monkeypatch, command, is_terminal, flag):
+    Path("keys.json").write_text(json.dumps([{"key": f"k{number}", "value": ""} for number in range(200)]))
+    write(Path("team"), keys=[{"key": f"k{number}", "value": ""} for number in range(501)])
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    printed = site.run(f"{command} {flag}").removeprefix(site.stdout)
+    assert ("[####" in printed, "\r" in printed) == (is_terminal and not flag,) * 2
+    assert "\r" not in site.stdout
