@@ -382,3 +382,21 @@ def let_settings_name_the_members(patch: pytest.MonkeyPatch) -> None:
 def prune_backups_by_the_time_in_their_names(patch: pytest.MonkeyPatch) -> None:
     guarded = BackupSchedule._files
     patch.setattr(BackupSchedule, "_files", lambda self: sorted(guarded(self)))
+
+
+# recovery
+
+
+@mutant(
+    "P1",
+    "restore.read_survivor",
+    Named(
+        "unit/consensus/storage/test_survivor.py::test_a_log_of_any_length_is_applied_to_its_end_or_to_the_chosen_entry"
+    ),
+)
+def recover_only_the_start_of_the_log(patch: pytest.MonkeyPatch) -> None:
+    """The fault of versions 0.2.0 to 0.6.0. ``tests/cluster/real_size`` plants it too."""
+    get = Journal.__getitem__
+    patch.setattr(
+        Journal, "__getitem__", lambda self, at: get(self, slice(at.start, None) if isinstance(at, slice) else at)
+    )
