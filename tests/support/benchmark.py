@@ -19,10 +19,15 @@ T = TypeVar("T")
 
 
 def figures_of(name: str, *options: str, kind: type[T]) -> T:
-    """Run ``python -m benchmarks NAME OPTIONS --json`` and decode its output. Assert that it leaves no result files."""
+    """Run ``python -m benchmarks NAME OPTIONS --json`` and decode its output."""
+    return msgspec.json.decode(output_of(name, *options, "--json"), type=kind)
+
+
+def output_of(name: str, *options: str) -> str:
+    """Run ``python -m benchmarks NAME OPTIONS``. Assert that it succeeds and leaves no result files."""
     before = set(RESULTS.glob(f"{name}-*"))
     done = subprocess.run(
-        [sys.executable, "-m", "benchmarks", name, *options, "--json"],
+        [sys.executable, "-m", "benchmarks", name, *options],
         cwd=ROOT,
         env=os.environ | {"PYTHONPATH": str(ROOT / "jepsen-lite")},
         capture_output=True,
@@ -32,4 +37,4 @@ def figures_of(name: str, *options: str, kind: type[T]) -> T:
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert set(RESULTS.glob(f"{name}-*")) == before
-    return msgspec.json.decode(done.stdout, type=kind)
+    return done.stdout
