@@ -45,7 +45,7 @@ class Impact:
 
     def warn_if_irreversible(self) -> None:
         if self.exceeds_room and self.overwritten and self.room_bytes:  # 0: the operator has turned versions off
-            needed, room = (f"{size / 2**20:.1f} MiB" for size in (self.needed_bytes, self.room_bytes))
+            needed, room = _size(self.needed_bytes), _size(self.room_bytes)
             warn(
                 f"This import overwrites {counted(self.overwritten, 'key')}, and cannot be undone completely: that "
                 f"takes {needed} of versions, but your share of key_versions_bytes is {room}. {FROM_BACKUP}"
@@ -70,7 +70,13 @@ class Impact:
                 f"The import took several revisions, which kv undo reverts one by one: {' '.join(map(str, revisions))}"
             )
         elif not can_restore:
-            hint(f"The import took {len(revisions)} revisions, and kv undo may not revert them all. {FROM_BACKUP}")
+            has_only_new_keys = self.room_bytes is not None and not self.overwritten
+            advice = "It overwrote no key." if has_only_new_keys else FROM_BACKUP
+            hint(f"The import took {len(revisions)} revisions, and kv undo may not revert them all. {advice}")
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:.1f} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:.0f} KiB"
 
 
 def assess(batches: Sequence[Sequence[Put]], valueless: set[str]) -> Impact:

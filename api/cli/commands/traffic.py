@@ -134,7 +134,8 @@ def bring_back(**params: Any) -> None:
     need_leader()
     found = _read_all_traffic(params["service"])
     standing = [row for row in found["out"] if row["target"] == kind and _matches(row, target)]
-    if found.get("truncated") and not standing and params["region"] is None:
+    is_partial = found.get("truncated") and len(found["out"]) < found["out_total"]
+    if is_partial and not standing and params["region"] is None:
         warn("This node lists only the newest pull-outs. If the target stays out, name its --region.")
     what = {kind: _located(target, params, standing or _registered(target, params))}
     change_traffic("bring-back", what, params, done="brought back", name=_name(params))

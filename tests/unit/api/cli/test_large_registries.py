@@ -199,6 +199,14 @@ def test_an_import_of_the_same_values_does_not_warn(site):
     assert "warning" not in import_values(site, 1_000)
 
 
+def test_a_backup_is_advised_only_for_overwritten_keys(site):
+    limit_versions(site, 102_400)
+    assert "--from-backup" not in import_values(site, 10)
+    printed = import_values(site, 11)
+    assert "--from-backup" in printed
+    assert "key_versions_bytes is 100 KiB" in printed
+
+
 def test_no_undo_is_advised_without_versions(site):
     limit_versions(site, 0)
     printed = import_values(site, 10) + import_values(site, 11)
