@@ -16,11 +16,10 @@ from starlette.types import Receive, Scope, Send
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import AccessSettings
-from artemis.api.console import live, site
+from artemis.api.console import live, pages, site
 from artemis.api.console.actions import ACTIONS
 from artemis.api.console.formatting import split_at_ports
 from artemis.api.console.pages import PAGES
-from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.auth.tokens import DeleteToken, PutToken, Token
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
@@ -82,7 +81,7 @@ def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyP
     for number in range(98):
         console.register(f"service-{number}")
         console.register(f"service-{number}", "b")
-    monkeypatch.setattr(traffic_routes, "ROWS_MAX", 2)
+    monkeypatch.setattr(pages, "TRAFFIC_ROWS", 2)
     assert "Showing the newest 2 of 3." in console.get("traffic").text
     assert "Older events" in console.get("history").text
     assert "Showing" not in console.get("history", service="orders").text
