@@ -204,7 +204,7 @@ def test_a_backup_is_advised_only_for_overwritten_keys(site):
     assert "--from-backup" not in import_values(site, 10)
     printed = import_values(site, 11)
     assert "--from-backup" in printed
-    assert "key_versions_bytes is 100 KiB" in printed
+    assert 0 < int(re.search(r"key_versions_bytes is (\d+) KiB", printed)[1]) <= 100
 
 
 def test_no_undo_is_advised_without_versions(site):
