@@ -32,7 +32,7 @@ class Impact:
     valueless: set[str]
     """The keys whose value in the file is null or missing."""
     with_content: set[str] | None = None
-    """Those of ``valueless`` whose value is not empty now. None if that is unknown."""
+    """The subset of ``valueless`` with a non-empty value in the cluster, or None if it was not read."""
     room_bytes: int | None = None
     """The size of the versions that the cluster can retain for this caller. None if that is unknown."""
     needed_bytes: int = 0
