@@ -84,6 +84,7 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     fields = {
         "name": name if row is None else row["service_id"],
         "row": row,
+        "loss": await _loss(api, name) if row is None or not row["up"] else None,
         **regional,
         "found": found,
         "listing": listing,
@@ -96,6 +97,10 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     }
     command = _list_command(listing, "instances", name) if listing.is_filtered else command_line("describe", name)
     return PageContent(fields, "" if listing.value("text") else command, listing.api_path("instances"))
+
+
+async def _loss(api: ApiClient, service_id: str) -> Row | None:
+    return next(iter((await api.read("lost-services", service=service_id))["services"]), None)
 
 
 async def _imports(api: ApiClient) -> list[Row]:

@@ -50,6 +50,7 @@ from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryService
 from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.reports.service import ReportService
+from artemis.api.service.reports.service_health import ServiceHealthReport
 from artemis.api.service.traffic.rules import RuleService
 from artemis.api.service.traffic.service import TrafficService
 from artemis.api.service.validation import WriteValidator
@@ -100,6 +101,7 @@ class ServiceLayer:
         self.mirror = MirrorService(node, self.registration, self.inventory, self.router, validator, self.authorizer)
         self.reports = ReportService(node, self.router, self.clock, self.counter)
         self.losses = LossService(node, self.authorizer, self.clock)
+        self.service_health = ServiceHealthReport(node, self.counter, self.losses)
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)
         self.issuers = IssuerService(node)
         self.key_refresher = KeyRefresher(node, processes)

@@ -311,6 +311,7 @@ PROBE = Operation(name="probe", permission=None)
 GET_DOCUMENT = Operation(name="openapi", permission=None)
 CONSOLE = Operation(name="console", permission=None)
 GET_METRICS = Operation(name="metrics", permission="read")
+GET_SERVICE_METRICS = Operation(name="service-metrics", permission="read", read_limit="applied")
 # Public, because it serves as a probe, and members of version 0.1.0 call it.
 NODE_STATUS = Operation(name="status", permission=None)
 CLUSTER_STATUS = Operation(name="status", permission="read", read_limit="unaffected", rate_limit="get-cluster")

@@ -26,6 +26,7 @@ NOT_VIEWS = {
         r"/api/(checks|history|lost-services|apply/definitions)",
         r"/v1/agent/(checks|services|service/\{name\})",
     ),
+    "counts, which tests/property/test_service_counts.py compares with the lists": (r"/metrics/services",),
     "the tables of the Java server's management API": (r"/api/management/(?!services$).*",),
     "read by the other cluster, whose views show the result": (r"/api/export",),
     "the console, which reads the reports": (r"/ui(/.*)?", r""),

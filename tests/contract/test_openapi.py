@@ -65,6 +65,7 @@ UNDESCRIBED = {
     "/api/status/debug": "text for people, which artemis debug packs",
     "/api/status/reload": "names of settings, which artemis config reload shows",
     "/api/snapshot": "a file, which artemis snapshot saves and checks",
+    "/metrics/services": "the format of another program",
     "/api/cluster/prometheus": "the format of another program",
     "/api/discovery/prometheus": "the format of another program",
     "/api/discovery/traefik": "the format of another program",

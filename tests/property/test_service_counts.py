@@ -23,6 +23,7 @@ from jepsen_lite.waiting import until_async
 from tests.support.checks import TTL
 from tests.support.http import NOW_MS
 from tests.support.linked_node import LinkedNode, at
+from tests.support.prometheus import service_series
 from tests.support.regions import LINK, bring_back, delete, pull_out, put
 from tests.support.replica import frozen_bytes
 
@@ -93,6 +94,27 @@ class Scenario(LinkedNode):
             assert kept == expected
             assert table.not_all_up == {name for name, states in expected.items() if set(states) - {State.UP}}
 
+    def compare_health(self):
+        """The status report and ``/metrics/services`` agree with the list of each service's instances."""
+        report = self.api.get("/api/status/report").json()  # first, while changed services are not yet recounted
+        lost = {row["service_id"] for row in self.api.get("/api/lost-services").json()["services"]}
+        expected, unserved = {}, set()
+        for name in map(str.lower, SERVICES):
+            rows = self.api.get(f"/api/instances?service={name}").json()["instances"]
+            serving = [row for row in rows if row["routing_state"] in ("up", "warning", "held")]
+            if rows or name in lost:
+                own = Counter(row["routing_state"] for row in rows if "imported_from" not in row)
+                expected |= {("instances", name, state): count for state, count in {"up": 0, **own}.items()}
+            if any("imported_from" in row for row in rows):
+                expected["failover_instances", name, "false"] = sum("imported_from" in row for row in serving)
+            if name in lost:
+                expected["lost", name] = 1
+            elif rows and not serving:
+                unserved.add(name)
+        assert service_series(self.api.get("/metrics/services")) == expected
+        assert {each["service"] for each in report["findings"] if each["code"] == "service-unavailable"} == unserved
+        self.seen.update(["lost"] * len(lost) + ["unserved"] * len(unserved))
+
     def compare_lists(self):
         """A list of all services equals the lists of the single services, which do not use the counts."""
 
@@ -118,6 +140,8 @@ def run(seed):
         scenario.step()
         if scenario.random.random() < 0.6:
             asyncio.run(scenario.compare())
+        if number % 10 == 9:
+            scenario.compare_health()
         if number % 100 == 99:
             scenario.compare_lists()
     return scenario.seen
@@ -131,6 +155,7 @@ def test_the_counts_equal_a_recount(monkeypatch, first_seed):
     assert {("own", state) for state in State} | {("failover", State.HELD), ("import", State.HELD), "sweep"} <= set(
         seen
     )
+    assert seen["lost"] > 0 < seen["unserved"]
 
 
 def test_the_overview_gets_the_same_events_as_from_a_search_of_the_whole_history(monkeypatch):

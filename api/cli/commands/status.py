@@ -29,6 +29,9 @@ MEMBER_TIMEOUT_S = 2.0
 Report = Mapping[str, Any]
 """The response of ``/api/status/report``."""
 
+UNAVAILABLE_CODES = ("service-unavailable", "more-services-unavailable")
+"""The findings about services that nothing serves."""
+
 FETCHED_FROM = "fetched_from"
 """The key under which ``fetch_reports`` adds the URL that responded."""
 
@@ -58,8 +61,8 @@ def status() -> int:
     all reject the token. A member that is unreachable from here, or rejects the token, counts as healthy if another
     member reports that it is. So the admin-token of one node is enough.
 
-    With three or more voters, 0 means that any one member can be stopped. Warnings, such as a service that has lost
-    all its instances, do not change the exit code.
+    With three or more voters, 0 means that any one member can be stopped. Warnings, such as a service without a
+    serving instance, do not change the exit code.
 
     Example: artemis status --server http://10.0.0.1:8080
     """
@@ -116,6 +119,7 @@ def _collect_findings(
             code = "not-ready" if node_id in reports else "no-report"
             findings += [Finding(code, "critical", text, node_id) for text in _problems(member, reports, errors)]
     findings += _merged_findings(reports, explained={each.member for each in findings})
+    findings += _unavailable_services(reports)
     # A peer calls a member healthy if its state is current. A relayed "not-ready" from the member overrides that.
     for each in findings:
         if each.code == "not-ready" and each.member is not None:
@@ -248,7 +252,7 @@ def _merged_findings(reports: Mapping[str, Report], explained: Container[str | N
     reported.sort(key=lambda pair: pair[0] != pair[1].member)
     sources: dict[Finding, str] = {}
     for name, finding in reported:
-        if finding.member != name and finding.member in explained:
+        if finding.code in UNAVAILABLE_CODES or (finding.member != name and finding.member in explained):
             continue
         # Peers relay these findings with a delay. If the member itself has responded, its report already says why it
         # is not ready, and which peers it does not hear from.
@@ -256,6 +260,22 @@ def _merged_findings(reports: Mapping[str, Report], explained: Container[str | N
             continue
         if sources.setdefault(finding._replace(message=""), name) == name:
             yield finding
+
+
+def _unavailable_services(reports: Mapping[str, Report]) -> list[Finding]:
+    """Return the findings about services that nothing serves, from one member.
+
+    A merged list could exceed its bound, and would have the outages that a member with stale state still sees.
+    """
+    current = [report for report in reports.values() if report["ready"]]
+    if not current:
+        revision = max(report.get("revision", 0) for report in reports.values())
+        current = [report for report in reports.values() if report.get("revision", 0) == revision]
+    # Members up to 0.7.0 have no such findings, so an empty list shows nothing.
+    for report in sorted(current, key=lambda report: -report.get("revision", 0)):
+        if findings := [each for each in _findings_of(report) if each.code in UNAVAILABLE_CODES]:
+            return findings
+    return []
 
 
 def _findings_of(report: Report) -> Iterator[Finding]:

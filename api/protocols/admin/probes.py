@@ -121,7 +121,7 @@ def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[Chi
     ``status.reasons`` comes from ``consensus/readiness.py``. While there is no leader, ``apply_lag_ms`` tells how long
     ago the node last heard from a leader.
     """
-    if any(child.required and child.problem for child in children):
+    if child_reasons(children):
         return False
     if not status.ready or any(reason != NO_LEADER for reason in status.reasons):
         return False
@@ -134,7 +134,7 @@ def serves_stale_reads(status: NodeStatus, children: Sequence[ChildState] = ()) 
     A rolling restart that waits for this probe keeps the quorum. If the quorum is lost, the surviving members still
     pass the probe, and so stay in their load balancer.
     """
-    return status.joined and status.ready and not any(child.required and child.problem for child in children)
+    return status.joined and status.ready and not child_reasons(children)
 
 
 def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildState] = ()) -> str:
@@ -143,6 +143,11 @@ def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[Chil
     place = f"{status.role} in term {status.term}, leader {_leader(status)}"
     problems = [*status.reasons, *(_child_state(child) for child in children if child.problem)]
     return f"{state}: {'; '.join(problems) or place}"
+
+
+def child_reasons(children: Sequence[ChildState]) -> list[str]:
+    """Describe the child processes whose absence makes the node unready."""
+    return [_child_state(child) for child in children if child.required and child.problem]
 
 
 def _child_state(child: ChildState) -> str:

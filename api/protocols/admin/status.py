@@ -24,7 +24,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.members import members_of
-from artemis.api.protocols.admin.probes import is_ready
+from artemis.api.protocols.admin.probes import child_reasons, is_ready
 from artemis.api.protocols.admin.schemas import Report
 from artemis.api.protocols.common.bodies import to_fields
 from artemis.api.protocols.common.deployment import Deployment
@@ -32,7 +32,7 @@ from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.server.logs import RECENT_LINES, recent
 from artemis.api.service.cluster import healthy_peers
-from artemis.api.service.reports.health import warning_texts
+from artemis.api.service.reports.health import HealthFinding, warning_texts
 from artemis.consensus.status import UNKNOWN_MS
 from artemis.upgrade_hold import hold_for
 
@@ -57,23 +57,26 @@ class NodeRoutes:
         """The machine-readable form of ``/readyz?verbose``, for ``artemis status``."""
         layer = self._deps.layer
         scope = layer.discovery.read_scope(request.principal)
+        # A node that has not caught up would report outages of the past.
+        unavailable = await layer.service_health.findings(scope) if layer.consistency.is_ready else []
         if scope is None:
             key_prefixes = layer.authorizer.visible_prefixes(request.principal, "read-keys")
             findings = await layer.reports.quota_users.explain(self._deployment.findings(self._deps), key_prefixes)
             state = layer.reports.status_summary()
         else:
             state, findings = await layer.reports.status_within(scope)
-        status = self._deps.node.status()
+        status, children = self._deps.node.status(), self._deployment.children
         warnings = warning_texts(findings, status.node_id)
+        findings += [HealthFinding("not-ready", "critical", text, status.node_id) for text in child_reasons(children)]
         report = Report(
             node_id=status.node_id,
             cluster_id=status.cluster_id or None,
             version=VERSION,
-            ready=is_ready(status, self._deps.settings.request_timeout_ms),
-            reasons=status.reasons,
+            ready=is_ready(status, self._deps.settings.request_timeout_ms, children),
+            reasons=[*status.reasons, *child_reasons(children)],
             warnings=warnings,
             bootstrap_warnings=[warning for warning in warnings if warning in status.bootstrap_warnings],
-            findings=findings,
+            findings=findings + unavailable,
             healthy_peers=healthy_peers(status),
             role=status.role,
             leader_id=status.leader_id if status.known_leader else None,

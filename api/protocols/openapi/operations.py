@@ -396,7 +396,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "Those of the last hour whose id contains `text`, the longest-lived first, in pages.",
             response("LostServiceList", services=list[LostService], next=schemas.Next),
             {"services": []},
-            ("text", "after", "limit", *_READ),
+            ("text", "service", "after", "limit", *_READ),
         ),
         DocumentedOperation(
             "dismissLosses",

@@ -13,6 +13,7 @@ from artemis.api.protocols.components import Components
 from artemis.api.protocols.views.envoy import serve_envoy
 from artemis.api.protocols.views.envoy_requests import DiscoveryRequests
 from artemis.api.protocols.views.lists import LISTS, ListRoute, serve_members
+from artemis.api.protocols.views.service_metrics import serve_service_metrics
 from artemis.api.service import operations
 
 LIST_OPERATIONS = {"prometheus": operations.PROMETHEUS, "traefik": operations.TRAEFIK}
@@ -37,3 +38,5 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     serve = partial(serve_envoy, deps, views, DiscoveryRequests())
     envoy = RouteSpec(POST, "/discovery:endpoints", serve, operations.ENVOY, fast=True)
     yield Mount("/v3", routes=list(foreign_routes(deps, [envoy])))
+    metrics = RouteSpec(GET, "/services", partial(serve_service_metrics, deps), operations.GET_SERVICE_METRICS)
+    yield Mount("/metrics", routes=list(foreign_routes(deps, [metrics])))

@@ -11,9 +11,9 @@ follows the changes, so that a rare reader does not pay for all changes since th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextvars import Context
-from itertools import count
+from itertools import count, islice
 from weakref import ref
 
 from msgspec import Struct
@@ -31,6 +31,12 @@ FOLLOW_INTERVAL_S = 1.0
 FOLLOW_PAUSE_S_PER_ROW = 100e-6
 """The background task pauses this long for each row that it has visited. A row takes about 3 µs, so the task needs only
 a few percent of a core, however large and busy the services are."""
+SAMPLED_INSTANCES = 5
+"""How many instances of a changed service are searched for one that serves, before all are counted."""
+
+SERVING_STATES = tuple(state for state in State if state.is_serving)
+NO_INSTANCES = (0,) * len(State)
+"""``StateCounts.by_state`` of a service without instances."""
 
 _POSITIONS = {state: position for position, state in enumerate(State)}
 
@@ -43,7 +49,9 @@ class StateCounts(Struct, frozen=True, gc=False):
     revision: int
     held: frozenset[int]
     by_state: tuple[int, ...]
-    """In the order of ``State``."""
+    """In the order of ``State``. Includes the instances that a failover adds."""
+    failover_by_state: tuple[int, ...]
+    """The part of ``by_state`` that a failover adds. Empty if there is none."""
     zones: tuple[str, ...]
     has_canary: bool
     """Whether the rule ``canary`` gives several groups a weight."""
@@ -58,6 +66,13 @@ class StateCounts(Struct, frozen=True, gc=False):
     def registered(self) -> int:
         return sum(self.by_state)
 
+    @property
+    def is_unserved(self) -> bool:
+        """Whether the service has instances, and none of them serves."""
+        if self.by_state[_POSITIONS[State.UP]]:  # decides nearly all services, at a fifth of the cost
+            return False
+        return self.by_state != NO_INSTANCES and not self.of(*SERVING_STATES)
+
     def describes(self, view: ServiceView) -> bool:
         """Whether these are still the counts of a view whose ``held`` is filled in."""
         return (self.revision, self.held) == view.version
@@ -66,12 +81,15 @@ class StateCounts(Struct, frozen=True, gc=False):
 async def count_states(view: ServiceView, sequence: int = 0) -> StateCounts:
     """Count the instances of a view whose ``held`` is filled in. Freezes it."""
     table = RoutingTable(view.frozen())
-    by_state = dict.fromkeys(State, 0)
+    by_state, failover_by_state = list(NO_INSTANCES), list(NO_INSTANCES)
     zones: set[str | None] = set()
     async for chunk in slices(view.all_records, MEDIUM_BATCH_SIZE):
         for record in chunk:
             instance = record.instance
-            by_state[table.state(record, instance)] += 1
+            position = _POSITIONS[table.state(record, instance)]
+            by_state[position] += 1
+            if record.source == "failover":
+                failover_by_state[position] += 1
             zones.add(instance.zone_id)
     rule = rule_of(view)
     weighted_groups = set() if rule is None else {group.name for group in rule.groups if group.weight}
@@ -79,7 +97,8 @@ async def count_states(view: ServiceView, sequence: int = 0) -> StateCounts:
         service_id=view.service_id,
         revision=view.revision,
         held=view.held,
-        by_state=tuple(by_state.values()),
+        by_state=tuple(by_state),
+        failover_by_state=tuple(failover_by_state) if any(failover_by_state) else (),
         zones=tuple(sorted(zone for zone in zones if zone)),
         has_canary=len(weighted_groups) > 1,
         sequence=sequence,
@@ -146,6 +165,33 @@ class CountTable:
             await slicer.spend(rows)
         return visited
 
+    async def unserved(self, is_wanted: Callable[[str], bool]) -> AsyncIterator[tuple[str, StateCounts]]:
+        """Yield the canonical id and the counts of each wanted service that has instances, of which none serves.
+
+        This is much cheaper than ``refresh``, because a changed service is recounted only if its first instances do
+        not serve.
+        """
+        self.collect()
+        slicer = Slicer(MEDIUM_BATCH_SIZE)
+        for service_id in self.not_all_up | self._suspects:
+            await slicer.spend()
+            if not is_wanted(service_id):
+                continue
+            if service_id in self._suspects:
+                if self._is_obviously_served(service_id):
+                    continue
+                await slicer.spend(await self._update(service_id))
+            counts = self.by_service.get(service_id)
+            if counts is not None and counts.is_unserved:
+                yield service_id, counts
+
+    def _is_obviously_served(self, service_id: str) -> bool:
+        view = self._view(service_id)
+        if view is None:
+            return False
+        table = RoutingTable(view)
+        return any(table.state(record, record.instance).is_serving for record in islice(view, SAMPLED_INSTANCES))
+
     async def _update(self, service_id: str) -> int:
         view, known = self._view(service_id), self.by_service.get(service_id)
         if view is None or (known is not None and known.describes(view)):
@@ -201,6 +247,10 @@ class ServiceCounter:
         service_ids = [canonical(view.service_id) for view in views]
         await table.recount(service_ids)
         return [counts for service_id in service_ids if (counts := table.by_service.get(service_id))]
+
+    def unserved(self, is_wanted: Callable[[str], bool]) -> AsyncIterator[tuple[str, StateCounts]]:
+        """``CountTable.unserved`` for the local services."""
+        return self._table("").unserved(is_wanted)
 
     def _table(self, region: str) -> CountTable:
         if self._loop is None:

@@ -94,15 +94,19 @@ class LossService:
         return registry.losses.current(self._clock.now_ms(), registry)
 
     async def page(
-        self, text: str, after: Cursor, limit: int, scope: ServiceScope | None
+        self, text: str, service_id: str, after: Cursor, limit: int, scope: ServiceScope | None
     ) -> tuple[list[LostService], Cursor | None]:
-        """One page of the lost services whose id contains ``text``, longest-lived first, and the next cursor."""
+        """One page of the lost services whose id contains ``text``, longest-lived first, and the next cursor.
+
+        ``service_id``: if it is not empty, only this service. Both strings are canonical.
+        """
 
         def cursor_of(loss: ServiceLoss) -> Cursor | None:
-            if text not in loss.key.service_id or not may_read(scope, loss.key.service_id):
+            name = loss.key.service_id
+            if text not in name or service_id not in ("", name) or not may_read(scope, name):
                 return None
             # Cursors compare as text, so the numbers must be positive and equally long.
-            return *[f"{number + DEADLINE_MS_MAX:020}" for number in loss.rank()], loss.key.service_id
+            return *[f"{number + DEADLINE_MS_MAX:020}" for number in loss.rank()], name
 
         found = await first_rows([self.current()], cursor_of, after, limit + 1, descending=False)
         following = found[limit - 1][0] if len(found) > limit else None

@@ -208,6 +208,7 @@ BROAD_EXCEPTS = {
 
 
 CACHES = {
+    "api/protocols/views/service_metrics.py:_shown_states": "1,024 tuples of seven numbers",
     "artemis/machines.py:origin_of": "1,024 addresses",
     "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
     "api/service/access/authenticator.py:__init__": "4,096 addresses",
