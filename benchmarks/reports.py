@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -37,6 +38,8 @@ READS = {
     "`status`": "/api/status/report",
     "the console's overview": "/ui/",
 }
+SCRAPE = "/metrics/services"
+"""Not in 0.7.0 and earlier."""
 COMMANDS = ("instances --health unhealthy", "machines")
 ARTEMIS = Path(sys.executable).with_name("artemis")
 
@@ -47,7 +50,7 @@ ARTEMIS = Path(sys.executable).with_name("artemis")
 @click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True)
 @click.option("--pause", type=click.IntRange(0, 3_600), default=90, show_default=True, help="In seconds.")
 def main(against: str | None, size: int, rounds: int, pause: int) -> None:
-    """Measure the CPU time of lists of problems, of the status, and of the console's overview."""
+    """Measure the CPU time of lists of problems, of the status, of the console's overview and of a scrape."""
     programs = {"this tree": ARTEMIS.parent}
     if against is not None:
         programs[against] = find_release(against).install()
@@ -74,12 +77,13 @@ def _measure(cluster: Cluster, program: Path, size: int, rounds: int, pause_s: i
             http.get(path).raise_for_status()
             return (processor_us(pid) - before_us) / 1000
 
+        reads = READS | ({"`/metrics/services`": SCRAPE} if http.get(f"{SCRAPE}?x").status_code != 404 else {})
         with _changes(http, size):
             time.sleep(pause_s)  # until the pull-outs are no longer among the recent events
-            samples = {name: [cpu_ms(path)] for name, path in READS.items()}
+            samples = {name: [cpu_ms(path)] for name, path in reads.items()}
             for number in range(1, rounds + 1):
                 time.sleep(pause_s if number == rounds else 1)
-                for name, path in READS.items():
+                for name, path in reads.items():
                     samples[name].append(cpu_ms(path))
     for name, (first_ms, *later) in samples.items():
         click.echo(f"| {name} | {first_ms:.0f} | {statistics.median(later):.0f} | {max(later):.0f} |")
@@ -88,12 +92,34 @@ def _measure(cluster: Cluster, program: Path, size: int, rounds: int, pause_s: i
     cluster.restart("n1")
     cluster.wait_ready()
     click.echo()
+    if SCRAPE in reads.values():
+        _measure_blocking(url, cluster.nodes["n1"].pid)
+        cluster.kill("n1")
+        cluster.restart("n1")
+        cluster.wait_ready()
     with httpx.Client(base_url=url, timeout=60, trust_env=False) as http, _changes(http, size):
         for line in COMMANDS:
             started = time.perf_counter()
             done = subprocess.run([program, *line.split(), "--server", url], capture_output=True, check=False)
             took_s = time.perf_counter() - started
             click.echo(f"After a restart, `artemis {line}` exits with {done.returncode} in {took_s:.1f} s.")
+
+
+def _measure_blocking(url: str, pid: int) -> None:
+    """Report the cost of a restarted node's first two scrapes, and how long they delay another client."""
+    with httpx.Client(base_url=url, timeout=60, trust_env=False) as http, ThreadPoolExecutor(1) as pool:
+        for which in ("first", "second"):
+            before_us = processor_us(pid)
+            scrape = pool.submit(lambda: http.get(SCRAPE).raise_for_status())
+            waits_s = [0.0]
+            while not scrape.done():
+                waits_s.append(http.get("/livez").elapsed.total_seconds())
+                time.sleep(0.002)
+            size_kb, cpu_ms = len(scrape.result().content) / 1000, (processor_us(pid) - before_us) / 1000
+            click.echo(
+                f"After a restart, the {which} scrape ({size_kb:.0f} kB) takes {cpu_ms:.0f} ms of CPU, including"
+                f" {len(waits_s) - 1} concurrent requests. The slowest of those takes {max(waits_s) * 1000:.0f} ms."
+            )
 
 
 def _fill(http: httpx.Client, size: int) -> None:
