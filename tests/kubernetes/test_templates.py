@@ -18,6 +18,7 @@ from tools.releases import ROOT
 pytestmark = pytest.mark.needs("helm")
 
 MEMBERS, THE_SYNC = ("StatefulSet", "artemis"), ("Deployment", "artemis-kubernetes")
+SCRAPES_SERVICES = {"enabled": True, "services": {"enabled": True}}
 DEFAULTS = yaml.safe_load((manifests.CHART / "values.yaml").read_text("utf-8"))
 
 
@@ -194,6 +195,34 @@ def test_the_service_monitor_selects_each_pod_once():
     assert monitor["metadata"]["labels"]["release"] == "monitoring"
 
 
+@pytest.mark.slow
+def test_the_service_monitor_of_the_manual_scrapes_the_services_of_each_member_once():
+    (values,) = map(yaml.safe_load, snippets("Dashboard and Kubernetes", ROOT / "docs" / "monitoring.md"))
+    values["serviceMonitor"]["services"]["certSecret"] = "client"
+    objects = rendered({**values, "name": "registry", "tls": {"existingSecret": "tls"}})
+    probes, services = objects["ServiceMonitor", "registry"]["spec"]["endpoints"]
+    keep, job, cluster = services.pop("relabelings")
+    assert services == {
+        "port": "http",
+        "path": "/metrics/services",
+        "interval": "30s",
+        "params": {"required": ["payments"]},
+        "authorization": {"credentials": {"name": "prometheus", "key": "token"}},
+        "scheme": "https",
+        "tlsConfig": {
+            "serverName": "registry.registry.svc",
+            "ca": {"secret": {"name": "tls", "key": "ca.crt"}},
+            "cert": {"secret": {"name": "client", "key": "tls.crt"}},
+            "keySecret": {"name": "client", "key": "tls.key"},
+        },
+    }
+    members = objects["Service", keep["regex"]]["spec"]
+    assert members["publishNotReadyAddresses"]
+    assert services["port"] in [port["name"] for port in members["ports"]]
+    assert (job["replacement"], cluster["replacement"]) == ("registry-services", "eu")
+    assert probes["relabelings"] == [cluster]
+
+
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("values", "error"),
@@ -206,6 +235,9 @@ def test_the_service_monitor_selects_each_pod_once():
         ({"podLabels": {"team": 1}}, "/podLabels/team"),
         ({"topologySpreadConstraints": [{"topologyKey": "rack"}]}, "maxSkew"),
         ({**EVERYTHING, "sync": {**SYNC, "externalServers": ["http://a"]}}, "applies to the members"),
+        ({"serviceMonitor": {"services": {"enabled": True}}}, "requires serviceMonitor.enabled"),
+        ({"serviceMonitor": SCRAPES_SERVICES, "tokens": {"access": "enforce"}}, "services.tokenSecret"),
+        ({"serviceMonitor": {"services": {"required": ["a,b"]}}}, "/serviceMonitor/services/required"),
         ({"enabled": False}, "condition: artemis.enabled"),
         ({"settings": {"peers": "a=b:1"}}, "settings.peers: the chart manages this setting; see the value replicas"),
         ({"settings": {"secret_file": "a,b"}}, "see the value secretKeys"),

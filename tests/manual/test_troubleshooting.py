@@ -11,7 +11,7 @@ from tests.support.paths import ROOT
 
 PAGE = "docs/troubleshooting.md"
 TEXT = (ROOT / PAGE).read_text("utf-8")
-ALERTS = ROOT / "configs" / "alerts.yml"
+ALERTS = [ROOT / "configs" / name for name in ("alerts.yml", "service-alerts.yml")]
 
 
 def sections() -> dict[str, str]:
@@ -31,8 +31,8 @@ def explained(text: str) -> dict[str, str]:
 
 def test_each_alert_links_to_the_entry_of_its_findings() -> None:
     entries = sections()
-    (group,) = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"]
-    for rule in group["rules"]:
+    groups = [group for path in ALERTS for group in yaml.safe_load(path.read_text("utf-8"))["groups"]]
+    for rule in (rule for group in groups for rule in group["rules"] if "alert" in rule):
         link = rule["annotations"].get("runbook_url")
         assert link in entries, rule["alert"]
         for codes in re.findall(r'code=~?"(.+?)"', rule["expr"]):
@@ -40,7 +40,7 @@ def test_each_alert_links_to_the_entry_of_its_findings() -> None:
 
 
 def test_the_alerts_have_no_copy_that_could_lack_the_links() -> None:
-    assert [path for path in ROOT.glob("configs/**/*.*") if "- alert:" in path.read_text("utf-8")] == [ALERTS]
+    assert sorted(path for path in ROOT.glob("configs/**/*.*") if "- alert:" in path.read_text("utf-8")) == ALERTS
 
 
 def test_the_entries_are_the_findings_of_the_source() -> None:

@@ -115,6 +115,13 @@ serviceMonitor:
   enabled: false
   interval: 30s
   labels: {}
+  cluster: ""  # a target label that tells releases with the same name apart in one Prometheus
+  # Also scrape the health of the registered services, as the job NAME-services. See docs/monitoring.md.
+  services:
+    enabled: false
+    tokenSecret: ""  # a Secret whose key `token` has the `read` permission
+    certSecret: ""  # a Secret with tls.crt and tls.key, if the registry requires client certificates
+    required: []  # the services that page when they have no instance, even if they have unregistered
 
 sync:
   enabled: false

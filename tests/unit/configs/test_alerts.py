@@ -1,25 +1,21 @@
-"""What ``promtool`` says of ``configs/``: each alert fires when it should and no other time, and Grafana can ask."""
+"""What ``promtool`` says of ``configs/alerts.yml``: each alert fires when it should, and at no other time."""
 
 from __future__ import annotations
 
-import shutil
-import subprocess
-from pathlib import Path
+import re
 
-import orjson
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.prometheus import STEP_S, alerts_in, check_alerts, promtool, series
 
-PROMTOOL = shutil.which("promtool")
-CONFIGS = ROOT / "configs"
-ALERTS = CONFIGS / "alerts.yml"
-STEP_S = 5
+RULES = "alerts.yml"
+DOWN, NODE_DOWN, NO_LEADER = "ArtemisClusterDown", "ArtemisNodeDown", "ArtemisNoLeader"
 
-pytestmark = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool: .ci/install")
+pytestmark = pytest.mark.needs("promtool")
 
 FIRING = {
-    "ArtemisNodeDown": {"up": "1 0x30"},
+    "ArtemisNodeDown": {"up": "1 0x30", "artemis_node_ready": "1 stale"},
     "ArtemisNodeNotReady": {"artemis_node_ready": "1 0x30"},
     "ArtemisNoLeader": {"artemis_raft_known_leader": "1 0x30"},
     "ArtemisStateDiffers": {"artemis_state_quarantined": "0 1x30"},
@@ -73,79 +69,125 @@ FIRING = {
 """Samples every ``STEP_S`` seconds after which an alert fires."""
 
 
-def labelled(name: str, node: str = "n1") -> str:
-    metric, _, more = name.rstrip("}").partition("{")
-    return f'{metric}{{job="artemis",instance="{node}"{"," if more else ""}{more}}}'
+HEALTHY = {"up": "1x200", "artemis_node_ready": "1x200"}
+DIES = {"up": "1x5 0x200", "artemis_node_ready": "1x5 stale"}
+VANISHES = {"up": "1x5 stale", "artemis_node_ready": "1x5 stale"}
+LOCATIONS = {
+    "by job": ({"job": "registry-eu"}, {"job": "registry-us"}),
+    "by label": ({"job": "artemis", "cluster": "eu"}, {"job": "artemis", "cluster": "us"}),
+    "by label in a renamed job": ({"job": "registry", "cluster": "eu"}, {"job": "registry", "cluster": "us"}),
+}
+"""The target labels of two clusters."""
+BY = ("job", "cluster")
 
 
-def promtool(*arguments: str) -> None:
-    assert PROMTOOL is not None
-    done = subprocess.run([PROMTOOL, *arguments], capture_output=True, text=True, timeout=30, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
-def check(directory: Path, series: dict[str, str], firing: dict[int, list[str]]) -> None:
-    """Assert which alerts fire, by seconds since the first sample."""
-    expected = [
-        {
-            "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
-            "eval_time": f"{second}s",
-            "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in names],
-        }
-        for second, names in firing.items()
-    ]
-    scene = {
-        "interval": f"{STEP_S}s",
-        "input_series": [{"series": name, "values": values} for name, values in series.items()],
-        "promql_expr_test": expected,
+def targets(samples, *instances, job="artemis", **labels):
+    return {
+        series(name, job=job, instance=instance, **labels): values
+        for instance in instances
+        for name, values in samples.items()
     }
-    file = directory / "scene.yml"  # JSON is YAML
-    file.write_bytes(orjson.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": f"{STEP_S}s", "tests": [scene]}))
-    promtool("test", "rules", str(file))
 
 
-def test_every_alert_has_an_example() -> None:
-    names = [line.split()[-1] for line in ALERTS.read_text(encoding="utf-8").splitlines() if "- alert:" in line]
-    assert names == list(FIRING)
+def in_cluster(alert, location):
+    return alert, location["job"], location.get("cluster")
+
+
+def test_every_alert_has_an_example_and_a_severity() -> None:
+    alerts = alerts_in(RULES)
+    assert list(alerts) == [DOWN, *FIRING]
+    pages = [name for name, rule in alerts.items() if rule["labels"]["severity"] != "warning"]
+    assert pages == [DOWN, NO_LEADER, "ArtemisStateDiffers"]
+    assert {alerts[name]["labels"]["severity"] for name in pages} == {"page"}
 
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("alert", FIRING)
-def test_an_alert_fires(tmp_path: Path, alert: str) -> None:
+def test_an_alert_fires_for_each_cluster(tmp_path, alert):
+    samples = {}
+    for location in (*LOCATIONS["by job"], *LOCATIONS["by label"]):
+        samples |= targets(HEALTHY | FIRING[alert], "n1", **location) | targets(HEALTHY, "n2", **location)
+    expected = [in_cluster(alert, location) for location in (*LOCATIONS["by job"], *LOCATIONS["by label"])]
     is_patient = alert in ("ArtemisUnboundedLock", "ArtemisLongFailover", "ArtemisKubernetesSyncProblem")
-    firing = {890: [], 920: [alert]} if is_patient else {0: [], 120: [alert]}
-    check(tmp_path, {labelled(name): values for name, values in FIRING[alert].items()}, firing)
+    check_alerts(tmp_path, RULES, samples, {890: [], 920: expected} if is_patient else {0: [], 120: expected}, BY)
+
+
+def test_no_alert_fires_while_the_first_sample_of_its_example_lasts(tmp_path):
+    samples = {}
+    for number, example in enumerate(FIRING.values()):
+        first = {name: re.match(r"[\d.]*", values)[0] for name, values in example.items()}
+        lasting = {name: f"{value}x200" for name, value in first.items() if value}
+        # Expiry times are constants that only the clock makes urgent.
+        lasting |= {name: "99999999x200" for name in lasting if name.endswith(("after_seconds", "expiry_seconds"))}
+        samples |= targets(HEALTHY | lasting, "n1", job=f"job-{number}")
+    check_alerts(tmp_path, RULES, samples, {120: [], 990: []})
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("locations", LOCATIONS)
+@pytest.mark.parametrize(
+    ("failing", "alert"),
+    [(HEALTHY | {"artemis_raft_known_leader": "1x5 0x200"}, NO_LEADER), (DIES, DOWN), (VANISHES, DOWN)],
+)
+def test_one_cluster_does_not_hide_another(tmp_path, locations, failing, alert):
+    eu, us = LOCATIONS[locations]
+    samples = targets(failing, "n1", **eu) | targets(HEALTHY | {"artemis_raft_known_leader": "1x200"}, "n1", **us)
+    expected = [in_cluster(name, eu) for name in ([alert, NODE_DOWN] if failing is DIES else [alert])]
+    check_alerts(tmp_path, RULES, samples, {60: [], 120: expected, 900: expected}, BY)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("samples", "expected"),
+    [
+        pytest.param({}, [DOWN], id="no target"),
+        pytest.param(targets({"up": "0x50"}, "n1"), [(DOWN, "artemis"), (NODE_DOWN, "artemis")], id="never scraped"),
+        pytest.param(targets({"up": "0x50"}, "n1", job="registry"), [DOWN], id="never scraped in a renamed job"),
+        pytest.param(targets(VANISHES, "n1", "n2"), [(DOWN, "artemis")], id="one page for vanished targets"),
+        pytest.param(targets(VANISHES, "n1") | targets(HEALTHY, "n2"), [], id="a removed member"),
+        pytest.param(targets({"up": "1x50", "artemis_kubernetes_ready": "1x50"}, "sync", job="sync"), [], id="a sync"),
+        pytest.param(
+            targets(DIES, "n1") | targets({"up": "1x50"}, "bridge"),
+            [(DOWN, "artemis"), (NODE_DOWN, "artemis")],
+            id="another program in the job",
+        ),
+        pytest.param(
+            targets(HEALTHY, "n1", job="registry") | targets({"up": "0x50"}, "new-pod", job="registry"),
+            [(NODE_DOWN, "registry")],
+            id="a member that never responds at its new address",
+        ),
+    ],
+)
+def test_members_that_cannot_be_scraped(tmp_path, samples, expected):
+    check_alerts(tmp_path, RULES, samples, {30: [], 120: expected}, ["job"])
+
+
+@pytest.mark.parametrize("job", ["artemis-broker", "pods"])
+def test_other_programs_cause_no_alert(tmp_path, job):
+    other = {"up": "1x5 0x50", "process_open_fds": "99x50", "process_max_fds": "100x50"}
+    samples = targets(HEALTHY, "n1", "n2", job="pods") | targets(other, "other", job=job)
+    check_alerts(tmp_path, RULES, samples, {20: [], 200: []})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", ["kubernetes", "bridge"])
+def test_the_sync_and_the_bridge_may_run_out_of_files(tmp_path, program):
+    samples = targets(FIRING["ArtemisFewFilesLeft"] | {f"artemis_{program}_ready": "1x30"}, "a", job=program)
+    check_alerts(tmp_path, RULES, samples | targets(HEALTHY, "n1"), {120: ["ArtemisFewFilesLeft"]})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scrape_s", [5, 15, 30])
-def test_a_change_of_leader_is_no_alert(tmp_path: Path, scrape_s: int) -> None:
+def test_a_change_of_leader_is_no_alert(tmp_path, scrape_s):
     """The worst moments to look: the old leader after its end, the others before the new one was elected. Prometheus
     uses these samples until the next scrape."""
-    steps = scrape_s // STEP_S
-    shown = f"0x{steps - 1}"
-    series = {}
-    for node, leads in (("n1", f"1x5 {shown} 0x30"), ("n2", f"0x5 {shown} 1x30"), ("n3", "0x50")):
-        series[labelled("artemis_raft_is_leader", node)] = leads
-        series[labelled("artemis_raft_known_leader", node)] = f"1x5 {shown} 1x30"
-    check(tmp_path, series, {second: [] for second in range(0, 150, STEP_S)})
+    shown = f"0x{scrape_s // STEP_S - 1}"
+    samples = targets(HEALTHY | {"artemis_raft_known_leader": f"1x5 {shown} 1x30"}, "n1", "n2", "n3")
+    check_alerts(tmp_path, RULES, samples, {second: [] for second in range(0, 150, STEP_S)})
 
 
-def test_prometheus_understands_the_questions_of_the_dashboard(tmp_path: Path) -> None:
-    dashboard = orjson.loads((CONFIGS / "grafana.json").read_bytes())
-    asked = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
-    assert asked
-    rules = [
-        {"record": f"question_{number}", "expr": expression.replace("$__rate_interval", "1m")}
-        for number, expression in enumerate(asked)
-    ]
-    file = tmp_path / "rules.yml"
-    file.write_bytes(orjson.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
-    promtool("check", "rules", str(file))
-
-
-def test_prometheus_takes_the_configuration_for_a_secure_cluster(tmp_path: Path) -> None:
-    section = (CONFIGS.parent / "docs" / "security.md").read_text("utf-8").partition("\n### Prometheus\n")[2]
+def test_prometheus_takes_the_configuration_for_a_secure_cluster(tmp_path):
+    section = (ROOT / "docs" / "security.md").read_text("utf-8").partition("\n### Prometheus\n")[2]
     (tmp_path / "prometheus.yml").write_text(section.partition("```yaml\n")[2].partition("```")[0])
     for name in ("token", "ca.pem"):
         (tmp_path / name).touch()

@@ -162,6 +162,13 @@ def test_systemd_knows_every_setting_of_the_unit(tmp_path: Path) -> None:
     assert (found.returncode, found.stderr) == (0, "")
 
 
+def test_the_unit_turns_off_the_rate_limit_of_journald() -> None:
+    settings = dict(re.findall(r"(?m)^(\w+)=(.*)$", (CONFIGS / "artemis.service").read_text("utf-8")))
+    assert settings["LogRateLimitIntervalSec"] == "0"
+    # For versions that ignore the 0. journald multiplies the burst by log2(free bytes) - 16, in 32 bits.
+    assert 10**8 <= int(settings["LogRateLimitBurst"]) < 2**32 // (50 - 16)
+
+
 @pytest.mark.slow
 def test_the_steps_of_the_dockerfile_make_a_node_that_passes_its_health_check(
     tmp_path: Path, package_index: dict[str, str]

@@ -50,6 +50,19 @@
 {{- if and .Values.tls.existingSecret (regexMatch "^http://.*:8080/?$" .Values.advertise) -}}
   {{- fail "advertise must begin with https://, because tls.existingSecret turns TLS on for port 8080" -}}
 {{- end -}}
+{{- with .Values.serviceMonitor.services -}}
+  {{- if and .enabled (not $.Values.serviceMonitor.enabled) -}}
+    {{- fail "serviceMonitor.services.enabled requires serviceMonitor.enabled" -}}
+  {{- else if and .enabled $.Values.sync.externalServers -}}
+    {{- fail "serviceMonitor.services scrapes the members, and with sync.externalServers there are none" -}}
+  {{- else if and .enabled (eq $.Values.tokens.access "enforce") (not .tokenSecret) (not $.Values.tokens.anonymousRead) -}}
+    {{- fail "tokens.access=enforce requires serviceMonitor.services.tokenSecret" -}}
+  {{- else if and .enabled (eq $.Values.tls.clientCertificates "required") (not .certSecret) -}}
+    {{- fail "tls.clientCertificates=required requires serviceMonitor.services.certSecret" -}}
+  {{- else if and .enabled .certSecret (not $.Values.tls.existingSecret) -}}
+    {{- fail "serviceMonitor.services.certSecret requires tls.existingSecret" -}}
+  {{- end -}}
+{{- end -}}
 {{- with .Values.sync -}}
   {{- if and (not .enabled) .externalServers -}}
     {{- fail "sync.externalServers requires sync.enabled" -}}

@@ -1,0 +1,249 @@
+"""The configuration of ``docs/monitoring.md`` under the real Prometheus and Alertmanager, up to a chat's webhook."""
+
+import re
+import subprocess
+import threading
+from contextlib import ExitStack, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import httpx
+import orjson
+import pytest
+
+from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
+from jepsen_lite.waiting import TRANSIENT, until
+from tests.cluster.calls import checked
+from tests.support.backends import checked_backend
+from tests.support.paths import ROOT
+from tests.support.programs import running, snippets
+from tests.support.wrapped_programs import ARTEMIS
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("prometheus", "prometheus-alertmanager")]
+
+PAGE = ROOT / "docs" / "monitoring.md"
+SPEEDUP = 10
+DURATION = re.compile(r"(?m)^(\s*(?:for|scrape_interval|evaluation_interval|group_wait|group_interval): )(\d+)([sm])$")
+LINE = re.compile(r"(?m)^(firing|resolved): (.*) \(docs/troubleshooting\.md#[a-z-]+\)$")
+NO_MEMBER, NO_LEADER = "no member of the cluster can be scraped", "there is no leader, and writes fail"
+WAIT_S = 120
+
+
+def faster(text):
+    unit_ms = {"s": 1_000, "m": 60_000}
+    return DURATION.sub(lambda found: f"{found[1]}{int(found[2]) * unit_ms[found[3]] // SPEEDUP}ms", text)
+
+
+def down(service_id):
+    return f"nothing serves {service_id}; see artemis why and artemis history"
+
+
+class Webhook(BaseHTTPRequestHandler):
+    def do_POST(self):
+        (message,) = orjson.loads(self.rfile.read(int(self.headers["content-length"])))["attachments"]
+        self.server.messages.append(message)
+        self.send_response(200)
+        self.send_header("content-length", "2")
+        self.end_headers()
+        self.wfile.write(b"ok")
+
+    def log_message(self, *_):
+        pass
+
+
+class Monitoring:
+    """Prometheus, Alertmanager and a chat. Only the addresses and the durations differ from the manual."""
+
+    def __init__(self, directory, stack, config, clusters):
+        self.directory = directory
+        self.port, alertmanager_port, chat_port = free_ports(3)
+        self._prometheus = stack.enter_context(ExitStack())
+
+        self.chat = stack.enter_context(ThreadingHTTPServer((HOST, chat_port), Webhook))
+        self.chat.messages = []
+        threading.Thread(target=self.chat.serve_forever, kwargs={"poll_interval": 0.05}).start()
+        stack.callback(self.chat.shutdown)
+
+        (routes,) = snippets("Alertmanager", PAGE)
+        routes, replaced = re.subn(r"https://chat\.example", f"http://{HOST}:{chat_port}", routes)
+        assert replaced == 1
+        (directory / "alertmanager.yml").write_text(faster(routes))
+        flags = [f"--config.file={directory}/alertmanager.yml", f"--storage.path={directory}/alertmanager"]
+        flags += [f"--web.listen-address={HOST}:{alertmanager_port}", "--cluster.listen-address="]
+        stack.enter_context(running(directory, "prometheus-alertmanager", *flags))
+
+        ports = {"9093": alertmanager_port}
+        for first, cluster in zip((8081, 8084), clusters, strict=False):
+            ports |= {str(first + n): address.http_port for n, address in enumerate(cluster.addresses.values())}
+        config = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: str(ports[found[0]]), config)
+        (directory / "prometheus.yml").write_text(faster(config))
+        for name in ("alerts.yml", "service-alerts.yml"):
+            (directory / name).write_text(faster((ROOT / "configs" / name).read_text("utf-8")))
+        self.start_prometheus("data")
+
+    def start_prometheus(self, storage):
+        self._prometheus.close()
+        flags = [f"--config.file={self.directory}/prometheus.yml", f"--storage.tsdb.path={self.directory / storage}"]
+        self._prometheus.enter_context(
+            running(self.directory, "prometheus", *flags, f"--web.listen-address={HOST}:{self.port}")
+        )
+
+    def query(self, expression):
+        response = httpx.get(f"http://{HOST}:{self.port}/api/v1/query", params={"query": expression}, trust_env=False)
+        assert response.status_code == 200
+        return response.json()["data"]["result"]
+
+    def wait_for(self, expression):
+        until(lambda: self.query(expression), expression, WAIT_S, ignoring=TRANSIENT)
+
+    def history(self, *, pages=True):
+        """The changes of status that the chat was told, by the cluster or job in the title and the alert's summary."""
+        found = {}
+        for message in self.chat.messages[:]:
+            if (message.get("pretext") == "<!channel>") == pages:
+                for status, summary in LINE.findall(message["text"]):
+                    changes = found.setdefault((message["title"].rpartition(" in ")[2], summary), [])
+                    if changes[-1:] != [status]:
+                        changes.append(status)
+        return found
+
+    def wait_for_pages(self, expected):
+        until(self.history, "the pages", WAIT_S, equals=expected)
+
+
+@contextmanager
+def monitoring(directory, config, *clusters):
+    with ExitStack() as stack:
+        yield Monitoring(directory, stack, config, clusters)
+
+
+def artemis(cluster, *arguments):
+    servers = ",".join(address.url for address in cluster.addresses.values())
+    done = subprocess.run([ARTEMIS, *arguments, "--server", servers], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def post(cluster, path, body):
+    def attempt():
+        url = cluster.addresses[cluster.running()[0]].url + path
+        url = url.replace("http:", "https:") if cluster.tls else url
+        response = httpx.post(url, json=body, headers=cluster.credentials, verify=cluster.tls or True, trust_env=False)
+        assert response.json().get("response_status", {}).get("status") == "success", response.text
+        return True
+
+    until(attempt, path, ignoring=TRANSIENT)
+
+
+def key(service_id, name):
+    return {"region_id": "local", "service_id": service_id, "instance_id": name}
+
+
+def register(cluster, service_id, name="a", ip="127.0.0.1", port=9, **fields):
+    instance = {**key(service_id, name), "ip": ip, "port": port, "url": f"http://{ip}:{port}/", "status": "up"}
+    post(cluster, "/api/registry/register", {"instances": [{**instance, "lease_ttl_ms": 3_600_000, **fields}]})
+
+
+def unregister(cluster, service_id, name="a"):
+    post(cluster, "/api/registry/unregister", {"instance_keys": [key(service_id, name)]})
+
+
+def operate_without_an_outage(cluster, watch):
+    """Drain a machine, deploy, restart each member and kill the leader. Then wait until the drain warns."""
+    register(cluster, "orders", "a", "127.0.0.2")
+    register(cluster, "orders", "b", "127.0.0.3")
+    register(cluster, "drained", "a", "127.0.0.2")
+    register(cluster, "job")
+    watch.wait_for('artemis:service_serving:max{service_id="job"}')
+    unregister(cluster, "job")
+    artemis(cluster, "pull-out", "--ip", "127.0.0.2", "--reason", "maintenance", "--yes")
+
+    for old, new in ("a", "c"), ("b", "d"):
+        register(cluster, "orders", new, "127.0.0.4", status="starting")
+        watch.wait_for('artemis:service_instances:max{service_id="orders",state="down"}')
+        register(cluster, "orders", new, "127.0.0.4")
+        unregister(cluster, "orders", old)
+    for node in cluster.ids:
+        assert cluster.nodes[node].terminate(READY_S) == 0
+        cluster.restart(node)
+        cluster.wait_ready()
+    cluster.kill(cluster.leader())
+    watch.wait_for('up{job="artemis"} == 0')
+    cluster.heal()
+
+    warning = "artemis-services", "all instances of drained are pulled out; see artemis traffic"
+    until(lambda: watch.history(pages=False).get(warning), "the warning", WAIT_S, equals=["firing"])
+
+
+def test_outages_page_once_and_ordinary_operations_page_nobody(tmp_path):
+    (config,) = snippets("Prometheus", PAGE)
+    cluster = Cluster(tmp_path / "cluster", arguments=["--check-networks=127.0.0.0/8", "--region=local"])
+    with checked(cluster), checked_backend() as backend:
+        register(cluster, "payments")
+        check = {"type": "http", "url": f"http://{HOST}:{backend.server_port}/health", "interval_ms": 1_000}
+        register(cluster, "checked", port=backend.server_port, checks=[check])
+        with monitoring(tmp_path, config, cluster) as watch:
+            operate_without_an_outage(cluster, watch)
+            assert watch.history() == {}
+
+            backend.healthy = False
+            register(cluster, "<!everyone>", status="DOWN")
+            register(cluster, "expiring", lease_ttl_ms=5_000)
+            unregister(cluster, "payments")
+            outages = [
+                ("artemis-services", down(name)) for name in ("checked", "&lt;!everyone>", "expiring", "payments")
+            ]
+            watch.wait_for_pages({each: ["firing"] for each in outages})
+            status = artemis(cluster, "status")
+            assert status.startswith("healthy")
+            assert "warning: service 'checked' has no serving instance: 1 failing" in status
+
+            backend.healthy = True
+            for name in ("<!everyone>", "expiring", "payments"):
+                register(cluster, name)
+            pages = {each: ["firing", "resolved"] for each in outages}
+            watch.wait_for_pages(pages)
+
+            # The new Prometheus has no data, so it has never seen a member.
+            cluster.kill(*cluster.ids)
+            watch.start_prometheus("new-data")
+            watch.wait_for_pages(pages | {("artemis", NO_MEMBER): ["firing"]})
+            cluster.heal()
+            watch.wait_for_pages(pages | {("artemis", NO_MEMBER): ["firing", "resolved"]})
+
+
+def test_one_of_two_clusters_loses_its_quorum(tmp_path):
+    (config,), (members,) = snippets("Prometheus", PAGE), snippets("Several clusters", PAGE)
+    config, replaced = re.subn(r"    static_configs: &members\n.*\n", members, config)
+    assert replaced == 1
+    with checked(Cluster(tmp_path / "eu")) as eu, checked(Cluster(tmp_path / "us")) as us:
+        for cluster in (eu, us):
+            register(cluster, "payments")
+        with monitoring(tmp_path, config, eu, us) as watch:
+            watch.wait_for("count(artemis:services_current) == 6")
+            us.kill("n2", "n3")
+            watch.wait_for_pages({("us", NO_LEADER): ["firing"]})
+            assert 'service_id="payments",state="up"} 1' in us.text("n1", "/metrics/services", 30)
+
+            # Without a quorum, a restarted member cannot catch up.
+            us.kill("n1")
+            us.restart("n1")
+            url = us.addresses["n1"].url + "/metrics/services"
+            assert until(lambda: httpx.get(url, trust_env=False), ignoring=TRANSIENT).status_code == 503
+            us.heal()
+            until(lambda: watch.history()["us", NO_LEADER][-1], seconds=WAIT_S, equals="resolved")
+            assert {cluster for cluster, _ in watch.history()} == {"us"}
+
+
+def test_the_scrapes_work_with_tls_tokens_and_workers(tmp_path):
+    (config,), (secure,) = snippets("Prometheus", PAGE), snippets("Tokens and TLS", PAGE)
+    (probe_port,) = free_ports(1)
+    cluster = Cluster(tmp_path / "cluster", secure=True)
+    cluster.nodes["n1"].command += ("--readers=1", f"--probe-listen={HOST}:{probe_port}")
+    with checked(cluster):
+        register(cluster, "payments")
+        created = cluster.manage("/api/tokens/create", {"id": "prometheus", "right": "read"})
+        (tmp_path / "token").write_text(orjson.loads(created)["token"] + "\n")
+        (tmp_path / "ca.pem").write_text(cluster.ca_pem)
+        with monitoring(tmp_path, re.sub(r"(?m)^  - job_name.*\n", rf"\g<0>{secure}", config), cluster) as watch:
+            watch.wait_for('sum(artemis_service_instances{service_id="payments"}) + sum(artemis:member_up) == 6')
+        assert httpx.get(f"http://{HOST}:{probe_port}/metrics/services", trust_env=False).status_code == 404
