@@ -1,8 +1,6 @@
 # Prometheus alerts about the cluster. Scrape /metrics of every member: see docs/monitoring.md. Several clusters must differ
 # in their job, or in a target label "cluster". service-alerts.yml has the alerts about registered services.
-# Each runbook_url is relative to the repository. To point them to where you serve the result of `make docs`:
-#
-#     sed 's|docs/troubleshooting.md|https://manual.example/troubleshooting.html|' alerts.yml
+# Each runbook_url is relative to the repository. That page says how to point them to your copy of the manual.
 groups:
   - name: artemis
     rules:
@@ -13,6 +11,7 @@ groups:
           and on (job, cluster) artemis_node_ready
       # The series "up" of the members. A target is a member if it was one within the last day. So are all targets of a job
       # that scrapes only members, or is named "artemis": that covers a member that has never responded at its address.
+      # The last clause keeps a member that stays down for longer.
       - record: artemis:member_up
         expr: >-
           (up and on (job, cluster, instance) max_over_time(artemis_node_ready[1d]))
@@ -20,6 +19,7 @@ groups:
             (up{job="artemis"} or (up and on (job, cluster) max_over_time(artemis_node_ready[1d])))
             unless on (job, cluster) max_over_time(artemis:job_shared[1d])
           )
+          or (up == 0 and on (job, cluster, instance) min_over_time(artemis:member_up[1h]) == 0)
 
       # The three clauses: no member responds; a cluster's targets have vanished; Prometheus knows no cluster at all, and
       # is not merely one that scrapes the Kubernetes sync.
@@ -257,7 +257,7 @@ groups:
           runbook_url: docs/troubleshooting.md#members
       # The other warnings have rules of their own above, except for "insecure" and "upgrade-held", which follow from the settings.
       - alert: ArtemisMemberWarning
-        expr: max by (job, cluster, code, member) (artemis_finding{code=~"clock-skew|cpu-headroom|issuer-keys|membership|secret|upgrade-hold-late"})
+        expr: max by (job, cluster, code, member) (artemis_finding{code=~"clock-skew|cpu-headroom|history|issuer-keys|membership|secret|upgrade-hold-late"})
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -21,8 +21,10 @@ groups:
             and on (job, cluster, instance) artemis:services_current
           )
 
-      # All causes share one alert, so that an outage stays one page when its failing instances are removed. While no
-      # member is current, the last clause keeps the page open, which would otherwise be reported as resolved.
+      # All causes share one alert, so that an outage stays one page when its failing instances are removed.
+      # Restarting them does not end it either: "starting" keeps an open page open. After five minutes without a serving
+      # instance it also keeps the timer running, or a crash loop would never page.
+      # While no member is current, the last clause keeps the page open, which would otherwise be reported as resolved.
       - alert: ArtemisServiceDown
         expr: >-
           (
@@ -31,6 +33,17 @@ groups:
               artemis:service_instances:max{state=~"failing|down"} > 0
               or (artemis_service_lost == 1 and on (job, cluster, instance) artemis:services_current)
               or (artemis_service_required == 1 unless on (job, cluster, service_id) artemis:service_instances:max > 0)
+              or (
+                artemis:service_instances:max{state="starting"} > 0
+                and on (job, cluster, service_id) (
+                  ALERTS{alertname="ArtemisServiceDown", alertstate="firing"}
+                  or (
+                    ALERTS{alertname="ArtemisServiceDown"}
+                    and on (job, cluster, service_id) artemis:service_serving:max offset 5m
+                    and on (job, cluster, service_id) max_over_time(artemis:service_serving:max[5m]) == 0
+                  )
+                )
+              )
             )
           )
           or (
@@ -41,7 +54,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "nothing serves {{ $labels.service_id }}; see artemis why and artemis history"
+          summary: "nothing serves {{ $labels.service_id }}; 'artemis why SERVICE' says since when, and why"
           runbook_url: docs/troubleshooting.md#nothing-serves-a-service
       - alert: ArtemisServiceDegraded
         expr: >-
@@ -66,7 +79,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "all instances of {{ $labels.service_id }} are pulled out; see artemis traffic"
+          summary: "all instances of {{ $labels.service_id }} are pulled out; see 'artemis traffic'"
           runbook_url: docs/troubleshooting.md#nothing-serves-a-service
       - alert: ArtemisServiceStarting
         expr: >-
@@ -76,7 +89,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "no instance of {{ $labels.service_id }} has passed its checks yet; see artemis checks list"
+          summary: "no instance of {{ $labels.service_id }} has passed its checks yet; see 'artemis checks list'"
           runbook_url: docs/troubleshooting.md#nothing-serves-a-service
       # A service with the policy --always and no instance of its own runs only in other regions, as intended.
       - alert: ArtemisServiceFailedOver
@@ -92,7 +105,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "only other regions serve {{ $labels.service_id }}; see artemis failover list"
+          summary: "only other regions serve {{ $labels.service_id }}; see 'artemis failover list'"
           runbook_url: docs/troubleshooting.md#a-region-is-stale-or-in-failover
       - alert: ArtemisServicesOmitted
         expr: max by (job, cluster) (artemis_services_omitted and on (job, cluster, instance) artemis:services_current) > 0

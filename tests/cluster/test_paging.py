@@ -25,6 +25,7 @@ SPEEDUP = 10
 DURATION = re.compile(r"(?m)^(\s*(?:for|scrape_interval|evaluation_interval|group_wait|group_interval): )(\d+)([sm])$")
 LINE = re.compile(r"(?m)^(firing|resolved): (.*) \(docs/troubleshooting\.md#[a-z-]+\)$")
 NO_MEMBER, NO_LEADER = "no member of the cluster can be scraped", "there is no leader, and writes fail"
+PAGES = ("ArtemisServiceDown", "ArtemisClusterDown", "ArtemisNoLeader", "ArtemisStateDiffers")
 WAIT_S = 120
 
 
@@ -34,7 +35,7 @@ def faster(text):
 
 
 def down(service_id):
-    return f"nothing serves {service_id}; see artemis why and artemis history"
+    return f"nothing serves {service_id}; 'artemis why SERVICE' says since when, and why"
 
 
 class Webhook(BaseHTTPRequestHandler):
@@ -99,7 +100,9 @@ class Monitoring:
         """The changes of status that the chat was told, by the cluster or job in the title and the alert's summary."""
         found = {}
         for message in self.chat.messages[:]:
-            if (message.get("pretext") == "<!channel>") == pages:
+            is_page = message["title"].split()[1] in PAGES
+            assert (message.get("pretext") == "<!channel>") == (is_page and message["title"].startswith("firing"))
+            if is_page == pages:
                 for status, summary in LINE.findall(message["text"]):
                     changes = found.setdefault((message["title"].rpartition(" in ")[2], summary), [])
                     if changes[-1:] != [status]:
@@ -170,7 +173,7 @@ def operate_without_an_outage(cluster, watch):
     watch.wait_for('up{job="artemis"} == 0')
     cluster.heal()
 
-    warning = "artemis-services", "all instances of drained are pulled out; see artemis traffic"
+    warning = "artemis-services", "all instances of drained are pulled out; see 'artemis traffic'"
     until(lambda: watch.history(pages=False).get(warning), "the warning", WAIT_S, equals=["firing"])
 
 

@@ -73,7 +73,7 @@ def test_a_failover_serves_and_has_a_series_of_its_own(min_up, always):
 @pytest.mark.parametrize(
     ("query", "cause"),
     [
-        ("require=a", "the parameters are required"),
+        ("require=a", "the parameters are 'required'"),
         ("required=a,", "must not be empty"),
         ("required=orders@eu", "is imported"),
         ("required=" + ",".join(map(str, range(1_001))), "at most 1,000"),

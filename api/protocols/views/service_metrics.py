@@ -57,7 +57,7 @@ def _parse_required(deps: Dependencies, query: Sequence[tuple[str, str]]) -> dic
         if name == "required":
             required |= dict.fromkeys(canonical(each.strip()) for each in value.split(","))
         elif option_named(name) is None:
-            raise unknown_parameter(name, ["required"])
+            raise unknown_parameter(name, ["'required' and the read options"])
     if "" in required:
         raise bad_request("required: must not be empty")
     if len(required) > REQUIRED_MAX:

@@ -104,7 +104,10 @@ def _peer_findings(status: NodeStatus, voters: set[str]) -> Iterator[HealthFindi
             yield HealthFinding("member-behind", _severity(voters, own, name), text, name)
         else:
             if peer.refuses_clients:
-                text = "it reports that it cannot serve clients: it is not ready, or its certificate has expired"
+                text = (
+                    "it reports that it cannot serve clients: it is not ready, its DNS or xDS process is down, or its"
+                    " certificate has expired"
+                )
                 yield HealthFinding("not-ready", "critical", text, name)
             # Two followers use the connection between them only in an election, so its failure has no other symptom.
             for other in sorted(heard.intersection(peer.unheard)):

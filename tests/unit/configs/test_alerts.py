@@ -162,6 +162,13 @@ def test_members_that_cannot_be_scraped(tmp_path, samples, expected):
     check_alerts(tmp_path, RULES, samples, {30: [], 120: expected}, ["job"])
 
 
+@pytest.mark.slow
+def test_a_renamed_job_that_stays_down_for_days_stays_an_alert(tmp_path):
+    samples = targets({"up": "1 0x700", "artemis_node_ready": "1 stale"}, "n1", job="eu")
+    samples |= targets({"up": "1x700", "artemis_node_ready": "1x700"}, "n1", job="us")
+    check_alerts(tmp_path, RULES, samples, {2 * 86_400: [(DOWN, "eu"), (NODE_DOWN, "eu")]}, ["job"], step_s=300)
+
+
 @pytest.mark.parametrize("job", ["artemis-broker", "pods"])
 def test_other_programs_cause_no_alert(tmp_path, job):
     other = {"up": "1x5 0x50", "process_open_fds": "99x50", "process_max_fds": "100x50"}

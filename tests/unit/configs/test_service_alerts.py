@@ -91,6 +91,18 @@ def test_an_outage_stays_one_page_while_its_cause_changes(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_crash_loop_is_one_page_and_a_slow_start_after_a_short_failure_is_none(tmp_path):
+    services = {
+        "loop": {"failing": "1x5 stale _ " * 8, "starting": "stale _x5 1 1 " * 8},
+        "restarted": {"lost": "1x11 stale", "starting": "_x12 1x50"},
+        "slow": {"up": "1 0x60", "failing": "_ 1 1 stale", "starting": "_x3 1x60"},
+    }
+    late = [(DOWN, "loop"), (DOWN, "restarted"), ("ArtemisServiceStarting", "slow")]
+    firing = {240: [(DOWN, "restarted")], **dict.fromkeys(range(435, 900, STEP_S), late)}
+    check(tmp_path, cluster(services), firing)
+
+
+@pytest.mark.slow
 def test_a_short_outage_and_an_unregistered_service_page_nobody(tmp_path):
     services = {"short": {"up": "1 0x6 1x50", "failing": "_ 1x6 stale"}, "gone": {"up": "1 stale"}}
     check(tmp_path, cluster(services), {second: [] for second in range(0, 450, STEP_S)})
