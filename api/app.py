@@ -39,6 +39,7 @@ from artemis.api.protocols.views import urls as views
 from artemis.api.protocols.watch import urls as watch
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter
+from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 PROTOCOLS: tuple[Callable[[Components], Iterable[BaseRoute]], ...] = (
@@ -65,6 +66,7 @@ def create_app(
     authorizer: Authorizer | None = None,
     process_metrics: CollectorRegistry | None = None,
     processes: Processes | None = None,
+    recorder: Recorder | None = None,
 ) -> Application:
     """Create the application for ``node``.
 
@@ -76,10 +78,12 @@ def create_app(
     ``authorizer``: checks permissions. The default has no node token and no audit log.
     ``process_metrics``: on a node with worker processes, the registry for per-process metrics.
     ``processes``: reaches the other processes of a node with workers.
+    ``recorder``: records the history. The default keeps it in memory.
     """
     metrics, requests = metrics or CollectorRegistry(), HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
-    deps = Dependencies(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, authorizer, processes)
+    discovery_filters = DiscoveryFilters(filters) if filters else None
+    deps = Dependencies(node, settings, now_ms, discovery_filters, authorizer, processes, recorder)
     deployment.job_findings.append(deps.layer.credentials.findings)
     sockets = OpenSockets(deps.resources, settings.sockets_max, deps.layer.guard)
     components = Components(deps, deployment, sockets, Views(deps, skipped or SkippedInstances()))

@@ -41,6 +41,7 @@ from artemis.api.server import stderr
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.discovery.imports import import_status
 from artemis.api.service.discovery.watches import WatchService
+from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.reports.lost_services import featured
@@ -202,6 +203,11 @@ def log_metrics(
     yield _histogram("artemis_raft_commit_duration_seconds", text, commits)
     size = GaugeMetricFamily("artemis_disk_bytes", "Size of the files in data_dir, by kind.", labels=("kind",))
     yield _labelled(size, disk_bytes().items())
+
+
+def history_metrics(recorder: Recorder) -> Iterator[Metric]:
+    """Disk usage of the history. Its problems are findings."""
+    yield from _gauges(("artemis_history_bytes", "Size of the history's files in data_dir.", recorder.disk_bytes))
 
 
 def stderr_metrics(children: Sequence[ChildState]) -> Iterator[Metric]:

@@ -46,6 +46,7 @@ from artemis.api.metrics import (
     child_process_metrics,
     dns_metrics,
     handshake_metrics,
+    history_metrics,
     import_metrics,
     link_metrics,
     log_metrics,
@@ -66,6 +67,7 @@ from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import OWN_FILE, Authorizer, own_token
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, installed
 from artemis.api.service.endpoints import address_of
+from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.identity.findings import issuer_findings
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.workers.pool import WorkerPool
@@ -248,9 +250,14 @@ def _start_background_jobs(
     yield asyncio.ensure_future(imports.run())
 
 
-async def _start_node(config: Config, node_config: NodeConfig, on_fatal: Callable[[str], None]) -> ConsensusNode:
+async def _start_node(
+    config: Config,
+    node_config: NodeConfig,
+    on_recovered: Callable[[ConsensusNode], None],
+    on_fatal: Callable[[str], None],
+) -> ConsensusNode:
     try:
-        return await ConsensusNode.start(node_config, on_fatal=on_fatal)
+        return await ConsensusNode.start(node_config, on_fatal=on_fatal, on_recovered=on_recovered)
     except InvalidInput as exc:
         raise config_error(config, exc) from exc
     except OSError as exc:
@@ -275,6 +282,20 @@ def _parts(
     process_metrics.register(CallbackCollector(handshake_metrics, listeners[0].certificates))
     # Keeps the tasks alive, because the event loop holds only weak references. They are cancelled when the loop closes.
     tasks: list[asyncio.Future[None]] = []
+    recorder: Recorder | None = None
+
+    def start_recording(node: ConsensusNode) -> None:
+        nonlocal recorder
+        recorder = Recorder.in_directory(node, _now_ms, config.data_dir, config.history_bytes)
+        reloader.deployment.job_findings.append(partial(_history_findings, recorder, config.node_id))
+        metrics.register(CallbackCollector(history_metrics, recorder))
+        tasks.append(asyncio.ensure_future(recorder.run()))
+
+    async def drain() -> None:
+        if workers is not None:
+            await workers.stop()
+        if recorder is not None:
+            await recorder.flush()
 
     def make_app(node: ConsensusNode) -> ASGIApp:
         logger.info("node %s has loaded its data and serves %s", config.node_id, config.advertise)
@@ -301,6 +322,7 @@ def _parts(
             authorizer=Authorizer(node, config.http.access, _now_ms, own=token, audit=audit),
             process_metrics=process_metrics,
             processes=workers,
+            recorder=recorder,
         )
         metrics.register(CallbackCollector(worker_metrics, workers.children if workers else (), app.resources))
         if xds_ports:
@@ -328,7 +350,7 @@ def _parts(
 
     return Parts(
         listeners=() if workers else listeners,
-        start_node=partial(_start_node, config, node_config),
+        start_node=partial(_start_node, config, node_config, start_recording),
         make_app=make_app,
         on_stall=on_stall,
         on_lag=loop_metrics.observe_lag,
@@ -339,9 +361,13 @@ def _parts(
         reload=reloader.on_hangup,
         report=partial(_while_serving, reloader, config.http.request_timeout_ms),
         stopping=workers.stopping if workers else asyncio.Event(),
-        drain=workers.stop if workers else None,
+        drain=drain,
         on_wake=ConsensusNode.on_peer_message,
     )
+
+
+def _history_findings(recorder: Recorder, node_id: str) -> list[HealthFinding]:
+    return [HealthFinding("history", "warning", text, node_id) for text in recorder.problems()]
 
 
 def _start_capacity_job(

@@ -219,6 +219,12 @@ class ChangeHistory(Part):
         """The smallest revision whose later changes of ``sources`` are all retained."""
         return max([self.rings[source].oldest for source in sources])
 
+    def first(self, sources: Sources) -> Change | None:
+        """The first change of ``sources`` after the revision ``oldest(sources)``."""
+        oldest = self.oldest(sources)
+        found = [change for source in sources if (change := self.rings[source].first_after(oldest)) is not None]
+        return min(found, key=_revision_of, default=None)
+
     def since(self, revision: int, sources: Sources, *, hidden: bool = True) -> Sequence[Change] | Compacted:
         """The changes of ``sources`` after ``revision``, in order.
 
@@ -256,27 +262,16 @@ class ChangeHistory(Part):
         native: NativeRegistration | None = None,
         health: InstanceHealth | None = None,
     ) -> int:
-        """Publish an ``InstanceChange`` and return its revision."""
+        """Publish an ``InstanceChange`` and return its revision. Call this before changing the index."""
         revision = state.revision = state.revision + 1
         because = cause if state.log_format >= formats.CHANGE_DETAILS else None
         clock_ms, address, at_ms = state.clock_ms, state.address, state.at_ms
-        self.ring.append(
-            InstanceChange(
-                revision,
-                kind,
-                key,
-                encoded,
-                clock_ms,
-                because,
-                address,
-                hidden,
-                at_ms,
-                native,
-                health,
-                "own",
-                state.actor,
-            )
+        change = InstanceChange(
+            revision, kind, key, encoded, clock_ms, because, address, hidden, at_ms, native, health, "own", state.actor
         )
+        self.ring.append(change)
+        if state.observer is not None:
+            state.observer.note(change)
         return revision
 
     def copy_changed(
@@ -293,6 +288,8 @@ class ChangeHistory(Part):
         details = cause, state.address, hidden, state.at_ms, record.native, health, record.source, state.actor
         change = InstanceChange(state.revision, kind, record.key, record.encoded, state.clock_ms, *details)
         self.rings[record.source].append(change)
+        if state.observer is not None:
+            state.observer.note(change)
         return state.revision
 
     def routes_changed(self, service_id: str, state: State) -> int:

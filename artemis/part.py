@@ -112,6 +112,22 @@ class Section(NamedTuple):
     """Values that the released formats keep in the snapshot's header. New parts use rows only."""
 
 
+class Observer(Protocol):
+    """Takes notes of changes for a local history (``artemis.observations``). No method raises or changes the state."""
+
+    def note(self, observation: object) -> None:
+        """Note a change. That of an instance must not be in the index yet, so that its former record can be found."""
+
+    def registered(self, record: Record) -> None:
+        """Note that the change which was just published is the registration of ``record``."""
+
+    def swept(self, revision: int, instance: Instance, key: InstanceKey) -> None:
+        """Note that a pull-out or a bring-back caused the change with this revision, which is one of the latest."""
+
+    def end_entry(self, index: int, at_ms: int, *, is_sweeping: bool) -> None:
+        """Note the end of a log entry."""
+
+
 class SectionReader(Protocol):
     """Access to a snapshot for ``Part.restore``. Both methods raise if the value does not have the type ``kind``."""
 
@@ -295,6 +311,8 @@ class State:
 
         This measures the cost of applying the entry, which its size in bytes does not show.
         """
+        self.observer: Observer | None = None
+        """Where parts note their changes for a local history. None if nobody observes. Not a part of the state."""
         self.reserved = ReservedIds()
         """The ids of imported regions. A part may store this object."""
         self._parts: dict[type[Part], Part] = {}

@@ -20,6 +20,7 @@ import msgspec
 from artemis import formats
 from artemis.commands import Entry, Proposal
 from artemis.deduplication import LastProposal
+from artemis.observations import Observations, OperationObservation
 from artemis.outcomes import Aborted, Outcome, RefusalReason, Refused, Shortfall
 from artemis.part import Command, Plan, StateLimits
 from artemis.state import RegistryState
@@ -84,7 +85,19 @@ class Registry(RegistryState):
         self.address = self.actor = None
         for part in self._advancing_parts:
             part.advance(self)
+        if self.observer is not None:
+            self.observer.end_entry(index, self.at_ms, is_sweeping=bool(self.sweep))
         return outcomes
+
+    def observe(self) -> list[object]:
+        """Return a new list to which ``apply`` adds what it changes. The caller must keep emptying it."""
+        self.observer = observations = Observations(self._copies, self.management)
+        noted = observations.noted
+        self.management.log.on_written = lambda number, row: noted.append(OperationObservation(number, row))
+        return noted
+
+    def stop_observing(self) -> None:
+        self.observer = self.management.log.on_written = None
 
     def _apply_proposal(self, proposal: Proposal) -> Outcome | None:
         deduplication = self._deduplication

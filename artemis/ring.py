@@ -82,6 +82,10 @@ class Ring(Generic[E]):
             del found[: bisect_right(found, revision, key=_revision_of)]
         return found
 
+    def first_after(self, revision: int) -> E | None:
+        """The oldest retained event after ``revision``."""
+        return next((event for event in self._events if event.revision > revision), None)
+
     @property
     def newest(self) -> int:
         """A revision after which this ring has no event."""

@@ -90,6 +90,10 @@ class RegistryState(State):
         """Number of instances that are registered in this cluster."""
         return self._catalog.own_count
 
+    def lease_ids(self) -> list[int]:
+        """The lease ids of all instances that are registered in this cluster."""
+        return list(self._leases.table.by_id)
+
     @property
     def record_count(self) -> int:
         """Number of own, imported and failover records."""
@@ -373,6 +377,10 @@ class RegistryState(State):
     def oldest_revision(self, sources: Sources) -> int:
         """The smallest revision whose later changes of ``sources`` are all retained."""
         return self._history.oldest(sources)
+
+    def oldest_change(self, sources: Sources) -> Change | None:
+        """The first change of ``history(sources)``."""
+        return self._history.first(sources)
 
     def newest_revision(self, sources: Sources = LOCAL) -> int:
         """The revision of the last change of ``sources``: usable as a cache key for those sources."""

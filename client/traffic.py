@@ -99,6 +99,21 @@ class Actor(msgspec.Struct, frozen=True):
     """For a JWT, the value of its issuer's name claim."""
 
 
+class FieldChange(msgspec.Struct, frozen=True):
+    """A field of an instance that changed. A value is None if it was not set, or may be secret."""
+
+    field: str
+    before: str | None = None
+    after: str | None = None
+
+
+class HistoryGap(msgspec.Struct, frozen=True):
+    """A period in which the responding member did not record, in Unix milliseconds. Another member may have it."""
+
+    since: int
+    until: int
+
+
 class Event(msgspec.Struct, frozen=True, rename="camel"):
     """A change to an instance, or an operator's pull-out or bring-back with its target."""
 
@@ -123,6 +138,15 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     """The verdicts of the instance's checks, if they caused the event."""
     actor: Actor | None = None
     """None if the request had no token, or the cluster made the change. ``by`` is only what the caller claimed."""
+    port: int | None = None
+    url: str | None = None
+    """Only of an instance without ``ip``, or of a removed permanent one."""
+    serving: int | None = None
+    """The serving instances of the service afterwards. None if the member did not record the event as it happened."""
+    changes: tuple[FieldChange, ...] = ()
+    deleted_token: str | None = None
+    """For an expiry: the token that had registered the instance, if it was deleted since."""
+    token_deleted_at: int | None = None
 
 
 class History(msgspec.Struct, frozen=True, rename="camel"):
@@ -135,6 +159,10 @@ class History(msgspec.Struct, frozen=True, rename="camel"):
     """True if older events were omitted."""
     older: str | None = None
     """Pass it as ``before`` to get the next page. None on the last page."""
+    gaps: tuple[HistoryGap, ...] = ()
+    """The periods of this page whose events lack details, or are missing."""
+    degraded: str | None = None
+    """Why the member's database was not used, or lacks the latest events."""
 
     def __iter__(self) -> Iterator[Event]:
         return iter(self.events)

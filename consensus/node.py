@@ -255,9 +255,16 @@ class ConsensusNode(RegistryNode):
         return peer in self._engine.outbox.links_up and self._engine.digests.supports(peer, formats.QUERIES)
 
     @classmethod
-    async def start(cls, config: NodeConfig, *, on_fatal: Callable[[str], None]) -> ConsensusNode:
+    async def start(
+        cls,
+        config: NodeConfig,
+        *,
+        on_fatal: Callable[[str], None],
+        on_recovered: Callable[[ConsensusNode], None] = lambda _node: None,
+    ) -> ConsensusNode:
         """Recover from the data directory and start the engine.
 
+        ``on_recovered`` is called when the snapshot is loaded, before any entry of the log is applied.
         ``on_fatal`` receives the reason if the node stops itself; the process should then exit. Raises ``DataDamaged``,
         ``InvalidInput`` or ``OSError`` with a message for the operator.
         """
@@ -314,6 +321,7 @@ class ConsensusNode(RegistryNode):
             raise
         _log_recovery(engine, config)
         node = cls(engine, transport, queues)
+        on_recovered(node)
         engine.start()
         await transport.start_server()
         node.announce_later(config.member, config.cluster_settings)

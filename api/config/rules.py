@@ -70,6 +70,8 @@ def _address_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Itera
         yield "plain_listen", tls.cert_file is not None, "requires tls_cert_file; without it, listen does not use TLS"
         yield "plain_listen", not _overlap(plain, listen), f"must differ from listen ({listen})"
         yield "plain_listen", raft is None or not _overlap(plain, raft), f"must differ from raft_listen ({raft})"
+    is_large_enough = config.history_bytes == 0 or config.history_bytes >= 8 * 1024 * 1024
+    yield "history_bytes", is_large_enough, "must be at least 8388608 (8 MiB), or 0"
     if config.readers:
         yield "readers", sys.platform == "linux", "requires Linux"
     host = config.advertise.address.host

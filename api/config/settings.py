@@ -369,7 +369,12 @@ class Config(Struct, frozen=True, kw_only=True):
         "Keep the cluster's data readable by this earlier version, so that an upgrade can be rolled back. Removing it"
         " from all members finalizes the upgrade.",
     ] = ""
-    data_dir: Annotated[File, "Directory of the log and the snapshots."]
+    data_dir: Annotated[File, "Directory of the log, the snapshots and the history."]
+    history_bytes: Annotated[
+        int,
+        Meta(ge=0, le=1 << 40),
+        "Disk space in data_dir for this member's history of up to 30 days: at least 8 MiB, or 0 to record none.",
+    ] = 256 * 1024 * 1024
     cluster_name: Annotated[Name, "Name of the cluster. Members of other clusters are refused."] = "artemis"
     secret_file: Annotated[
         Files,

@@ -54,7 +54,7 @@ COMMON = {
     "Capacity": ("connections_max", "readers", "client_percent_exempt", "quota_instances", "quota_bytes"),
     "Operation": (
         *("backup_dir", "backup_every_s", "backup_keep", "probe_listen", "log_level", "log_format"),
-        *("bootstrap", "upgrade_hold", "protection", "protection_hold_ms"),
+        *("bootstrap", "upgrade_hold", "protection", "protection_hold_ms", "history_bytes"),
     ),
 }
 """The settings that the guides use, by heading. ``--help`` and the reference show them before the advanced ones."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from artemis.api.console.values import preview
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.api.service.text import percent
+from artemis.api.service.text import change_texts, event_address, percent
 from artemis.model import Instance
 from artemis.worker_ids import configured_id
 
@@ -72,7 +72,7 @@ def state_of(row: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def event_label(event: str) -> str:
-    return EVENT_LABELS.get(event, event)
+    return EVENT_LABELS.get(event) or event.replace("-", " ")
 
 
 def split_at_ports(text: str) -> Iterator[tuple[str, bool]]:
@@ -141,7 +141,9 @@ FILTERS = {
     "count": "{:,}".format,
     "counted": counted,
     "duration": duration,
+    "change_texts": change_texts,
     "event": event_label,
+    "event_address": event_address,
     "link": is_link,
     "mark": mark,
     "percent": percent,

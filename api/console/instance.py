@@ -53,6 +53,7 @@ async def instance(api: ApiClient, query: QueryParams) -> PageContent:
         "checks": in_region((await api.read("checks", **ids))["checks"]) if row and row.get("checks") else [],
         "canary": next((rule for rule in traffic["rules"] if canonical(rule["name"]) == CANARY), None),
         "events": in_region(history["events"]),
+        "history": history,
     }
     return PageContent(fields, command_line("describe", *ids.values()), build_url("instances", **ids))
 

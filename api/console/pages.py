@@ -9,8 +9,9 @@ import orjson
 from starlette.datastructures import QueryParams
 
 from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
+from artemis.api.console.chart import PERIODS, chart_of
 from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, command_line, target_of
-from artemis.api.console.events import HOUR_MS, collapse_events, end_of_second, sparkline
+from artemis.api.console.events import collapse_events, start_of_second
 from artemis.api.console.instance import instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
@@ -69,7 +70,7 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     # The search for the name also matches other services. Start it at a cursor just before the name, so that those
     # matches cannot push this service off the first page.
     before = orjson.dumps([canonical(name)[:-1]]).decode()
-    hour_ago_ms = api.now_ms - HOUR_MS
+    period = query.get("period") or "1h"
     listing = Listing.parse("service", query, INSTANCE_FILTERS, name)
     # Do not run these calls concurrently: their work would add up in one event-loop iteration.
     found = await listing.read(api, "instances")
@@ -77,10 +78,8 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     source = {"from": regional["imported"]["name"]} if regional["imported"] else {}
     similar = await api.read("services", text=name, after=before, limit=ROWS_MAX, **source)
     history = await api.read("history", service=name, limit=EVENT_ROWS, collapse="true")
-    last_hour = await api.read("history", service=name, since=hour_ago_ms, limit=ROWS_MAX)
+    availability = await api.read("history/availability", service=name, period=period)
     row = next((row for row in similar["services"] if canonical(row["service_id"]) == canonical(name)), None)
-    events = last_hour["events"]
-    since_ms = max(hour_ago_ms, last_hour["complete_since"], events[-1]["at"] if len(events) == ROWS_MAX else 0)
     fields = {
         "name": name if row is None else row["service_id"],
         "row": row,
@@ -91,7 +90,10 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
         "traffic": await api.read_traffic(name),
         "election": next(iter((await api.read("primaries", service_id=name))["primaries"]), None) if row else None,
         "events": history["events"],
-        "steps": sparkline(0 if row is None else row["registered"], events, since_ms, api.now_ms),
+        "history": history,
+        "chart": chart_of(name, availability),
+        "period": period,
+        "periods": PERIODS,
         # Suggest other spellings only for a service that has no history.
         "reasons": () if row or history["events"] else (await api.read("why", service=name, instance="-"))["reasons"],
     }
@@ -155,17 +157,25 @@ async def why(api: ApiClient, query: QueryParams) -> PageContent:
 
 
 async def history(api: ApiClient, query: QueryParams) -> PageContent:
-    """Recent events and who caused them."""
-    filters = {
-        name: text for name in ("service", "instance", "actor", "until") if (text := query.get(name, "").strip())
-    }
-    params = {**filters, "before": query.get("before") or None}
-    options = [f"--{name}={params[name]}" for name in ("actor", "until", "before") if params.get(name)]
+    """What happened and who caused it, on one timeline with keys, tokens, primaries and changes of leader."""
+    names = ("service", "instance", "actor", "since", "until", "only")
+    filters = {name: text for name in names if (text := query.get(name, "").strip())}
+    params = {**filters, "before": query.get("before") or None, "include": None if "only" in filters else "all"}
+    params.pop("only", None)
+    options = [
+        f"--{name}={params[name]}" for name in ("actor", "since", "until", "before", "include") if params.get(name)
+    ]
     command = command_line("history", filters.get("service", ""), filters.get("instance", ""), options=options)
+    since_ms = start_of_second("since", filters["since"]) if "since" in filters else 0
+    if since_ms:
+        params["since"] = str(since_ms)
+    else:
+        params.pop("since", None)
     if "until" in filters:
-        params["until"] = str(end_of_second(filters["until"]))
+        params["until"] = str(start_of_second("until", filters["until"]) + 999)
     found = await api.read("history", **params, limit=200, collapse="true")
-    return PageContent({"found": found, "filters": filters}, command, build_url("history", **params, collapse="true"))
+    fields = {"found": found, "filters": filters, "since_ms": since_ms}
+    return PageContent(fields, command, build_url("history", **params, collapse="true"))
 
 
 async def checks(api: ApiClient, query: QueryParams) -> PageContent:

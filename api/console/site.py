@@ -25,7 +25,6 @@ from artemis.api.console.actions import ACTIONS, CAVEATS, perform_action, previe
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url
 from artemis.api.console.coordination import KEY_FORM_BYTES_MAX
-from artemis.api.console.events import HEIGHT, WIDTH
 from artemis.api.console.formatting import FILTERS, last_use, timestamp
 from artemis.api.console.forms import Form, FormPage, FormResponse
 from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
@@ -232,7 +231,6 @@ class Console:
             done=ACTIONS.get(query.get("done", "")),
             caveat=CAVEATS.get(query.get("done", "")),
             now_ms=self._now_ms(),
-            box=(WIDTH, HEIGHT),
         )
         return text.encode()
 

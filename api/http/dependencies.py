@@ -13,6 +13,7 @@ from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.processes import Processes
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.discovery.filters import DiscoveryFilters
+from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -28,6 +29,7 @@ class Dependencies:
         filters: DiscoveryFilters | None = None,
         authorizer: Authorizer | None = None,
         processes: Processes | None = None,
+        recorder: Recorder | None = None,
     ) -> None:
         """``now_ms``: the wall clock."""
         percent = settings.client_percent_max
@@ -36,7 +38,7 @@ class Dependencies:
         self.settings = settings
         self.processes = processes = processes or Processes()
         self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt, processes)
-        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources, filters, self.processes)
+        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources, filters, processes, recorder)
         self.options = OptionReader(settings)
         self.readers = RecentReaders(self.layer.authorizer)
         self.filters = filters

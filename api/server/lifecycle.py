@@ -101,7 +101,7 @@ class Parts(Generic[N]):
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the node begins to stop. Setting it stops the node as a signal does."""
     drain: Callable[[], Awaitable[None]] | None = None
-    """Waits for the worker processes to complete their requests before the node closes.
+    """Runs before the node closes, for example to wait until the worker processes have completed their requests.
 
     Raises the ``StartError`` of a worker.
     """

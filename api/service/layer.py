@@ -33,6 +33,10 @@ from artemis.api.service.discovery.routing import Router
 from artemis.api.service.discovery.service import DiscoveryService
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.eureka.service import EurekaService
+from artemis.api.service.events.chart import ChartService
+from artemis.api.service.events.recorder import Recorder
+from artemis.api.service.events.search import HistorySearch
+from artemis.api.service.events.store import Store
 from artemis.api.service.identity.credential_monitor import CredentialMonitor
 from artemis.api.service.identity.issuers import IssuerService
 from artemis.api.service.identity.refresh import KeyRefresher
@@ -49,6 +53,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryService
 from artemis.api.service.reports.lost_services import LossService
+from artemis.api.service.reports.outages import OutageReport
 from artemis.api.service.reports.service import ReportService
 from artemis.api.service.reports.service_health import ServiceHealthReport
 from artemis.api.service.traffic.rules import RuleService
@@ -68,8 +73,9 @@ class ServiceLayer:
         resources: ResourceLimits | None = None,
         filters: DiscoveryFilters | None = None,
         processes: Processes | None = None,
+        recorder: Recorder | None = None,
     ) -> None:
-        """``now_ms``: the wall clock. ``resources``: the limits of the process."""
+        """``now_ms``: the wall clock. ``resources``: the limits of the process. ``recorder``: by default in memory."""
         placement = Placement(settings)
         processes = processes or Processes()
         resources = resources or ResourceLimits()
@@ -100,6 +106,10 @@ class ServiceLayer:
         self.inventory = InventoryService(node, self.clock, self.counter)
         self.mirror = MirrorService(node, self.registration, self.inventory, self.router, validator, self.authorizer)
         self.reports = ReportService(node, self.router, self.clock, self.counter)
+        self.recorder = recorder or Recorder(node, now_ms, Store(None))
+        self.history = HistorySearch(node, self.clock, self.recorder, processes)
+        self.charts = ChartService(node, self.clock, self.recorder, self.history, processes)
+        self.outages = OutageReport(node, self.history)
         self.losses = LossService(node, self.authorizer, self.clock)
         self.service_health = ServiceHealthReport(node, self.counter, self.losses)
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from typing import Any
 
 CAPACITY_WARNING = "capacity: "
 """The prefix of warnings about capacity limits. They concern the whole cluster, so every member reports them."""
@@ -61,3 +62,23 @@ def region_warnings(stale: Iterable[str], failover_count: int, services: Sequenc
         more = ", …" if failover_count > len(services) else ""
         count = counted(failover_count, "service")
         yield "failover", f"{count} in failover: {names}{more}; see `artemis failover list`"
+
+
+def change_text(field: str, before: str | None, after: str | None) -> str:
+    """Describe a change in an event, such as "port 80 -> 8080". Without values, it is only the field's name."""
+    return field if before is None and after is None else f"{field} {before or 'none'} -> {after or 'none'}"
+
+
+def change_texts(event: Mapping[str, Any]) -> list[str]:
+    """Describe the ``changes`` of an event in a response."""
+    return [change_text(each["field"], each.get("before"), each.get("after")) for each in event.get("changes", ())]
+
+
+def event_address(event: Mapping[str, Any]) -> str | None:
+    """Where the instance of an event in a response is, or was."""
+    if "in_traffic" not in event:  # the ip of an action is its target
+        return None
+    ip, port, url = event.get("ip"), event.get("port"), event.get("url")
+    if ip and port:
+        ip = f"[{ip}]:{port}" if ":" in ip and not ip.startswith("[") else f"{ip}:{port}"
+    return " ".join(filter(None, (ip, url))) or None

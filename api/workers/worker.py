@@ -32,6 +32,7 @@ from artemis.api.service.access.audit import refusal
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.discovery.filters import installed
 from artemis.api.service.discovery.omissions import SkipReason
+from artemis.api.service.events.recorder import Recorder
 from artemis.api.workers.anonymous_file import create_anonymous_file
 from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
 from artemis.api.workers.messages import Settings, Setup, Tick
@@ -179,6 +180,7 @@ class Worker(Processes):
             authorizer=Authorizer(replica, setup.http.access, _now_ms, own=setup.own_token, audit=audit),
             process_metrics=metrics,
             processes=self,
+            recorder=Recorder(replica, _now_ms, None),  # the consensus process records, and serves its reads
         )
         app.use(self._settings.http)
         app.before_request, app.state.repeater.is_behind = replica.catch_up, replica.is_behind

@@ -210,6 +210,17 @@ class TokenEquals(Precondition, frozen=True, tag=170):
     token: ExtendedToken
 
 
+class TokenObservation(msgspec.Struct, frozen=True, gc=False):
+    """For ``State.observer``: a token was stored or deleted."""
+
+    former: Token | None
+    token: Token | None
+    revision: int
+    """The latest revision at that moment. Tokens have no revisions of their own."""
+    address: str | None
+    actor: Actor | None
+
+
 class _TokenLedger(Ledger):
     """Whether each token that a transaction writes exists after it."""
 
@@ -288,8 +299,10 @@ class Auth(Part):
             # Store the same class that loading a snapshot would produce, because the class affects the state digest.
             token = step.token.simplified() if isinstance(step, PutExtendedToken) else step.token
             self.tokens = Tokens((*former, token))
+            _observe(former.get(token.id), token, state)
             return Stored(state.revision, len(self.tokens) == len(former))
         self.tokens = Tokens(token for token in former if token.id != step.token_id)
+        _observe(former.get(step.token_id), None, state)
         return Stored(state.revision, len(self.tokens) < len(former))
 
     def digest(self, state: State) -> Mapping[str, object]:
@@ -300,3 +313,8 @@ class Auth(Part):
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self.tokens = Tokens(token.simplified() for token in reader.row(list[ExtendedToken]))
+
+
+def _observe(former: Token | None, token: Token | None, state: State) -> None:
+    if state.observer is not None:
+        state.observer.note(TokenObservation(former, token, state.revision, state.address, state.actor))

@@ -229,6 +229,8 @@ class Copies:
             _publish("delete", replaced, "pulled-out", state)
         else:
             _publish("new", record, "brought-back", state)
+        if state.observer is not None:
+            state.observer.registered(record)
         return record
 
     # Derived counts

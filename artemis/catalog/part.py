@@ -230,6 +230,8 @@ class Catalog(Part):
         record = Record(
             encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, native, health, origin
         )
+        if state.observer is not None:
+            state.observer.registered(record)
         table.add(record)
         self._index_machine(instance, lease_id)
         self.index.put(key, record, instance.service_id, replaced, hidden=hidden)

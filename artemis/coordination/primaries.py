@@ -38,6 +38,16 @@ ELECTIONS_MAX = 10_000
 """``SetElection`` is refused once this many elections exist. Part of the log format."""
 
 
+class ElectionObservation(msgspec.Struct, frozen=True, gc=False):
+    """For ``State.observer``: the election of a service's primary began, ended or changed."""
+
+    service_id: str
+    former: Election | None
+    election: Election | None
+    address: str | None
+    actor: Actor | None
+
+
 class Primaries(Part):
     """The part that decides elections. ``artemis.catalog.roles`` puts the results into the records."""
 
@@ -255,6 +265,8 @@ class Primaries(Part):
         former = self.elections.get(service_id)
         if election == former:
             return
+        if state.observer is not None:
+            state.observer.note(ElectionObservation(service_id, former, election, state.address, state.actor))
         if former is not None:
             self._checksum -= _checksum(service_id, former)
         if election is None:

@@ -304,6 +304,8 @@ class Keys(Part):
             change = KeysChanged(state.next_revision(), state.at_ms, state.address, tuple(writes), size, state.actor)
             self.changes.add(change, change.size)
             self.write_count += len(writes)
+            if state.observer is not None:
+                state.observer.note(change)
             for part in state.key_parts:
                 part.on_keys_written(change, replaced, state)  # type: ignore[arg-type]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -26,7 +26,7 @@ class LogState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 class OperationLog:
     """Rows in the order in which they were written. The oldest are dropped first."""
 
-    __slots__ = ("_bytes", "_next_ids", "_rows", "_sizes", "bounds", "complete_since_ms")
+    __slots__ = ("_bytes", "_next_ids", "_rows", "_sizes", "bounds", "complete_since_ms", "on_written")
 
     def __init__(self, state: LogState | None = None) -> None:
         state = LogState() if state is None else state
@@ -38,6 +38,8 @@ class OperationLog:
         self._bytes = 0
         self.complete_since_ms = state.complete_since_ms
         """Wall clock of the newest row that was dropped, in milliseconds since 1970. 0: none was dropped. Read only."""
+        self.on_written: Callable[[int, LogRow], None] | None = None
+        """Called with the number and the content of each new row, for ``State.observer``."""
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -53,14 +55,22 @@ class OperationLog:
 
         This count plus a row's index in ``rows()`` is a position that stays the same when older rows are dropped.
         """
-        return sum(self._next_ids.values()) - len(self._next_ids) - len(self._rows)
+        return self.written_count - len(self._rows)
+
+    @property
+    def written_count(self) -> int:
+        """Number of rows that were ever written."""
+        return sum(self._next_ids.values()) - len(self._next_ids)
 
     def write(self, subject: Subject, operation: str, by: Author, *, complete: bool | None = None) -> None:
         """Add a row with the next id of its kind."""
         row = LogRow(0, subject, operation, by, complete)
         number = self._next_ids.get(row.kind, 1)
         self._next_ids[row.kind] = number + 1
-        self.append(msgspec.structs.replace(row, id=number))
+        row = msgspec.structs.replace(row, id=number)
+        self.append(row)
+        if self.on_written is not None:
+            self.on_written(self.written_count - 1, row)
 
     def set_bounds(self, bounds: LogBounds) -> None:
         """Change the bounds, and drop the rows that no longer fit."""

@@ -93,7 +93,7 @@ class Sweep(Part):
         if state.log_format < self.since_format or (not later and _fits(targets, catalog, state)):
             with state.acting_as(actor):
                 for record, instance in _matching(targets, catalog, workers=state.log_format >= formats.TARGET_ALIASES):
-                    catalog.refresh(record, instance, _CAUSES, state)
+                    _refresh(record, instance, catalog, state)
             return
         for target in targets:
             if target.kind == "server" or catalog.copies.service(target.service_id) is not None:
@@ -122,7 +122,7 @@ class Sweep(Part):
             room -= weight(record)
             if record is not None:
                 state.work += weight(record)
-                catalog.refresh(record, record.instance, _CAUSES, state)
+                _refresh(record, record.instance, catalog, state)
 
     def digest(self, state: State) -> Mapping[str, object]:
         return {"sweep_queued": self.queued, "sweep_units": len(self), "sweep_leases": len(self._lease_ids)}
@@ -133,6 +133,14 @@ class Sweep(Part):
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self._units, self._lease_ids, self.queued, self._actor = astuple(reader.row(_Row))
+
+
+def _refresh(record: Record, instance: Instance, catalog: Catalog, state: State) -> None:
+    """Hide or show a record according to the pull-outs."""
+    revision = state.revision
+    catalog.refresh(record, instance, _CAUSES, state)
+    if state.observer is not None and state.revision > revision:
+        state.observer.swept(revision + 1, instance, record.key)
 
 
 def candidates(target: Target, catalog: Catalog, *, derived: bool = True, workers: bool = True) -> Sequence[Record]:

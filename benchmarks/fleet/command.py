@@ -90,6 +90,7 @@ class FleetReport(msgspec.Struct, frozen=True, kw_only=True):
 @click.option("--workers", type=click.IntRange(0, 16), default=0, help="Worker processes of each Artemis node.")
 @click.option("--members", type=click.IntRange(3, 7), default=3, show_default=True, help="Members of Artemis.")
 @click.option("--tls", is_flag=True, help="TLS and tokens for Artemis.")
+@click.option("--without-history", is_flag=True, help="Compare with nodes that record no history, instead of etcd.")
 @click.option("--jwt", is_flag=True, help="With --tls: compare a JWT for each application with one shared secret.")
 @click.option(
     "--ttl",
@@ -130,6 +131,7 @@ def main(
     workers: int,
     members: int,
     tls: bool,
+    without_history: bool,
     jwt: bool,
     cap: str | None,
     rates: tuple[int, ...],
@@ -149,10 +151,14 @@ def main(
     if jwt and (not tls or rates or cap):
         raise click.UsageError("--jwt needs --tls, and cannot be combined with --storm or --cap")
     limit = None if cap is None else _parse_cap(cap, kills_leader=seconds["failover"] > 0)
-    systems = systems or (("artemis", "etcd") if Etcd.version() and not (against or jwt) else ("artemis",))
+    systems = systems or (
+        ("artemis", "etcd") if Etcd.version() and not (against or jwt or without_history) else ("artemis",)
+    )
     names = {system: f"etcd {Etcd.version()}" if system == "etcd" else "Artemis" for system in systems}
     if jwt:
         names = {"jwt": "Artemis with JWTs", **names}
+    if without_history:
+        names["no-history"] = "Artemis without history"
     if against is not None:
         names[against] = f"Artemis {against}"
     is_default = (client, workers, members, seconds["ttl"]) == ("python", 0, 3, TTL_S) and not (tls or rates or cap)
@@ -223,11 +229,13 @@ def _parse_cap(text: str, *, kills_leader: bool) -> brownout.Limit:
 
 @contextmanager
 def _cluster(system: str, directory: Path, workers: int, tls: bool, members: int = 3) -> Iterator[Cluster]:
-    """``system``: etcd, artemis or jwt for this version, or the number of a release."""
+    """``system``: etcd; artemis, jwt or no-history for this version, or the number of a release."""
     if system == "etcd":
         cluster: Cluster = Etcd(directory, 0)
     else:
         arguments = ["--consul", f"--readers={workers}"]
+        if system == "no-history":
+            arguments.append("--history-bytes=0")
         released = [str(each.install() / "artemis-node") for each in releases() if each.version == system]
         cluster = Cluster(directory, size=members, command=released, arguments=arguments, secure=tls)
     with cluster:

@@ -11,7 +11,7 @@ from artemis import snapshot
 from artemis.api.cli import tools
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.access.principal import Principal
-from artemis.api.service.reports import history
+from artemis.api.service.events import search
 from artemis.auth.actor import Actor
 from artemis.commands import decode_entry
 from artemis.management.edits import Begin, End, Manage, SetRetention
@@ -141,8 +141,7 @@ def test_pages_and_filters_agree_with_the_whole_history(seed, log_format, collap
     _, caller = random_history(rng, log_format)
     whole = caller.get("history", limit=1000, collapse=collapse)["events"]
     assert [each["at"] for each in whole] == sorted((each["at"] for each in whole), reverse=True)
-    monkeypatch.setattr(history, "ROWS_MAX", 5)
-    monkeypatch.setattr(history, "MEDIUM_BATCH_SIZE", 4)
+    monkeypatch.setattr(search, "MEDIUM_BATCH_SIZE", 4)
     at_ms = rng.choice(whole)["at"]
     of_ann = [each for each in whole if each.get("actor") == FIELDS_OF_ANN]
     for query, expected in (
@@ -180,7 +179,7 @@ def test_the_console_finds_a_drain_after_many_registrations(count):
     propose(console.node, drain(), ANN)
     console.cluster.advance(2_000)
     propose(console.node, register(*(instance("other", f"i{number}") for number in range(count))), BOB)
-    for query in ({"actor": ANN.subject}, {"until": "2023-11-14T22:13:20"}):
+    for query in ({"actor": ANN.subject}, {"until": "2023-11-14T22:13:20", "only": "services"}):
         page = console.get("history", **query)
         assert page.column("By") == ["ann@corp.example token shop,cart note: claimed"]
         assert assert_command_exists(page)["until"] in (None, NOW_MS + 999)

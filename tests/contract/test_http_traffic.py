@@ -182,14 +182,16 @@ def test_the_history_has_who_did_what_when_and_from_where() -> None:
     assert len(done(api.get("/api/history").json())["events"]) == 9
 
 
-def test_the_history_remembers_ends_longer_than_changes() -> None:
+def test_a_new_member_has_the_last_removals_and_says_since_when_it_has_all() -> None:
     cluster = LoopbackCluster(limits=StateLimits(changes_max=2))
     api = Api(cluster["n1"], SETTINGS)
     for name in "abc":
         api.post("/api/registry/register", {"instances": [order(name=name)]})
         api.post("/api/registry/unregister", {"instances": [order(name=name)]})
     found = done(api.get("/api/history").json())
-    assert found["complete_since"] == NOW_MS
+    assert (found["complete_since"], len(found["events"])) == (0, 6)
+    found = done(Api(cluster["n1"], SETTINGS).get("/api/history").json())
+    assert (found["complete_since"], found["gaps"]) == (NOW_MS, [{"since": 0, "until": NOW_MS}])
     assert [(each["event"], each["instance_id"]) for each in found["events"]] == [
         ("unregistered", "c"),
         ("registered", "c"),

@@ -219,6 +219,7 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         "registerInstances",
         "getReport",
         "getHistory",
+        "getAvailability",
         "explain",
         "renewLeases",
         "getService",

@@ -8,7 +8,7 @@ import pytest
 
 from artemis import snapshot
 from artemis.api.service.discovery.routing import RoutingTable, State
-from artemis.api.service.reports import counts, history
+from artemis.api.service.reports import counts
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.catalog.commands import Register, Registration, Renew, Unregister
 from artemis.commands import LOG_FORMAT, Proposal
@@ -156,21 +156,6 @@ def test_the_counts_equal_a_recount(monkeypatch, first_seed):
         seen
     )
     assert seen["lost"] > 0 < seen["unserved"]
-
-
-def test_the_overview_gets_the_same_events_as_from_a_search_of_the_whole_history(monkeypatch):
-    def pages():
-        queries = [f"limit={limit}&collapse={collapse}" for limit in (0, 1, 7) for collapse in ("true", "false")]
-        return [scenario.api.get(f"/api/history?{query}").json() for query in queries]
-
-    scenario = Scenario(0)
-    for number in range(300):
-        scenario.step()
-        if number % 20 == 19:
-            shortened = pages()
-            with monkeypatch.context() as patch:
-                patch.setattr(history._Search, "_page_start_ms", lambda *_: 0)
-                assert shortened == pages()
 
 
 @pytest.fixture

@@ -196,6 +196,15 @@ def round_trip(operator, load, exporter_port):
     Writer(operator.node).force_snapshot()
     upgrade()
 
+    # The history has the events of the first upgrade, and a gap for the rollback.
+    def history():
+        found = operator.http.get("/api/history", params={"service": "stock", "limit": 1_000}).json()
+        return None if "degraded" in found else found
+
+    found = until(history)
+    recorded_ms = [event["at"] for event in found["events"] if "serving" in event]
+    assert 0 < min(recorded_ms) <= found["gaps"][-1]["since"] < found["gaps"][-1]["until"]
+
     # The last hold keeps the format, and its removal finalizes the upgrade without a restart.
     for name in cluster.ids:
         assert operator.formats() == {held_format}

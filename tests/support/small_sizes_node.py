@@ -5,20 +5,17 @@ from importlib import import_module
 
 LOWERED = {
     "artemis.consensus.storage.journal.SEGMENT_BYTES": 256 * 1024,
-    "artemis.api.service.reports.actions.ROWS_MAX": 2_000,
 }
 
 if __name__ == "__main__":
     from artemis.api.cli.node import main
-    from artemis.api.service.reports import history
     from artemis.consensus.storage.journal import Journal
 
     for path, value in LOWERED.items():
         module, _, name = path.rpartition(".")
         getattr(import_module(module), name)  # fails if the constant is gone
         setattr(import_module(module), name, value)
-    # These have copied the constants at import time.
-    history.ROWS_MAX = LOWERED["artemis.api.service.reports.actions.ROWS_MAX"]
+    # This has copied the constant at import time.
     defaults = Journal.open.__func__.__kwdefaults__
     assert "segment_bytes" in defaults
     defaults["segment_bytes"] = LOWERED["artemis.consensus.storage.journal.SEGMENT_BYTES"]

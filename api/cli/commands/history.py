@@ -13,9 +13,11 @@ from artemis.api.cli.api_client import read
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.options import CliCommand, not_blank, options, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
-from artemis.api.service.text import counted
+from artemis.api.service.text import change_texts, counted, event_address
 from artemis.api.service.times import parse_past_time_ms
 from artemis.errors import ArtemisError, InvalidInput
+
+GAPS_SHOWN = 3
 
 
 def _past_time(text: str) -> int:
@@ -86,32 +88,80 @@ def actor_text(actor: Mapping[str, str] | None) -> str | None:
     default=None,
     help="One row for each action of an operator, including rule changes. [default: yes, unless --json is given]",
 )
+@click.option(
+    "--include",
+    metavar="KINDS",
+    help="Also show events of these kinds, separated by commas: keys, tokens, primaries, leaders, or all.",
+    multiple=True,
+)
+@click.option("--wide", is_flag=True, help="Add each instance's address, what changed, and how many served afterwards.")
 def history(
-    service: str, instance: str, since: int | None, limit: int, collapse: bool | None, **filters: str | int | None
+    service: str,
+    instance: str,
+    since: int | None,
+    limit: int,
+    collapse: bool | None,
+    include: tuple[str, ...],
+    wide: bool,
+    **filters: str | int | None,
 ) -> None:
     """Show the events of a SERVICE, of one INSTANCE of it, or of all services, newest first.
 
-    Example: artemis history orders --since 2h
+    Each member records its own history, for up to 30 days.
+
+    Example: artemis history orders --since 2h --wide --include all
     """
     collapsed: str | None = None
     if collapse or (collapse is None and not options().json):
         collapsed = "true"
     query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit, **filters}
+    query["include"] = ",".join(include) or None
     try:
         found = read("history", **query, collapse=collapsed)
     except InvalidInput:
         if collapse is not None or collapsed is None:
             raise
         found = read("history", **query)  # nodes before 0.3.0 cannot collapse
-    show(found, event_table(found["events"]))
+    show(found, event_table(found["events"], wide=wide))
     if service and not any("service_id" in event for event in found["events"]):
         hint_other_spelling(service)
     if found["truncated"]:
         if not filters["before"]:
             hint(f"These are the newest {limit} events. There are older ones.")
         hint_extent(found)
-    elif (since is not None or any(filters.values())) and (since or 0) < found["complete_since"]:
-        hint(f"Before {time_of(found['complete_since'])}, only removals and the actions of operators are retained.")
+    hint_incomplete(found, since or 0)
+    if not wide and not options().json and any(map(_needs_wide_table, found["events"])):
+        hint("--wide shows addresses, and what changed.")
+
+
+def _needs_wide_table(event: Mapping[str, Any]) -> bool:
+    """Whether the ordinary columns leave out something important about an instance's event."""
+    if "instance_id" not in event:
+        return False
+    was_edited = any(change["field"] != "health" for change in event.get("changes", ()))
+    was_permanent = "url" in event and "ip" in event
+    return was_edited or was_permanent or "deleted_token" in event
+
+
+def hint_incomplete(found: Mapping[str, Any], since_ms: int) -> None:
+    """Say what a page of the history may lack. ``since_ms``: the earliest time that was asked for."""
+    if found["truncated"] and found["events"]:
+        since_ms = found["events"][-1]["at"]
+    if since_ms < found["complete_since"]:
+        hint(
+            f"The history is complete since {time_of(found['complete_since'])}. Of the time before, it may have only"
+            " the last removals and the actions of operators."
+        )
+    for gap in found.get("gaps", ())[-GAPS_SHOWN:]:
+        period = f"from {time_of(gap['since'])} to" if gap["since"] else "before"
+        hint(
+            f"This member did not record {period} {time_of(gap['until'])}, so those events lack details or are missing."
+            " Another member may have them: name it with --server."
+        )
+    if "degraded" in found:
+        hint(f"Events may be missing or lack details on this member, because {printable(found['degraded'])}.")
+    if "not_permitted" in found:
+        hint(f"Your token may not read the events of {' and '.join(found['not_permitted'])}.")
 
 
 @click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
@@ -145,9 +195,10 @@ def _prefix(reason: Mapping[str, Any]) -> str:
     return f"{reason['service_id']}/{reason['instance_id']}: " if "instance_id" in reason else ""
 
 
-def event_table(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def event_table(events: Sequence[Mapping[str, Any]], *, wide: bool = False) -> Iterator[str]:
     """Format history events as a table."""
-    rows = [
+    header: tuple[str, ...] = ("TIME", "EVENT", "SERVICE", "INSTANCE", "BY", "REASON")
+    rows: list[tuple[object, ...]] = [
         (
             time_of(event["at"]),
             event["event"],
@@ -158,21 +209,42 @@ def event_table(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
         for event in events
     ]
-    return table_with_actors(("TIME", "EVENT", "SERVICE", "INSTANCE", "BY", "REASON"), rows, events)
+    if wide:
+        header += ("ADDRESS", "SERVING", "CHANGES")
+        rows = [
+            (*row, event_address(event), event.get("serving"), _changes(event))
+            for row, event in zip(rows, events, strict=True)
+        ]
+    return table_with_actors(header, rows, events)
+
+
+def _changes(event: Mapping[str, Any]) -> str | None:
+    if "deleted_token" in event:
+        return f"its token {event['deleted_token']} was deleted at {time_of(event['token_deleted_at'])}"
+    return ", ".join(change_texts(event)) or None
 
 
 def _explanation(event: Mapping[str, Any]) -> str | None:
+    if "revision" in event:
+        return f"{counted(event['keys'], 'key')} at revision {event['revision']}"
+    if "term" in event:
+        return f"term {event['term']}"
+    if "instance_id" not in event and "changes" in event:
+        return ", ".join(change_texts(event))
     details = [event.get("detail"), counted(event["instances"], "instance") if "instances" in event else None]
     detail = "; ".join(filter(None, details))
     return f"{event['reason']} ({detail})" if event.get("reason") and detail else event.get("reason") or detail
 
 
 def subject_of(event: Mapping[str, Any]) -> str | None:
-    """Return the instance, machine, zone, group or rule that an event or a pull-out is about."""
+    """Return the instance, machine, zone, group, rule, key, token or member that an event or a pull-out is about."""
     match event.get("target"):
         case "machine":
             return f"ip={event['ip']}"
         case "zone" | "group":
             return "/".join([f"zone={event.get('zone_id', '')}", *([event["group_id"]] if "group_id" in event else [])])
         case _:
-            return f"rule={event['rule']}" if "rule" in event else event.get("instance_id")
+            if event.get("keys", 0) > 1:
+                return f"prefix={event['key']}"
+            named = (f"{name}={event[name]}" for name in ("rule", "key", "token", "member") if name in event)
+            return next(named, event.get("instance_id"))

@@ -9,7 +9,7 @@ import click
 
 from artemis.api.cli.api_client import read
 from artemis.api.cli.commands.completion import instance_names, service_names
-from artemis.api.cli.commands.history import event_table
+from artemis.api.cli.commands.history import event_table, hint_incomplete
 from artemis.api.cli.options import CliCommand, combine, single_option
 from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
 from artemis.api.service import endpoints
@@ -142,6 +142,8 @@ def describe(service: str, instance: str) -> None:
         hint("There are more reasons than those shown.")
     if history["truncated"]:
         hint("There are older events; artemis history shows them.")
+    else:
+        hint_incomplete(history, 0)
 
 
 def _is_registered(service: str) -> bool:

@@ -22,6 +22,7 @@
     const requested = address();
     let focusedHref = null;
     let focusedIndex = -1;
+    let opened = [];
     // The user keeps working while the node responds, so what counts is the page just before it is replaced.
     const beforeSwap = (event) => {
       if (event.detail.target !== page()) return;
@@ -30,12 +31,14 @@
         missed = true;
         return;
       }
+      opened = [...page().querySelectorAll("details[id][open]")].map((each) => each.id);
       focusedHref = document.activeElement?.getAttribute("href");
       if (focusedHref) focusedIndex = linksTo(focusedHref).indexOf(document.activeElement);
     };
     document.addEventListener("htmx:beforeSwap", beforeSwap);
     try {
       await htmx.ajax("GET", requested, { target: "#page", select: "#page", swap: "outerHTML" });
+      for (const id of opened) document.getElementById(id)?.setAttribute("open", "");
       if (focusedIndex >= 0) linksTo(focusedHref).at(focusedIndex)?.focus();
     } finally {
       document.removeEventListener("htmx:beforeSwap", beforeSwap);

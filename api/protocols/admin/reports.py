@@ -1,4 +1,4 @@
-"""The reports for operators: ``GET …/api/services``, ``…/instances``, ``…/machines``, ``…/history`` and ``…/why``.
+"""The reports for operators: ``GET …/api/services``, ``…/instances``, ``…/machines`` and ``…/why``.
 
 The first three are paginated: ``next`` in a response is the ``after`` parameter of the next request.
 """
@@ -11,19 +11,17 @@ from typing import cast, get_args
 import msgspec
 from msgspec.structs import asdict
 
+from artemis.api.http.auth import credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.checks import check_state
 from artemis.api.protocols.admin.cursors import decode_cursor, encode_cursor
-from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.common.bodies import Fields, report, to_fields
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.history import EventFilter, format_position, parse_position
 from artemis.api.service.reports.diagnosis import FINDINGS_MAX
-from artemis.api.service.reports.history import POSITION_LENGTH, Event, HistoryQuery, OperatorEvent
 from artemis.api.service.reports.inventory import (
     INSTANCE_COLUMNS,
     ROWS_MAX,
@@ -37,8 +35,6 @@ from artemis.api.service.reports.inventory import (
 from artemis.api.service.reports.machines import MACHINE_COLUMNS
 from artemis.api.service.reports.sorting import Sort
 from artemis.api.service.text import is_blank, shown
-from artemis.api.service.validation import INT64_MAX
-from artemis.errors import InvalidInput
 from artemis.machines import canonical_address, machine_of
 from artemis.model import Instance, canonical
 
@@ -83,33 +79,6 @@ async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """List what happened to instances, newest first."""
-    names = ("service", "instance", "since", "until", "actor", "before", "limit", "collapse")
-    given = read_parameters(request.query, (*names, *READ_PARAMETERS))
-    if "instance" in given and not given.get("service"):
-        raise bad_request("service: is required with instance")
-    since_ms = read_number(given, "since", 0, range(INT64_MAX + 1), " milliseconds since 1970")
-    limit = read_number(given, "limit", DEFAULT_LIMIT, range(ROWS_MAX + 1))
-    service_id, instance_id = canonical(given.get("service")), canonical(given.get("instance"))
-    until_ms = read_number(given, "until", INT64_MAX, range(INT64_MAX + 1), " milliseconds since 1970")
-    try:
-        before = parse_position(given.get("before", ""), POSITION_LENGTH)
-    except InvalidInput as exc:
-        raise bad_request(exc.message) from exc
-    selected = EventFilter(until_ms, given.get("actor", ""), before)
-    scope = deps.layer.discovery.read_scope(request.principal, service_id)
-    wanted = HistoryQuery(service_id, instance_id, since_ms, limit, _flag(given, "collapse"), selected, scope)
-
-    async def query() -> Fields:
-        found = await deps.layer.reports.history(wanted)
-        events = list(map(_event_fields, found.events))
-        older = to_fields({"older": format_position(found.older)})
-        return {"completeSince": found.complete_since_ms, "events": events, "truncated": found.truncated, **older}
-
-    return await report(deps, request, query)
-
-
 async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Explain the state of a ``service``, of one ``instance`` of it, or of the instances at an ``ip``.
 
@@ -129,8 +98,12 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
             findings = await diagnosis.of_machine(given["ip"])
         elif instance is None:
             findings = await diagnosis.of_service(service)
+            if findings[0].code == "service" and (outage := await deps.layer.outages.of_service(service)):
+                findings.insert(1, outage)
         else:
             findings = await diagnosis.of_instance(service, instance)
+        is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
+        findings = await deps.layer.outages.with_deleted_tokens(findings, may_list_tokens=is_admin)
         if service is not None:
             findings = [*deps.layer.reports.region_findings(service), *findings]
         reasons = [
@@ -156,7 +129,7 @@ def inventory_query(
     text, service_id, instance_id = (canonical(given.get(name)) for name in ("text", "service", "instance"))
     wanted = _instance_filter(given, repeated)
     sort, region = _sort(given.get("sort", ""), columns), canonical(given.get("from"))
-    trouble, warnings = _flag(given, "trouble"), _flag(given, "warnings")
+    trouble, warnings = read_flag(given, "trouble"), read_flag(given, "warnings")
     scope = deps.layer.discovery.read_scope(request.principal, service_id)
     return InventoryQuery(limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings, scope)
 
@@ -185,7 +158,7 @@ def _instance_filter(given: Mapping[str, str], repeated: Sequence[tuple[str, str
     )
 
 
-def _flag(given: Mapping[str, str], name: str) -> bool:
+def read_flag(given: Mapping[str, str], name: str) -> bool:
     value = given.get(name, "false")
     if value not in ("true", "false"):
         raise bad_request(f"{name}: must be true or false, not {shown(value)}")
@@ -200,8 +173,3 @@ def _instance_fields(instance: Instance, state: InstanceState) -> Fields:
         fields |= {"verdict": health.verdict, "pulled_out": health.pulled_out}
         fields["checks"] = list(map(check_state, health.checks))
     return to_fields(fields | {"permanent": state.permanent or msgspec.UNSET})
-
-
-def _event_fields(event: Event) -> Fields:
-    fields = to_fields(event._asdict())
-    return fields | to_fields(target_fields(event.target)) if isinstance(event, OperatorEvent) else fields

@@ -58,6 +58,15 @@ class OutOfTraffic(TargetFields, kw_only=True):
     orders: list[Order]
 
 
+class HistoryGap(Struct):
+    """A period in which the responding member did not record. Its events may be missing, or lack details."""
+
+    since: Annotated[
+        int, Meta(description="Milliseconds since 1970. 0 before its first start.", extra_json_schema=INT64)
+    ]
+    until: Millis
+
+
 class BelowMinimumFault(Struct, kw_only=True):
     """A pull-out would leave fewer instances than `min_available`. Nothing was changed."""
 

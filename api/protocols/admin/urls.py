@@ -8,7 +8,7 @@ from functools import partial
 from starlette.routing import BaseRoute
 
 from artemis.api.http.routing import GET, POST
-from artemis.api.protocols.admin import apply, issuers, losses, mirror, reports, rules
+from artemis.api.protocols.admin import apply, history, issuers, losses, mirror, reports, rules
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.export import get_export
@@ -46,7 +46,8 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(POST, "/rules/set", partial(rules.set_rule, deps), operations.SET_RULE),
         route(POST, "/rules/rollback", partial(rules.roll_back, deps), operations.ROLL_BACK_RULE),
         route(POST, "/rules/delete", partial(rules.delete_rule, deps), operations.DELETE_RULE),
-        route(GET, "/history", partial(reports.history, deps), operations.GET_HISTORY),
+        route(GET, "/history", partial(history.history, deps), operations.GET_HISTORY),
+        route(GET, "/history/availability", partial(history.availability, deps), operations.GET_AVAILABILITY),
         route(GET, "/why", partial(reports.why, deps), operations.EXPLAIN),
         route(GET, "/services", partial(reports.services, deps), operations.LIST_SERVICES),
         route(GET, "/instances", partial(reports.instances, deps), operations.LIST_INSTANCES),

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+
+from starlette.exceptions import HTTPException
 
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
@@ -32,6 +35,17 @@ class Hosts:
         while hops and self._trusts(current):
             current = _parse(hops.pop().strip())
         return Host(str(current))
+
+    def forwarded_address(self, request: ApiRequest) -> str | None:
+        """The address that the history shows for a deregistration: behind a trusted proxy, that of its client.
+
+        Other writes keep the proxy's address, because holds match instances by the address that registered them.
+        """
+        if b"x-forwarded-for" in request.raw_headers:
+            with suppress(HTTPException):  # the catalog API accepts any such header
+                if not (host := self.of(request)).behind_unknown_proxy:
+                    return host.address
+        return request.address
 
     def _trusts(self, address: IPv4Address | IPv6Address) -> bool:
         return any(address in network for network in self._trusted)

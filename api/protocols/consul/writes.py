@@ -60,6 +60,7 @@ class WriteRoutes:
         service_id = path_name(request, "a service id")
         warnings = WarningCollector(lenient=True)
         write, host = self._agent_write(request, warnings)
+        write.call.address = self._hosts.forwarded_address(request)
         revision = await self._agents.deregister(write, host, service_id)
         return written(self._deps, revision, warnings=warnings)
 
@@ -122,6 +123,8 @@ class WriteRoutes:
         warnings = WarningCollector()
         datacenter, node, service_id, check_id = decoding.catalog_deregistration(_parsed(body), warnings)
         write = self._catalog_write(request, datacenter, body, node, service_id)
+        if not check_id:
+            write.call.address = self._hosts.forwarded_address(request)
         return self._true(await self._catalog.deregister(write, node, service_id, check_id), warnings)
 
     def _agent_write(

@@ -23,6 +23,7 @@ from artemis.api.http.routing import ApiRoute, walk
 from artemis.api.protocols.openapi import coordination, export
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
 from artemis.api.protocols.openapi.schemas import Fault
+from artemis.api.service.events.chart import PERIODS
 from artemis.api.service.reports.inventory import INSTANCE_COLUMNS, ROWS_MAX, SERVICE_COLUMNS, Health
 from artemis.api.service.reports.machines import MACHINE_COLUMNS
 from artemis.api.service.validation import INT64_MAX
@@ -74,6 +75,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     ),
     "after": ("The `next` value of the previous page.", _TEXT),
     "service": ("The service.", _TEXT),
+    "chart:service": ("The service.", {**_TEXT, "example": "orders"}),
     "instance": ("The instance of the service.", _TEXT),
     "ip": ("The IP address of a machine.", _TEXT),
     "region": ("The region of the client.", _TEXT),
@@ -92,6 +94,8 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     ),
     "health": ("Only instances in this state.", {**_TEXT, "enum": list(get_args(Health))}),
     "collapse": ("One event for each action of an operator, including changes of route rules.", {"type": "boolean"}),
+    "include": ("Further events, separated by commas: `keys`, `tokens`, `primaries`, `leaders`, or `all`.", _TEXT),
+    "period": ("The length of the chart.", {"type": "string", "enum": list(PERIODS), "default": "1h"}),
     "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),
     "from": (
         "Show the services that are imported from these regions, instead of the local ones.",

@@ -86,6 +86,7 @@ _PUBLIC_KEY = {"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": "lniiSVNXa0tqNjc
 _EU = {"region": "eu", "urls": ["https://n1.eu.test:8080"]}
 _COPY = {"name": "eu", "state": "current", "age_ms": 500, "revision": 1, "instances": 1, "instances_max": 100_000}
 _POLICY = {"service_id": "orders", "regions": ["eu"], "min_up": 2, "by": "ann", "reason": "second site"}
+_DEGRADED = schemas.described(str, "Why the member's database was not used, or lacks the latest events.")
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
 _READ_INSTANCES = (*_READ, "x-artemis-instance-revisions")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
@@ -283,6 +284,9 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 events=list[schemas.Event],
                 older=schemas.described(str, "The `before` of the next page. Absent on the last page."),
                 truncated=admin.Truncated,
+                gaps=list[admin.HistoryGap],
+                degraded=_DEGRADED,
+                not_permitted=schemas.described(list[str], "The parts of `include` that the caller may not read."),
             ),
             {
                 "complete_since": 0,
@@ -294,11 +298,46 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                         "zone_id": "zone1",
                         "address": "127.0.0.1",
                         "in_traffic": True,
+                        "serving": 1,
+                        "url": "http://10.0.0.7:8080/",
                     }
                 ],
                 "truncated": False,
             },
-            ("service", "instance", "history:since", "until", "actor", "before", "limit", "collapse", *_READ),
+            (
+                "service",
+                "instance",
+                "history:since",
+                "until",
+                "actor",
+                "before",
+                "limit",
+                "collapse",
+                "include",
+                *_READ,
+            ),
+        ),
+        DocumentedOperation(
+            "getAvailability",
+            "Chart the serving instances of a service",
+            "The fewest serving instances in each interval of `period`, and the newest actions of operators in it.",
+            response(
+                "Availability",
+                since=admin.Millis,
+                step_ms=schemas.described(int, "The length of each interval. The last one contains the present."),
+                serving=schemas.described(list[int], "-1 for an interval of which the member has no record."),
+                actions=list[schemas.Event],
+                truncated=admin.Truncated,
+                degraded=_DEGRADED,
+            ),
+            {
+                "since": 1_699_996_440_000,
+                "step_ms": 60_000,
+                "serving": [*[-1] * 59, 1],
+                "actions": [],
+                "truncated": False,
+            },
+            ("chart:service!", "period", *_READ),
         ),
         DocumentedOperation(
             "explain",

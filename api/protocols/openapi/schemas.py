@@ -18,8 +18,9 @@ from artemis import model
 from artemis.api.protocols.admin.schemas import INT64, CheckState, Millis, OperationName, Revision, TargetFields
 from artemis.api.service.checks.specs import CheckSpec
 from artemis.api.service.endpoints import PORT_MAX
+from artemis.api.service.events import model as events
+from artemis.api.service.history import ActorInfo
 from artemis.api.service.reports.diagnosis import FindingCode
-from artemis.api.service.reports.history import EventName, InstanceEvent, OperatorEvent, RuleEvent
 from artemis.api.service.reports.inventory import InstanceState
 from artemis.api.service.validation import InstanceRef, InstanceSpec
 from artemis.health import definitions
@@ -198,16 +199,35 @@ RegisteredInstance = derive(
     registered_at=Millis,
     renewed_at=Millis,
 )
+FieldChange = derive(
+    "FieldChange",
+    "A field that changed. A value is absent if it was not set, or may be secret.",
+    events.FieldChange,
+    required="field",
+)
 Event = derive(
     "Event",
-    "An instance event, or an operator action with its target, `by` and `reason`.",
-    InstanceEvent,
-    OperatorEvent,
-    RuleEvent,
+    "An instance event, an operator action with its target, `by` and `reason`, or an event that `include` names.",
+    events.InstanceEvent,
+    events.OperatorEvent,
+    events.RuleEvent,
+    events.KeyEvent,
+    events.TokenEvent,
+    events.LeaderEvent,
     TargetFields,
     required="at event",
+    omit="action",
     at=Millis,
-    event=EventName,
+    event=events.EventName,
+    actor=ActorInfo,
+    changes=list[FieldChange],
+    serving=described(int, "The serving instances of the service afterwards. Absent if the member did not record it."),
+    url=described(str, "Of an instance without `ip`, or of a removed permanent one. It has no credentials or query."),
+    deleted_token=described(str, "For an expiry: the token that had registered the instance, if it was deleted since."),
+    token_deleted_at=Millis,
+    key=described(str, "The key, or the common prefix of several `keys`."),
+    revision=Revision,
+    member=described(str, "The leader."),
     address=described(str, "IP address of the client that requested it."),
     in_traffic=described(bool, "Whether lookups list the instance since then."),
     detail=described(

@@ -291,6 +291,13 @@ class Authorizer:
         if principal is not None and limit is not None:
             self._deny_limited(principal, limit, f"{action}, which concerns all services")
 
+    def is_admin(self, credentials: ClientCredentials) -> bool:
+        """Whether a caller has the ``admin`` permission, which is enforced in every mode. Logs no denial."""
+        try:
+            return self._admits(self.authenticator.authenticate(credentials), "admin")
+        except (Unauthenticated, Unavailable):
+            return False
+
     def may_read_services(self, principal: Principal | None) -> bool:
         """Whether a response to ``principal`` may name services. A token for keys or locks alone cannot read them."""
         return principal is None or self.mode != "enforce" or principal.rank >= RANKS["read"]

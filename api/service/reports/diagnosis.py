@@ -64,6 +64,7 @@ FindingCode = Literal[
     "check-warning",
     "check-removed",
     "service",
+    "outage",
     "failover",
     "link",
     "registration-warning",
@@ -196,7 +197,7 @@ class Diagnosis:
     def _never_seen(self, sentence: str) -> Finding:
         since_ms = self._registry.tombstones.complete_since_ms
         return Finding(
-            "never-seen", f"{sentence}, at least since {_format_time(since_ms)}." if since_ms else f"{sentence}."
+            "never-seen", f"{sentence}, at least since {format_time(since_ms)}." if since_ms else f"{sentence}."
         )
 
     async def _of_registered(self, keys: Sequence[InstanceKey]) -> list[Finding]:
@@ -267,7 +268,7 @@ class Diagnosis:
             status = check.status
             target = describe_target(check.definition, record.instance) or status.name
             subject = f"Its check {status.type} {target or ''}".rstrip()
-            since, why = _format_time(status.at_ms), status_text(status)
+            since, why = format_time(status.at_ms), status_text(status)
             if status.verdict == "failing":
                 yield "check-failing", f"{subject} has been failing since {since}: {why}."
             elif status.verdict == "held":
@@ -320,7 +321,7 @@ class Diagnosis:
             "group": f"Its group {target.name!r}",
         }[target.kind]
         who = (by.operator_id or "somebody") + actor_suffix(by.actor)
-        text = f"{what} was pulled out by {who} at {_format_time(by.at_ms)}"
+        text = f"{what} was pulled out by {who} at {format_time(by.at_ms)}"
         if operation.name != PULL_OUT:
             text += f" for {operation.name!r}"
         if operation.until_ms is not None:
@@ -342,7 +343,7 @@ class Diagnosis:
                     by = f" from {newer[key].address}" if newer[key].address else ""
                     by += actor_suffix(newer[key].actor)
                     moves[key] = (
-                        f"{_address(change.instance)}: another one registered{by} at {_format_time(newer[key].at_ms)}."
+                        f"{_address(change.instance)}: another one registered{by} at {format_time(newer[key].at_ms)}."
                     )
                     wanted.remove(key)
                 elif change.because == "replaced":
@@ -394,7 +395,7 @@ class Diagnosis:
         for key, row in self._registry.tombstones.by_key.items():
             if not wanted(key, row.ip):
                 continue
-            ended, renewed = _format_time(row.at_ms), _format_time(row.at_ms - row.silent_ms)
+            ended, renewed = format_time(row.at_ms), format_time(row.at_ms - row.silent_ms)
             if row.because == "expired":
                 text = f"Its lease expired at {ended}, because it was last renewed at {renewed}."
             elif row.because == "check-removed":
@@ -405,7 +406,7 @@ class Diagnosis:
         return list(findings.values())
 
     def _time(self, clock_ms: int) -> str:
-        return _format_time(clock_ms + self._offset_ms)
+        return format_time(clock_ms + self._offset_ms)
 
 
 def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[FindingCode, str]]:
@@ -447,6 +448,6 @@ def _address(instance: Instance) -> str:
     return address_of(instance.ip, instance.port) if instance.ip else instance.url or "an unknown address"
 
 
-def _format_time(at_ms: int) -> str:
+def format_time(at_ms: int) -> str:
     """Format a time as ``2026-12-21 05:10:03 UTC``. 0 means that it is unknown."""
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC" if at_ms else "an unknown time"

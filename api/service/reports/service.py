@@ -14,7 +14,6 @@ from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_check
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
 from artemis.api.service.reports.health import HealthFinding, member_findings
-from artemis.api.service.reports.history import History, HistoryQuery, read_history
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.reports.lost_services import service_findings
 from artemis.api.service.reports.machines import MachineCounts, list_machines
@@ -53,7 +52,7 @@ class StateSummary(NamedTuple):
 
 
 class ReportService:
-    """Status, leases, machines, checks, history and diagnosis. ``InventoryService`` lists services and instances."""
+    """Status, leases, machines, checks and diagnosis. ``InventoryService`` lists services and instances."""
 
     def __init__(self, node: ReplicatedRegistry, router: Router, clock: WallClock, counter: ServiceCounter) -> None:
         self._node = node
@@ -152,9 +151,6 @@ class ReportService:
 
     async def checks(self, query: CheckQuery) -> CheckPage:
         return await list_checks(self._node.registry, query)
-
-    async def history(self, query: HistoryQuery) -> History:
-        return await read_history(self._node.registry, self._clock, query)
 
     def diagnosis(
         self, region_id: str | None = None, zone_id: str | None = None, scope: ServiceScope | None = None

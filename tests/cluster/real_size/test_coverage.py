@@ -48,7 +48,7 @@ EXCEEDED_BY = {
         api.service.coordination.limits.PAGE_BYTES_MAX api.service.declarative.export.PAGE_BYTES_MAX
         api.service.slicing.BATCH_BYTES byte_source.PIECE_BYTES snapshot.CHUNK_BYTES
     """,
-    "operation_rows": "api.service.reports.actions.ROWS_MAX",
+    "operation_rows": "api.service.slicing.LIGHT_BATCH_SIZE",
     "tail": "consensus.storage.journal.SLICE_ENTRIES_MAX",
     "log_bytes": "consensus.storage.journal.SEGMENT_BYTES consensus.settings.APPEND_BATCH_BYTES_MAX",
 }

@@ -104,6 +104,7 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "backup_dir": str(tmp_path / "backups"),
         "backup_every_s": "60",
         "backup_keep": "3",
+        "history_bytes": "0",
         "import_cert_file": str(tmp_path / "import-cert"),
         "import_key_file": str(tmp_path / "import-key"),
         "access": "warn",

@@ -94,4 +94,4 @@ def test_why_explains_a_whole_service(lab) -> None:
 def test_why_explains_a_service_whose_instances_are_gone() -> None:
     lab = Lab(member("a", lease_ttl_ms=5_000))
     lab.cluster.advance(6_000)
-    assert [each["code"] for each in lab.get("why?service=orders")["reasons"]] == ["service", "expired"]
+    assert [each["code"] for each in lab.get("why?service=orders")["reasons"]] == ["service", "outage", "expired"]

@@ -12,7 +12,7 @@ from artemis.api.service import slicing
 from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
-from artemis.api.service.reports.history import HistoryQuery, read_history
+from artemis.api.service.events.search import HistoryQuery
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.validation import EUREKA_FIELDS, WritePolicy
 from artemis.api.service.writes.commit import commit, optimistic, update
@@ -154,8 +154,8 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
     assert await listed(layer) == ["i2", "i3"]
     [summary], _ = await layer.inventory.services(InventoryQuery(10))
     assert (summary.registered, summary.in_traffic, summary.up) == (3, 2, 1)
-    history = await read_history(node.registry, layer.clock, HistoryQuery("orders", "i1", 0, 10))
-    assert {event.event for event in history.events} == {"registered", "pull-out", "pulled-out"}
+    history = await layer.history.page(HistoryQuery("orders", "i1", 0, 10))
+    assert {row.event.event for row in history.rows} == {"registered", "pull-out", "pulled-out"}
     findings = await layer.reports.diagnosis().of_instance("Orders", "I1")
     assert [finding.code for finding in findings] == ["pulled-out"]
     await layer.traffic.bring_back(call(), target, by)

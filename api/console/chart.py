@@ -1,0 +1,81 @@
+"""The chart of a service's available instances: one column for each interval, which links to its events."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from datetime import UTC, datetime
+from itertools import groupby
+from typing import NamedTuple
+
+from artemis.api.console.api_client import Row
+from artemis.api.console.content import build_url
+
+PERIODS = {"1h": "1 hour", "6h": "6 hours", "24h": "24 hours", "7d": "7 days", "30d": "30 days"}
+"""The periods of the API, with their labels."""
+HEIGHT = 100
+"""Of the columns, in the units of the SVG."""
+
+
+class Interval(NamedTuple):
+    """One column, or several adjacent ones with the same content."""
+
+    since_ms: int
+    until_ms: int
+    serving: int | None
+    """The fewest serving instances. None if the member has no record."""
+    actions: list[Row]
+    url: str
+    """The events of that time."""
+
+    @property
+    def text(self) -> str:
+        if self.serving is None:
+            return "not recorded"
+        return "none available" if self.serving == 0 else f"at least {self.serving:,} available"
+
+
+class Chart(NamedTuple):
+    """What the template draws."""
+
+    columns: list[Interval]
+    runs: list[Interval]
+    """The columns as text, in which equal neighbours are merged."""
+    minimum: int | None
+    maximum: int | None
+    has_more_actions: bool
+    problem: str | None
+
+    def height(self, column: Interval) -> float:
+        """The height of a column's bar. An outage has the full height, in another colour."""
+        return round(HEIGHT * column.serving / self.maximum, 1) if column.serving and self.maximum else HEIGHT
+
+
+def chart_of(service: str, found: Row) -> Chart:
+    """Lay out a response of ``/api/history/availability``."""
+    since_ms, step_ms = found["since"], found["step_ms"]
+    actions: defaultdict[int, list[Row]] = defaultdict(list)
+    for action in reversed(found["actions"]):
+        # The node that accepted an action has stamped it, and its clock may be ahead.
+        actions[min((action["at"] - since_ms) // step_ms, len(found["serving"]) - 1)].append(action)
+
+    def interval(first: int, last: int) -> Interval:
+        start_ms, end_ms = since_ms + first * step_ms, since_ms + (last + 1) * step_ms
+        url = build_url("history", service=service, since=_iso(start_ms), until=_iso(end_ms - 1000))
+        serving = found["serving"][first]
+        return Interval(start_ms, end_ms, None if serving < 0 else serving, actions[first], url)
+
+    numbers = range(len(found["serving"]))
+    runs = []
+    # An interval with actions is a run of its own.
+    for _, same in groupby(numbers, lambda number: (found["serving"][number], number if actions[number] else None)):
+        run = list(same)
+        runs.append(interval(run[0], run[-1]))
+    known = [count for count in found["serving"] if count >= 0]
+    columns = [interval(number, number) for number in numbers]
+    return Chart(
+        columns, runs, min(known, default=None), max(known, default=None), found["truncated"], found.get("degraded")
+    )
+
+
+def _iso(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%S}"

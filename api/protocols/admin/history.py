@@ -1,0 +1,149 @@
+"""``GET …/api/history`` and ``…/history/availability``: what happened, and how many instances served meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import cast
+
+from msgspec import UNSET
+from msgspec.structs import asdict
+
+from artemis.api.http.auth import credentials_of
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.reports import DEFAULT_LIMIT, read_flag
+from artemis.api.protocols.admin.schemas import HistoryGap
+from artemis.api.protocols.admin.traffic import target_fields
+from artemis.api.protocols.common.bodies import Fields, report, to_fields
+from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.events.chart import PERIODS
+from artemis.api.service.events.model import (
+    KEYS,
+    OPTIONAL_CATEGORIES,
+    POSITION_LENGTH,
+    TOKENS,
+    TOMBSTONE,
+    FieldChange,
+    InstanceEvent,
+    OperatorEvent,
+    Row,
+)
+from artemis.api.service.events.search import HistoryQuery
+from artemis.api.service.history import EventFilter, format_position, parse_position
+from artemis.api.service.reports.inventory import ROWS_MAX
+from artemis.api.service.text import is_blank, shown
+from artemis.api.service.validation import INT64_MAX
+from artemis.errors import InvalidInput
+from artemis.model import canonical
+
+_OMITTED_IF_NONE = ("actor", "detail", "port", "serving", "url", "service_id")
+"""Fields that are absent when they have no value. Others are null in camelCase."""
+
+
+async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List what happened, newest first."""
+    names = ("service", "instance", "since", "until", "actor", "before", "limit", "collapse", "include")
+    given = read_parameters(request.query, (*names, *READ_PARAMETERS))
+    if "instance" in given and not given.get("service"):
+        raise bad_request("service: is required with instance")
+    since_ms = read_number(given, "since", 0, range(INT64_MAX + 1), " milliseconds since 1970")
+    limit = read_number(given, "limit", DEFAULT_LIMIT, range(ROWS_MAX + 1))
+    service_id, instance_id = canonical(given.get("service")), canonical(given.get("instance"))
+    until_ms = read_number(given, "until", INT64_MAX, range(INT64_MAX + 1), " milliseconds since 1970")
+    try:
+        before = parse_position(given.get("before", ""), POSITION_LENGTH)
+    except InvalidInput as exc:
+        raise bad_request(exc.message) from exc
+    collapse, included = read_flag(given, "collapse"), _parse_included(given)
+
+    authorizer = deps.layer.authorizer
+    key_prefixes = authorizer.visible_prefixes(request.principal, "read-keys")
+    forbidden = 0 if key_prefixes else KEYS
+    if included & TOKENS and not authorizer.is_admin(credentials_of(request.scope)):
+        forbidden |= TOKENS
+    wanted = HistoryQuery(
+        service_id=service_id,
+        instance_id=instance_id,
+        since_ms=since_ms,
+        limit=limit,
+        collapse=collapse,
+        filter=EventFilter(until_ms, given.get("actor", ""), before),
+        scope=deps.layer.discovery.read_scope(request.principal, service_id),
+        optional_categories=included & ~forbidden,
+        key_prefixes=key_prefixes,
+    )
+
+    async def query() -> Fields:
+        found = await deps.layer.history.page(wanted)
+        events = [_event_fields(row, collapse=collapse) for row in found.rows]
+        optional = {
+            "older": format_position(found.older),
+            "gaps": [HistoryGap(gap.since_ms, gap.until_ms) for gap in found.gaps] or UNSET,
+            "degraded": found.problem or UNSET,
+            "not_permitted": [name for name, flag in OPTIONAL_CATEGORIES.items() if flag & included & forbidden]
+            or UNSET,
+        }
+        fields = {"completeSince": found.complete_since_ms, "events": events, "truncated": found.truncated}
+        return fields | to_fields(optional)
+
+    return await report(deps, request, query)
+
+
+async def availability(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """The fewest serving instances of a service in each interval of a period, and the actions of operators in it."""
+    given = read_parameters(request.query, ("service", "period", *READ_PARAMETERS))
+    if is_blank(given.get("service")):
+        raise bad_request("service: is required")
+    period = PERIODS.get(given.get("period", "1h"))
+    if period is None:
+        raise bad_request(f"period: must be one of {', '.join(PERIODS)}, not {shown(given['period'])}")
+    service_id = canonical(given["service"])
+    deps.layer.discovery.read_scope(request.principal, service_id)
+
+    async def query() -> Fields:
+        chart = await deps.layer.charts.chart(service_id, period)
+        fields = {"since": chart.since_ms, "step_ms": chart.step_ms, "truncated": chart.has_more_actions}
+        return to_fields(fields | {"degraded": chart.problem or UNSET}) | {
+            "serving": [-1 if count is None else count for count in chart.serving],
+            "actions": [_event_fields(row, collapse=True) for row in chart.actions],
+        }
+
+    return await report(deps, request, query)
+
+
+def _parse_included(given: Mapping[str, str]) -> int:
+    """The flags of the categories that the parameter ``include`` names. Raises ``HTTPException`` (400)."""
+    if "include" not in given:
+        return 0
+    flags = 0
+    for name in given["include"].split(","):
+        if name == "all":
+            flags |= sum(OPTIONAL_CATEGORIES.values())
+        elif name in OPTIONAL_CATEGORIES:
+            flags |= OPTIONAL_CATEGORIES[name]
+        else:
+            raise bad_request(f"include: must list {', '.join(OPTIONAL_CATEGORIES)}, or be all, not {shown(name)}")
+    return flags
+
+
+def _event_fields(row: Row, *, collapse: bool) -> Fields:
+    event = row.event
+    values: dict[str, object] = {"at": row.at, **asdict(event)}
+    for name in _OMITTED_IF_NONE:
+        if values.get(name) is None:
+            values.pop(name, None)
+    if changes := values.pop("changes", None):
+        values["changes"] = list(cast(tuple[FieldChange, ...], changes))
+    if isinstance(event, InstanceEvent):
+        del values["action"], values["deleted_token"]
+        if row.flags & TOMBSTONE:
+            del values["zone_id"]
+        if event.deleted_token is not None:
+            # Not who deleted it, which requires the permission to list tokens.
+            values |= {"deleted_token": event.deleted_token.name, "token_deleted_at": event.deleted_token.at_ms}
+    if collapse and row.effects:
+        values["instances"] = row.effects
+    fields = to_fields(values)
+    return fields | to_fields(target_fields(event.target)) if isinstance(event, OperatorEvent) else fields

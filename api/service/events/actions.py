@@ -1,0 +1,178 @@
+"""Turns the rows of the operation log into events, with one for each action of an operator.
+
+The operation log is the audit trail of pull-outs (drains) and route rules. One request may write many rows to it. A
+target is what a pull-out covers: an instance, machine, zone or group. A weight is first staged, and takes effect when
+it is released.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from artemis.api.service.events.model import (
+    ACTIONS,
+    COLLAPSED_ONLY,
+    EXPANDED_ONLY,
+    LOG_ROW,
+    OperatorEvent,
+    PolicyEvent,
+    PolicyEventName,
+    Row,
+    RuleEvent,
+    RuleEventName,
+)
+from artemis.api.service.slicing import slices
+from artemis.api.service.text import percent
+from artemis.api.service.traffic.service import PULL_OUT
+from artemis.management.model import FailoverChange, GroupOperation, LinkChange, LogRow, RouteRule, Target
+from artemis.model import canonical
+from artemis.regions.commands import ALL_SERVICES
+from artemis.registry import Registry
+from artemis.weights import CANARY, WeightedGroup, is_hundred_percent, weights_by_name
+
+_RULE_EVENTS: dict[str, RuleEventName] = {
+    "stage": "rule-staged",
+    "release": "rule-released",
+    "rollback": "rule-rolled-back",
+    "delete": "rule-deleted",
+}
+"""The event name for each label in the operation log."""
+_WHOLE_RULE = ("reweight", "stage", "rollback")
+"""The labels of actions that write the weight of every group in their rule."""
+
+
+class RouteNames(NamedTuple):
+    """What the ids in rows about weights refer to. The state never forgets a rule or a group."""
+
+    rules: Mapping[int, RouteRule] = {}
+    groups: Mapping[int, str] = {}
+
+
+async def route_names(registry: Registry) -> RouteNames:
+    """Index the rules and groups of the state by their ids."""
+    routing = registry.management.routing
+    rules, groups = list(routing.rules.values()), list(routing.groups.values())
+    return RouteNames(
+        {rule.id: rule async for chunk in slices(rules) for rule in chunk},
+        {group.id: group.key.name async for chunk in slices(groups) for group in chunk},
+    )
+
+
+@dataclass
+class _Action:
+    """The rows that one request wrote about one target or one rule."""
+
+    rows: list[LogRow]
+    rule: RouteRule | None
+    numbers: list[int]
+    """The number of each row in the operation log."""
+    weights: dict[tuple[str, int], int] = field(default_factory=dict)
+    """The weights that the action wrote, by group name and id."""
+    released: set[int] = field(default_factory=set)
+    """The ids of the groups whose weights the action released."""
+
+    @property
+    def rule_event(self) -> RuleEventName:
+        return _RULE_EVENTS.get(self.rows[0].by.operation, "rule-changed")
+
+    def weights_text(self) -> str:
+        """The written weights, summed over zones: shares such as "stable 90%, next 10%", or else weights."""
+        # Leave out groups that were removed from the rule: a removal also logs a weight, but no release.
+        written = self.weights.items()
+        if self.released and self.rule_event != "rule-staged":
+            written = {key: weight for key, weight in written if key[1] in self.released}.items()
+        groups = [WeightedGroup("", name, max(0, weight)) for (name, _), weight in written]
+        is_canary = self.rule is not None and canonical(self.rule.name) == CANARY
+        sums = Counter[str]()
+        for group in groups:
+            sums[group.name] += group.weight
+        weights = weights_by_name(groups) if is_canary else sums
+        total = sum(weights.values())
+        # The weight of a single group, as the management API of the Java server writes it, says nothing about shares.
+        is_whole = is_canary or self.rows[0].by.operation in _WHOLE_RULE or is_hundred_percent(total, len(groups))
+        is_one_group = len(weights) == 1 and not self.released
+        if total and is_whole and not is_one_group:
+            return ", ".join(f"{name} {percent(weight / total)}" for name, weight in Counter(weights).most_common())
+        return ", ".join(f"{name} {weight}" for name, weight in sums.items())
+
+
+def action_rows(log: Iterable[tuple[int, LogRow]], names: RouteNames) -> Iterator[tuple[Row, tuple[int, int]]]:
+    """Yield the events for consecutive, numbered rows of the operation log, each with its action's time and number."""
+    action: _Action | None = None
+    for number, row in log:
+        subject, rule = row.subject, None
+        if isinstance(subject, FailoverChange):
+            policy = Row(row.by.at_ms, LOG_ROW, number, ACTIONS | COLLAPSED_ONLY, _policy_event(row, subject))
+            yield policy, (row.by.at_ms, number)
+            continue
+        if isinstance(subject, RouteRule):
+            rule = subject
+        elif isinstance(subject, LinkChange):
+            rule = names.rules[subject.rule_id]
+        elif target_of(row) is None:
+            continue
+
+        if action is None or not _continues(action, row, rule):
+            yield from _rows_of(action)
+            action = _Action([], rule, [])
+        action.rows.append(row)
+        action.numbers.append(number)
+        if isinstance(subject, LinkChange):
+            if subject.weight is not None:
+                action.weights[names.groups[subject.group_id], subject.group_id] = subject.weight
+            else:
+                action.released.add(subject.group_id)
+    yield from _rows_of(action)
+
+
+def _rows_of(action: _Action | None) -> Iterator[tuple[Row, tuple[int, int]]]:
+    """A collapsed history has the action as one event, and an expanded one has each of its rows about a target."""
+    if action is None:
+        return
+    by, first = action.rows[0].by, action.numbers[0]
+    author = by.operator_id, by.reason, by.address or None, by.actor
+    if (rule := action.rule) is not None:
+        event = RuleEvent(action.rule_event, rule.service_id, rule.name, action.weights_text() or None, *author)
+        yield Row(by.at_ms, LOG_ROW, first, ACTIONS | COLLAPSED_ONLY, event), (by.at_ms, first)
+    for number, row in zip(action.numbers, action.rows, strict=True):
+        if (target := target_of(row)) is not None:
+            name: Literal["pull-out", "bring-back"] = "bring-back" if row.complete else "pull-out"
+            operation = None if row.operation == PULL_OUT else row.operation
+            flags = ACTIONS if number == first else ACTIONS | EXPANDED_ONLY
+            yield (
+                Row(by.at_ms, LOG_ROW, number, flags, OperatorEvent(name, target, operation, *author)),
+                (by.at_ms, first),
+            )
+
+
+def _policy_event(row: LogRow, change: FailoverChange) -> PolicyEvent:
+    is_general = change.service_id == ALL_SERVICES
+    detail = "failover of all services" if is_general else "failover"
+    if change.regions:
+        condition = "always" if change.min_up is None else f"min-up {change.min_up}"
+        detail += f" to {', '.join(change.regions)}; {condition}"
+    name: PolicyEventName = "policy-set" if change.regions else "policy-deleted"
+    service_id, by = None if is_general else change.service_id, row.by
+    return PolicyEvent(name, service_id, detail, by.operator_id, by.reason, by.address or None, by.actor)
+
+
+def target_of(row: LogRow) -> Target | None:
+    """What a row pulled out or brought back, if it did."""
+    subject = row.subject.target if isinstance(row.subject, GroupOperation) else row.subject
+    return subject if isinstance(subject, Target) else None
+
+
+def _continues(action: _Action, row: LogRow, rule: RouteRule | None) -> bool:
+    """Whether ``row`` belongs to the same request and subject as the rows of ``action``."""
+    first, target = action.rows[0], target_of(row)
+    if row.by != first.by:
+        return False
+    if action.rule is None:
+        return target is not None and (target, row.complete) == (target_of(first), first.complete)
+    if rule is not None:
+        return rule.id == action.rule.id
+    # A rule action can include rows about targets: a rollback pulls groups out, and a new weight brings them back.
+    return target is not None and canonical(target.service_id) == canonical(action.rule.service_id)

@@ -1,0 +1,290 @@
+"""Turns changes into events: for the recorder, for its import of the replicated state, and for reads of that state.
+
+No event may contain a secret. So there are no values of keys, no digests of tokens, no definitions of checks, no user
+information or query in a URL, and of metadata only the names, apart from ``PUBLIC_METADATA``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from hashlib import blake2b
+from itertools import islice
+from os.path import commonprefix
+from typing import NamedTuple
+
+from msgspec import msgpack
+
+from artemis.api.service.checks.text import verdict_text
+from artemis.api.service.discovery.routing import INTERNAL_METADATA
+from artemis.api.service.endpoints import address_of
+from artemis.api.service.events.model import (
+    AFTER_TOKEN_DELETION,
+    EXPANDED_ONLY,
+    IMPORTED_INSTANCES,
+    KEYS,
+    LOCAL_INSTANCES,
+    MINOR,
+    OLD_TOMBSTONE,
+    OUTAGE,
+    REVISION,
+    TOMBSTONE,
+    DeletedToken,
+    FieldChange,
+    InstanceEvent,
+    InstanceEventName,
+    KeyEvent,
+    KeyEventName,
+    PrimaryEvent,
+    PrimaryEventName,
+    Row,
+    TokenEvent,
+    TokenEventName,
+)
+from artemis.auth.tokens import ExtendedToken, TokenObservation
+from artemis.catalog.roles import Election
+from artemis.catalog.tombstones import Tombstone
+from artemis.changes import Change, InstanceChange
+from artemis.coordination.primaries import ElectionObservation
+from artemis.keys.model import RECEIPTS, KeysChanged
+from artemis.model import Instance, InstanceHealth, Record
+
+PUBLIC_METADATA = ("version", "weight")
+"""The metadata whose values events show."""
+METADATA_CHANGES_MAX = 20
+VALUE_CHARACTERS_MAX = 200
+"""Longer names and values in the changes of an event are truncated."""
+
+_WITHOUT_CAUSE: dict[str, InstanceEventName] = {"new": "registered", "change": "changed", "delete": "removed"}
+"""Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
+_PLAIN_FIELDS = ("ip", "port", "status", "zone_id", "group_id", "machine_name", "protocol")
+_URL_FIELDS = ("url", "health_check_url")
+_TOKEN_FIELDS = ("right", "services", "exact_services", "read_services", "read_keys", "write_keys", "locks", "issuer")
+_SCHEME = re.compile(r"(?:[A-Za-z][A-Za-z0-9+.-]*:)+//")
+_END_OF_PATH = re.compile(r"[?#;]")
+
+
+class Circumstances(NamedTuple):
+    """What only the recorder knows about a change of an instance, because the replicated state does not retain it."""
+
+    former: Record | None = None
+    stored: Record | None = None
+    """The new record of a registration."""
+    serving: int | None = None
+    alters_availability: bool = True
+    begins_outage: bool = False
+    action: tuple[int, int] | None = None
+    deleted_token: DeletedToken | None = None
+
+
+UNKNOWN_CIRCUMSTANCES = Circumstances()
+
+
+def time_of(change: Change, offset_ms: int) -> int:
+    """The wall clock time of a change. Entries before log format 4 have only a lease clock time."""
+    return change.at_ms or change.clock_ms + offset_ms
+
+
+def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = UNKNOWN_CIRCUMSTANCES) -> Row:
+    """The event for a change of an instance. ``offset_ms``: the wall clock minus the lease clock."""
+    former, stored = known.former, known.stored
+    encoded = change.encoded if stored is None else stored.encoded
+    instance = change.instance if stored is None else stored.instance
+    name, detail = change.because or _WITHOUT_CAUSE[change.type], _verdicts(change)
+
+    changes: list[FieldChange] = []
+    if former is not None and former.encoded != encoded:
+        before = former.instance
+        changes += _instance_changes(before, instance)
+        # A registration with another address restarts the checks, which the change reports as their failure.
+        has_moved = (before.ip, before.port, before.url) != (instance.ip, instance.port, instance.url)
+        if has_moved and name in ("check-failed", "check-passed"):
+            name, detail = "replaced", f"was {_endpoint(before)}, is {_endpoint(instance)}; {detail or 'no checks'}"
+    if former is not None and not change.removed and _verdict(former.health) != _verdict(change.health):
+        changes.append(FieldChange("health", _verdict(former.health), _verdict(change.health)))
+
+    flags = IMPORTED_INSTANCES if change.source == "import" else LOCAL_INSTANCES
+    for flag, applies in (
+        (EXPANDED_ONLY, known.action is not None),
+        (MINOR, not known.alters_availability and not change.removed),
+        (OUTAGE, known.begins_outage),
+        (AFTER_TOKEN_DELETION, known.deleted_token is not None),
+    ):
+        if applies:
+            flags |= flag
+    # Nobody registers a permanent instance again by itself, so its removal has all that is needed to reach it.
+    needs_url = not instance.ip or (change.removed and former is not None and former.permanent)
+    event = InstanceEvent(
+        event=name,
+        region_id=instance.region_id,
+        zone_id=instance.zone_id,
+        service_id=instance.service_id,
+        instance_id=instance.instance_id,
+        ip=instance.ip,
+        address=change.address,
+        in_traffic=change.listed,
+        port=instance.port or None,
+        serving=known.serving,
+        actor=change.actor,
+        changes=tuple(changes),
+        detail=detail,
+        url=public_url(instance.url) if needs_url else None,
+        action=known.action,
+        deleted_token=known.deleted_token,
+    )
+    return Row(time_of(change, offset_ms), REVISION, change.revision, flags, event)
+
+
+def removal_row(tombstone: Tombstone) -> Row:
+    """The event for a removal of which only the tombstone is left. It has the position of the removal's change."""
+    key = tombstone.key
+    source, number = REVISION, tombstone.revision
+    if not number:  # before log format 9, only their keys tell the tombstones of one millisecond apart
+        source, number = OLD_TOMBSTONE, int.from_bytes(blake2b(msgpack.encode(key), digest_size=7).digest())
+    ids = key.region_id, None, key.service_id, key.instance_id
+    event = InstanceEvent(tombstone.because, *ids, tombstone.ip, tombstone.address, False, actor=tombstone.actor)
+    return Row(tombstone.at_ms, source, number, LOCAL_INSTANCES | TOMBSTONE, event)
+
+
+def keys_row(change: KeysChanged) -> Row:
+    """The one event for a write of any number of keys."""
+    deleted = [write for write in change.writes if isinstance(write, str)]
+    stored = [write.key for write in change.writes if not isinstance(write, str)]
+    name: KeyEventName = "keys-changed"
+    if not deleted:
+        name = "keys-written"
+    elif not stored:
+        name = "keys-deleted"
+    # The bridge adds a receipt to each write, which would leave the keys without a common prefix.
+    keys = list({key for key in stored + deleted if not key.startswith(RECEIPTS)} or {*stored, *deleted})
+    prefix = commonprefix(keys)  # noqa: RUF071  # keys have prefixes, not paths
+    event = KeyEvent(name, prefix, len(keys), change.revision, change.address, change.actor)
+    return Row(change.at_ms, REVISION, change.revision, KEYS, event)
+
+
+def token_event(observed: TokenObservation) -> TokenEvent | None:
+    """The event for a change of a token. None if nothing has changed."""
+    former = None if observed.former is None else observed.former.extended()
+    token = None if observed.token is None else observed.token.extended()
+    before, after = _token_values(former), _token_values(token)
+    changes = tuple(
+        FieldChange(field, before.get(field), after.get(field))
+        for field in before | after
+        if before.get(field) != after.get(field)
+    )
+    name: TokenEventName
+    if token is None:
+        return None if former is None else TokenEvent("token-deleted", former.id, observed.address, observed.actor)
+    if former is None:
+        name = "token-created"
+    elif former.digest != token.digest:
+        name = "token-rotated"
+    elif former != token:
+        name = "token-changed"
+    else:
+        return None
+    return TokenEvent(name, token.id, observed.address, observed.actor, changes)
+
+
+def primary_event(first: ElectionObservation, last: ElectionObservation) -> PrimaryEvent | None:
+    """The event for the changes of one service's election in one log entry. None if they cancel out."""
+    former, election = first.former, last.election
+    name: PrimaryEventName
+    if former is None and election is not None:
+        name = "election-started"
+    elif former is not None and election is None:
+        name = "election-ended"
+    elif _primary_of(former) != _primary_of(election):
+        name = "primary-changed"
+    else:
+        return None
+    changes: tuple[FieldChange, ...] = ()
+    if _primary_of(former) != _primary_of(election):
+        changes = (FieldChange("primary", _primary_of(former), _primary_of(election)),)
+    return PrimaryEvent(name, last.service_id, first.address, first.actor, changes)
+
+
+def public_url(url: str | None) -> str | None:
+    """A URL without its user information, parameters, query and fragment, any of which may have a password."""
+    if not url:
+        return None
+    scheme = _SCHEME.match(url)
+    start = "" if scheme is None else scheme[0]
+    rest = url[len(start) :]
+    # A password may contain unescaped "/", "?" or "#", so everything before the last "@" may be one. If that "@" could
+    # also be in the query, what follows it may be secret too.
+    before, _, after = rest.rpartition("@")
+    if _END_OF_PATH.search(before):
+        return _clipped(f"{start}…")
+    return _clipped(start + _END_OF_PATH.split(after, maxsplit=1)[0])
+
+
+def _instance_changes(before: Instance, after: Instance) -> Iterator[FieldChange]:
+    for field in _PLAIN_FIELDS:
+        old, new = getattr(before, field), getattr(after, field)
+        if (old or None) != (new or None):
+            yield FieldChange(field, _clipped(old), _clipped(new))
+    for field in _URL_FIELDS:
+        old, new = getattr(before, field), getattr(after, field)
+        if (old or None) != (new or None):
+            old, new = public_url(old), public_url(new)
+            yield FieldChange(field) if old == new else FieldChange(field, old, new)
+    if before.metadata != after.metadata:
+        yield from _metadata_changes(before.metadata or {}, after.metadata or {})
+
+
+def _metadata_changes(before: Mapping[str, str | None], after: Mapping[str, str | None]) -> Iterator[FieldChange]:
+    for name in PUBLIC_METADATA:
+        if before.get(name) != after.get(name):
+            yield FieldChange(f"metadata.{name}", _clipped(before.get(name)), _clipped(after.get(name)))
+    changed = {name for name, _ in before.items() ^ after.items()} - INTERNAL_METADATA - {*PUBLIC_METADATA}
+    for name in islice(sorted(changed), METADATA_CHANGES_MAX):
+        yield FieldChange(f"metadata.{_clipped(name) or ''}")
+    if len(changed) > METADATA_CHANGES_MAX:
+        yield FieldChange(f"{len(changed) - METADATA_CHANGES_MAX} more metadata entries")
+
+
+def _token_values(token: ExtendedToken | None) -> dict[str, str | None]:
+    if token is None:
+        return {}
+    values: dict[str, str | None] = {}
+    for field in _TOKEN_FIELDS:
+        value = getattr(token, field)
+        values[field] = _clipped(", ".join(value) if isinstance(value, tuple) else value)
+    values["claims"] = _clipped(", ".join(f"{name}={value}" for name, value in token.claims))
+    if token.ends_at_ms is not None:
+        # Clamped to the year 9999, beyond which datetime fails.
+        ends = datetime.fromtimestamp(min(max(0, token.ends_at_ms // 1000), 253_402_300_799), UTC)
+        values["ends_at"] = f"{ends:%Y-%m-%dT%H:%M:%SZ}"
+    return values
+
+
+def _primary_of(election: Election | None) -> str | None:
+    return None if election is None or election.primary is None else _clipped(election.primary.instance_id)
+
+
+def _endpoint(instance: Instance) -> str:
+    if instance.ip and instance.port:
+        return _clipped(address_of(instance.ip, instance.port)) or ""
+    return public_url(instance.url) or _clipped(instance.ip) or "without an address"
+
+
+def _verdict(health: InstanceHealth | None) -> str | None:
+    return None if health is None or (not health.checks and health.node is None) else health.verdict
+
+
+def _verdicts(change: InstanceChange) -> str | None:
+    if change.health is None or not (change.because or "").startswith("check-"):
+        return None
+    verdicts = list(map(verdict_text, change.health.checks))
+    if change.health.node is not None:
+        verdicts.append(f"Consul node: {change.health.node}")
+    return "; ".join(verdicts) or "no checks"
+
+
+def _clipped(value: str | int | None) -> str | None:
+    if not value:
+        return None
+    text = str(value)
+    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"

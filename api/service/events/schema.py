@@ -1,0 +1,129 @@
+"""The tables of the history's database, and the columns that are derived from an event.
+
+Events are clustered by *subject*, so that a service's newest events are adjacent, and evicting its oldest frees whole
+pages. A subject is a letter for its kind, followed by a name in ASCII.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from zlib import crc32
+
+from artemis.api.service.events.model import (
+    Event,
+    InstanceEvent,
+    KeyEvent,
+    LeaderEvent,
+    OperatorEvent,
+    TokenEvent,
+)
+from artemis.machines import canonical_address
+from artemis.management.model import Target
+from artemis.model import canonical
+
+VERSION: Final = 1
+"""``PRAGMA user_version``. A later version must migrate older files. A newer file is set aside."""
+MINUTE_S: Final = 60
+HOUR_S: Final = 3_600
+ROW_OVERHEAD_BYTES: Final = 50
+
+# ``clock`` is the database's own clock: the hours for which it has been open. Rows expire only when they are old by
+# both clocks, so a wrong wall clock deletes nothing.
+TABLES: Final = f"""
+CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
+INSERT INTO meta VALUES
+    ('level_count', 0), ('horizon', 0), ('levels_horizon_{MINUTE_S}', 0), ('levels_horizon_{HOUR_S}', 0);
+
+-- horizon: all events of the subject from this time on are stored. minor_until: it has no minor events before this.
+CREATE TABLE subjects (
+    id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, events INTEGER NOT NULL DEFAULT 0,
+    bytes INTEGER NOT NULL DEFAULT 0, horizon INTEGER NOT NULL DEFAULT 0, minor_until INTEGER NOT NULL DEFAULT 0
+);
+
+-- tag: see tag_of. action: the number of the action whose effect the event is.
+CREATE TABLE events (
+    subject INTEGER, at INTEGER, source INTEGER, number INTEGER, flags INTEGER, clock INTEGER, tag INTEGER,
+    action INTEGER, body TEXT, PRIMARY KEY (subject, at, source, number)
+) WITHOUT ROWID;
+CREATE INDEX events_by_time ON events (at, source, number, flags);
+CREATE INDEX effects ON events (action, subject, tag) WHERE action IS NOT NULL;
+CREATE TRIGGER event_added AFTER INSERT ON events BEGIN
+    UPDATE subjects SET events = events + 1, bytes = bytes + length(NEW.body) + {ROW_OVERHEAD_BYTES}
+    WHERE id = NEW.subject;
+END;
+CREATE TRIGGER event_deleted AFTER DELETE ON events BEGIN
+    UPDATE subjects SET events = events - 1, bytes = bytes - length(OLD.body) - {ROW_OVERHEAD_BYTES},
+        horizon = max(horizon, OLD.at + 1)
+    WHERE id = OLD.subject;
+END;
+
+-- The serving instances of a service, for each minute and hour in which their number changed: before the first change,
+-- the fewest after any change, and after the last. start and width are in seconds.
+CREATE TABLE levels (
+    subject INTEGER, width INTEGER, start INTEGER, first INTEGER, minimum INTEGER, last INTEGER, clock INTEGER,
+    PRIMARY KEY (subject, width, start)
+) WITHOUT ROWID;
+CREATE TRIGGER level_added AFTER INSERT ON levels BEGIN
+    UPDATE meta SET value = value + 1 WHERE name = 'level_count';
+END;
+CREATE TRIGGER level_deleted AFTER DELETE ON levels BEGIN
+    UPDATE meta SET value = value - 1 WHERE name = 'level_count';
+    UPDATE meta SET value = max(value, (OLD.start + OLD.width) * 1000) WHERE name = 'levels_horizon_' || OLD.width;
+END;
+
+-- The token with which each current instance has registered. The record of an instance does not have it.
+CREATE TABLE registrants (lease_id INTEGER PRIMARY KEY, tokens TEXT, revision INTEGER);
+"""
+
+INSTANCES_OF: Final = "i"
+ACTIONS_ON: Final = "a"
+"""Actions have subjects of their own, so that the changes of a busy service do not evict them."""
+KEYS_IN: Final = "k"
+WIDE_ACTIONS: Final = "w"
+"""Actions on machines, on whole zones and on the failover of all services."""
+ALL_TOKENS: Final = "t"
+ALL_LEADERS: Final = "l"
+
+
+def subject(kind: str, name: str) -> str:
+    """The subject of this kind for a canonical service id or a folder of keys. A prefix gives a prefix."""
+    # SQLite's text functions stop at NUL, which an id may contain.
+    return kind + name.encode("unicode_escape").decode("ascii")
+
+
+def folder_of(key: str) -> str:
+    """The part of a key or prefix up to and including its last slash."""
+    return key[: key.rfind("/") + 1]
+
+
+def subject_of(event: Event) -> str:
+    if isinstance(event, InstanceEvent):
+        return subject(INSTANCES_OF, canonical(event.service_id))
+    if isinstance(event, KeyEvent):
+        return subject(KEYS_IN, folder_of(event.key))
+    if isinstance(event, TokenEvent):
+        return ALL_TOKENS
+    if isinstance(event, LeaderEvent):
+        return ALL_LEADERS
+    service_id = event.target.service_id if isinstance(event, OperatorEvent) else event.service_id
+    return subject(ACTIONS_ON, canonical(service_id)) if service_id else WIDE_ACTIONS
+
+
+def place_of(target: Target) -> str | None:
+    """What a pull-out of a machine or of a whole zone covers, as a string. None for other targets."""
+    if target.kind == "server":
+        return f"machine {canonical_address(target.name)}"
+    return f"zone {canonical(target.zone_id)}" if target.is_whole_zone else None
+
+
+def tag(name: str) -> int:
+    """A hash that is never 0."""
+    return crc32(name.encode()) >> 1 or 1
+
+
+def tag_of(event: Event) -> int:
+    """The hash of an event's instance or place, by which queries skip others without decoding them. 0 for neither."""
+    if isinstance(event, InstanceEvent):
+        return tag(canonical(event.instance_id))
+    place = place_of(event.target) if isinstance(event, OperatorEvent) else None
+    return 0 if place is None else tag(place)

@@ -1,0 +1,133 @@
+"""What ``artemis why`` learns from the history: since when nothing serves a service, and what preceded an expiry.
+
+These findings state recorded facts. They never choose a cause because it was near in time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import astuple
+
+from artemis.api.service.events.chart import serving_now
+from artemis.api.service.events.model import (
+    AFTER_TOKEN_DELETION,
+    LOG_ROW,
+    OUTAGE,
+    DeletedToken,
+    InstanceEvent,
+    OperatorEvent,
+    RuleEvent,
+)
+from artemis.api.service.events.search import HistoryQuery, HistorySearch
+from artemis.api.service.history import EventFilter, actor_suffix
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.diagnosis import FINDINGS_MAX, Finding, format_time
+from artemis.api.service.text import change_text, shown
+from artemis.model import InstanceKey, canonical
+
+_CAUSES = {
+    "expired": "expired",
+    "unregistered": "was unregistered",
+    "removed": "was removed",
+    "check-removed": "was removed by a failing check",
+    "check-failed": "failed a check",
+    "pulled-out": "was taken out of traffic",
+    "replaced": "was registered with another address",
+    "changed": "was registered again",
+    "failback": "left with the end of a failover",
+    "unlinked": "left with the link to its region",
+}
+
+
+class OutageReport:
+    """Adds to a ``Diagnosis``. The caller must be allowed to read the services of its findings."""
+
+    def __init__(self, node: ReplicatedRegistry, history: HistorySearch) -> None:
+        self._node = node
+        self._history = history
+
+    async def of_service(self, service: str) -> Finding | None:
+        """Since when a service has had no serving instance, and what began that. None if one serves."""
+        service_id = canonical(service)
+        if await serving_now(self._node, service_id):
+            return None
+        found = await self._history.page(HistoryQuery(service_id, "", 0, 1, required_flag=OUTAGE))
+        if found.problem:
+            return Finding("outage", f"This member cannot tell since when none is available, because {found.problem}.")
+        row = found.rows[0] if found.rows else None
+        gap_end_ms = max([gap.until_ms for gap in found.gaps], default=0)
+        if row is not None and isinstance(row.event, InstanceEvent) and row.at >= gap_end_ms:
+            cause = await self._cause(service_id, row.event)
+            return Finding("outage", f"None has been available since {format_time(row.at)}, when {cause}")
+        if not found.detailed_since_ms:
+            return Finding("outage", "None has ever been available.")
+        return Finding(
+            "outage",
+            f"None has been available since {format_time(found.detailed_since_ms)} or earlier. This member's history"
+            " is incomplete before then; another member may know more.",
+        )
+
+    async def _cause(self, service_id: str, event: InstanceEvent) -> str:
+        text = f"the last one, {shown(event.instance_id)}, {_CAUSES.get(event.event, 'changed')}"
+        if (action := await self._action(service_id, event)) is not None:
+            who = (action.by or "somebody") + actor_suffix(action.actor)
+            text = f"the last one, {shown(event.instance_id)}, was pulled out by {who}"
+            return f"{text}: {action.reason}" if action.reason else f"{text}."
+        if event.event != "check-failed" and (event.address or event.actor):
+            text += f" by {event.address or 'a client'}{actor_suffix(event.actor)}"
+        changes = [change_text(*astuple(change)) for change in event.changes if change.field != "health"]
+        details = ", ".join(changes) or event.detail
+        return f"{text}: {details}." if details else f"{text}."
+
+    async def _action(self, service_id: str, event: InstanceEvent) -> OperatorEvent | RuleEvent | None:
+        if event.action is None:
+            return None
+        at_ms, number = event.action
+        just_it = EventFilter(before=(at_ms, LOG_ROW, number + 1))
+        found = await self._history.page(HistoryQuery(service_id, "", at_ms, 1, True, just_it, has_instances=False))
+        for row in found.rows:
+            if row.number == number and isinstance(row.event, OperatorEvent | RuleEvent):
+                return row.event
+        return None
+
+    async def with_deleted_tokens(self, findings: Sequence[Finding], *, may_list_tokens: bool) -> list[Finding]:
+        """Add to each finding about an expiry that the instance's token had been deleted, if it had."""
+        tombstones = self._node.registry.tombstones.by_key
+        expired_at = {
+            each.key: tombstones[each.key].at_ms
+            for each in findings[:FINDINGS_MAX]
+            if each.code == "expired" and each.key is not None and each.key in tombstones
+        }
+        if not expired_at:
+            return list(findings)
+        service_ids = {key.service_id for key in expired_at}
+        query = HistoryQuery(
+            service_id=service_ids.pop() if len(service_ids) == 1 else "",
+            instance_id="",
+            since_ms=min(expired_at.values()),
+            limit=10 * FINDINGS_MAX,
+            filter=EventFilter(until_ms=max(expired_at.values())),
+            required_flag=AFTER_TOKEN_DELETION,
+        )
+        if len(expired_at) == 1:
+            query = query._replace(instance_id=next(iter(expired_at)).instance_id)
+        deletions: dict[InstanceKey | None, DeletedToken] = {}
+        for row in (await self._history.page(query)).rows:
+            if isinstance(event := row.event, InstanceEvent) and event.deleted_token is not None:
+                key = InstanceKey(*map(canonical, (event.region_id, event.service_id, event.instance_id)))
+                if expired_at.get(key) == row.at:
+                    deletions[key] = event.deleted_token
+
+        completed = []
+        for finding in findings:
+            deletion = deletions.get(finding.key) if finding.code == "expired" else None
+            if deletion is None:
+                completed.append(finding)
+                continue
+            text = f"It had registered with the token {shown(deletion.name)}, which was deleted at "
+            text += format_time(deletion.at_ms)
+            if may_list_tokens and deletion.actor is not None:
+                text += f" by {deletion.actor.subject or deletion.actor.token}"
+            completed.append(finding._replace(text=f"{finding.text} {text}."))
+        return completed
