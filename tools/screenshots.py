@@ -34,7 +34,7 @@ IN_MANUAL = {
     "traffic": "traffic",
 }
 """The path below ``/ui/`` of each picture in the manual."""
-HEIGHTS = {"overview": 790, "service": 1040, "instance": 880, "traffic": 640}
+HEIGHTS = {"overview": 790, "service": 1280, "instance": 880, "traffic": 640}
 FOR_REVIEW = {
     **{name: name for name in PAGES if name},
     **IN_MANUAL,
