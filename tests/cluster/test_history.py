@@ -226,6 +226,7 @@ def test_a_click_on_the_chart_leads_to_the_events_of_that_time(site, theme, widt
                 expect(page.locator(".chart .tabs [aria-current]")).to_have_text(period)
                 expect(page.locator(".chart svg a")).to_have_count(columns)
             assert page.evaluate("document.documentElement.scrollWidth") <= width
+            assert page.locator("header .node").bounding_box()["height"] < 30, "the token's name does not squeeze it"
             fills = {
                 page.evaluate(f"getComputedStyle(document.querySelector('.chart svg .{each}')).fill")
                 for each in ("none", "unknown", "action")
