@@ -30,7 +30,7 @@ class Interval(NamedTuple):
     @property
     def text(self) -> str:
         if self.serving is None:
-            return "not recorded"
+            return "no record"
         return "none available" if self.serving == 0 else f"at least {self.serving:,} available"
 
 

@@ -96,6 +96,9 @@ def test_a_removal_and_a_return_outlast_the_changes_of_other_services(site):
     site.register("payments", "a")
     site.unregister("payments", "a")
     site.register("payments", "a")
+    site.register("quiet", "a", "b")
+    site.unregister("quiet", "a")
+    site.unregister("quiet", "b")
     for batch in range(21):
         names = [f"{batch}-{number}" for number in range(1_000)]
         site.register("jobs", *names)
@@ -112,6 +115,34 @@ def test_a_removal_and_a_return_outlast_the_changes_of_other_services(site):
         ["registered", "unregistered", "registered"],
         ["1", "0", "1"],
     )
+
+    # The replicated state no longer has the removals of this service.
+    count, outage, *removals = site.artemis("why quiet").out.splitlines()
+    assert count == "'quiet' has 0 registered instances, 0 available."
+    assert "when the last one, 'b', was unregistered" in outage
+    assert [line[:28] for line in removals] == ["quiet/b: It was unregistered", "quiet/a: It was unregistered"]
+    assert site.artemis("why quiet a").out.startswith("It was unregistered at")
+    assert "has registered" in site.artemis("why quiet never").out
+    assert "when the last one, 'b'" in text_of(site.console("why", service="quiet"))
+    assert "It was unregistered at" in text_of(site.console("instance", service="quiet", instance="a"))
+
+
+def test_an_action_has_the_serving_instances_after_it(site):
+    site.register("drained", "a", "b", ip="10.0.7.1")
+    site.register("drained", "c", ip="10.0.7.2")
+    site.register("beside", "a", ip="10.0.7.1")
+    site.artemis("pull-out --ip 10.0.7.1 --reason test --by ann --yes")
+    for action in ("pull-out", "bring-back", "pull-out"):
+        site.post(action, {"instance": key("drained", "c"), "by": "bob", "reason": "test"})
+
+    def counts(**query):
+        return [each.get("serving") for each in site.history(collapse="true", **query)["events"][:4]]
+
+    assert counts(service="drained") == [0, 1, 0, 1]
+    assert counts() == [0, 1, 0, None], "a machine has several services"
+    assert counts(service="beside") == [0, 1]
+    page = site.console("history", service="drained", only="services")
+    assert page.column("Available")[:4] == ["0", "1", "0", "1"]
 
 
 def test_a_wrong_port_of_a_checked_instance_shows_with_the_old_address(site):
@@ -215,6 +246,8 @@ def test_a_pruned_permanent_instance_has_its_address(site, tmp_path):
 def test_a_click_on_the_chart_leads_to_the_events_of_that_time(site, theme, width):
     name = f"charted-{theme}"
     site.register(name, "a", "b")
+    for action in ("pull-out", "bring-back") * 3:
+        site.post(action, {"instance": key(name, "a"), "by": "ann", "reason": "-"})
     for instance in "ab":
         site.post("pull-out", {"instance": key(name, instance), "by": HOSTILE, "reason": "-"})
     try:
@@ -237,9 +270,10 @@ def test_a_click_on_the_chart_leads_to_the_events_of_that_time(site, theme, widt
             page.get_by_text("The chart as a list").click()
             site.register(name, "c")
             expect(page.get_by_text("1 of 3 instances is up")).to_be_visible()
-            expect(
-                page.get_by_role("listitem").filter(has_text=f"none available; pulled out by {HOSTILE}").first
-            ).to_be_visible()
+            expect(page.get_by_role("listitem").filter(has_text=f"pulled out by {HOSTILE}").last).to_be_visible()
+            titles = " ".join(page.locator(".chart svg title").all_text_contents())
+            assert "earlier action" in titles
+            assert titles.count(f"pulled out by {HOSTILE}") == 2
 
             page.locator(".chart svg a:has(.action)").last.click()
             expect(page.get_by_role("heading", level=1)).to_have_text(f"History of {name}")

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.events import model
+from artemis.api.service.events import model, schema
 from artemis.api.service.events.chart import PERIODS
 from artemis.auth.actor import Actor
 from artemis.auth.scopes import ServiceScope
@@ -192,6 +192,12 @@ class Scenario:
         collapsed = await member.rows(collapse=True)
         local = sum(bool(row.flags & model.LOCAL_INSTANCES) for row in rows)
         assert sum(row.effects + bool(row.flags & model.LOCAL_INSTANCES) for row in collapsed) == local
+        for action in collapsed:
+            effects = [row.event for row in rows if getattr(row.event, "action", None) == (action.at, action.number)]
+            if action.effects and schema.subject_of(action.event) != schema.WIDE_ACTIONS:
+                assert action.serving == effects[0].serving
+            else:
+                assert action.serving is None
         self.seen["effects"] += sum(row.effects for row in collapsed)
 
         # Filters and pages select from the same events.

@@ -161,7 +161,7 @@ def hint_incomplete(found: Mapping[str, Any], since_ms: int) -> None:
     if "degraded" in found:
         hint(f"Events may be missing or lack details on this member, because {printable(found['degraded'])}.")
     if "not_permitted" in found:
-        hint(f"Your token may not read the events of {' and '.join(found['not_permitted'])}.")
+        hint(f"The events of {' and '.join(found['not_permitted'])} are omitted. They need a token that may read them.")
 
 
 @click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
@@ -221,6 +221,8 @@ def event_table(events: Sequence[Mapping[str, Any]], *, wide: bool = False) -> I
 def _changes(event: Mapping[str, Any]) -> str | None:
     if "deleted_token" in event:
         return f"its token {event['deleted_token']} was deleted at {time_of(event['token_deleted_at'])}"
+    if "instance_id" not in event:
+        return None  # the column REASON has them
     return ", ".join(change_texts(event)) or None
 
 

@@ -145,5 +145,7 @@ def _event_fields(row: Row, *, collapse: bool) -> Fields:
             values |= {"deleted_token": event.deleted_token.name, "token_deleted_at": event.deleted_token.at_ms}
     if collapse and row.effects:
         values["instances"] = row.effects
+        if row.serving is not None:
+            values["serving"] = row.serving
     fields = to_fields(values)
     return fields | to_fields(target_fields(event.target)) if isinstance(event, OperatorEvent) else fields

@@ -98,12 +98,10 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
             findings = await diagnosis.of_machine(given["ip"])
         elif instance is None:
             findings = await diagnosis.of_service(service)
-            if findings[0].code == "service" and (outage := await deps.layer.outages.of_service(service)):
-                findings.insert(1, outage)
         else:
             findings = await diagnosis.of_instance(service, instance)
         is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
-        findings = await deps.layer.outages.with_deleted_tokens(findings, may_list_tokens=is_admin)
+        findings = await deps.layer.outages.complete(findings, service, instance, may_list_tokens=is_admin)
         if service is not None:
             findings = [*deps.layer.reports.region_findings(service), *findings]
         reasons = [

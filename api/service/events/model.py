@@ -20,7 +20,7 @@ InstanceEventName = Literal["registered", "changed", "removed", Cause]
 KeyEventName = Literal["keys-written", "keys-deleted", "keys-changed"]
 TokenEventName = Literal["token-created", "token-changed", "token-rotated", "token-deleted"]
 PrimaryEventName = Literal["election-started", "election-ended", "primary-changed"]
-LeaderEventName = Literal["leader-elected", "leader-lost"]
+LeaderEventName = Literal["leader-elected", "leader-found", "leader-lost"]
 EventName = Literal[
     InstanceEventName,
     "pull-out",
@@ -209,6 +209,8 @@ class Row(Struct, frozen=True, array_like=True, gc=False):
     event: Event
     effects: int = 0
     """For an action that a query has found: how many of the query's instances left or entered lookups."""
+    serving: int | None = None
+    """For such an action: the serving instances after the last of those effects, if they are all of one service."""
 
     @property
     def position(self) -> tuple[int, int, int]:

@@ -20,6 +20,7 @@ from artemis.api.service.events.model import (
     LOG_ROW,
     TOKENS,
     Gap,
+    InstanceEvent,
     Mark,
     Row,
 )
@@ -35,6 +36,8 @@ RESULT_BYTES_MAX = 1024 * 1024
 
 _rows_decoder = json.Decoder(list[Row])
 _NEWEST_FIRST = "at DESC, source DESC, number DESC"
+_SERVING_POSITION = 1 + InstanceEvent.__struct_fields__.index("serving")
+"""In the JSON array of an event, which starts with its tag."""
 
 
 class Selection(Struct, frozen=True, kw_only=True):
@@ -113,7 +116,7 @@ def select(connection: Connection, selection: Selection) -> Candidates:
     """
     is_of_all = not service and selection.scope is None
 
-    effects = "SELECT count(*) FROM events AS effect INDEXED BY effects WHERE effect.action = events.number"
+    effects = "FROM events AS effect INDEXED BY effects WHERE effect.action = events.number"
     if service:
         effects += " AND effect.subject = (SELECT id FROM subjects WHERE name = :own)"
         arguments["own"] = schema.subject(schema.INSTANCES_OF, service)
@@ -121,6 +124,13 @@ def select(connection: Connection, selection: Selection) -> Candidates:
         effects += f" AND +effect.subject IN ({selected})"
     if instance:
         effects += " AND effect.tag = :instance"
+    serving = f"""
+        SELECT json_extract(last.body, '$[{_SERVING_POSITION}]') FROM events AS last
+        WHERE (last.subject, last.at, last.source, last.number) = (
+            SELECT effect.subject, effect.at, effect.source, effect.number {effects} ORDER BY effect.number DESC LIMIT 1
+        )
+    """
+    is_of_one_service = "true" if service else "subject IS NOT (SELECT id FROM subjects WHERE name = :wide)"
 
     conditions = [
         "at BETWEEN :since AND :until AND (+at, +source, +number) < (:at, :source, :number)",
@@ -133,7 +143,7 @@ def select(connection: Connection, selection: Selection) -> Candidates:
     if service:
         # Only instances and actions on places have tags.
         is_other_instance = "tag != :instance" if instance else "false"
-        is_other_place = f"tag NOT IN (SELECT value FROM json_each(:places)) AND NOT ({effects})"
+        is_other_place = f"tag NOT IN (SELECT value FROM json_each(:places)) AND NOT EXISTS (SELECT 1 {effects})"
         conditions.append(f"NOT (tag != 0 AND iif(source = {LOG_ROW}, {is_other_place}, {is_other_instance}))")
     # The index by time lacks the body, and fetching a million bodies through it is slower than reading all subjects.
     if is_of_all and not selection.actor:
@@ -146,10 +156,11 @@ def select(connection: Connection, selection: Selection) -> Candidates:
         f"""
         SELECT group_concat(line) FROM (
             SELECT line, sum(length(line)) OVER (ORDER BY {_NEWEST_FIRST}) - length(line) AS bytes_before FROM (
-                SELECT at, source, number, printf('[%d,%d,%d,%d,%s,%d]',
-                    at, source, number, flags, body, iif(source = {LOG_ROW}, ({effects}), 0)) AS line
-                FROM (
-                    SELECT at, source, number, flags, body FROM {table} WHERE {" AND ".join(conditions)}
+                SELECT at, source, number, printf('[%d,%d,%d,%d,%s,%d,%s]', at, source, number, flags, body,
+                    iif(source = {LOG_ROW}, (SELECT count(*) {effects}), 0),
+                    coalesce(iif(source = {LOG_ROW} AND {is_of_one_service}, ({serving}), NULL), 'null')
+                ) AS line FROM (
+                    SELECT subject, at, source, number, flags, body FROM {table} WHERE {" AND ".join(conditions)}
                     ORDER BY {_NEWEST_FIRST} LIMIT :limit
                 ) AS events
             )

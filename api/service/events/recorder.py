@@ -328,8 +328,12 @@ class Recorder:
     async def _record_leader(self, store: Store, progress: Progress) -> None:
         status, last = self._node.serving_status(), progress.leader
         if status.known_leader and status.leader_id is not None:
-            event = LeaderEvent("leader-elected", status.leader_id, status.term)
+            # The time of the event is that of an election only if this process has seen the term before it.
+            is_new = self._has_seen_leader and last is not None and last.term != status.term
+            event = LeaderEvent("leader-elected" if is_new else "leader-found", status.leader_id, status.term)
             self._has_seen_leader = True
+            if last is not None and last.event != "leader-lost" and last.term == status.term:
+                return
         elif last is not None and self._has_seen_leader:  # a member that starts knows no leader either
             event = LeaderEvent("leader-lost", last.member, last.term)
         else:
@@ -382,5 +386,6 @@ class Recorder:
         except Exception as exc:  # noqa: BLE001
             if is_damage(exc):
                 self._damage = exc
+            self._saved_at = -IDLE_WRITE_INTERVAL_S  # so that the next write checks the files, even without events
             return None, f"its database cannot be read ({exc})"
         return result, None if is_current else "its database is behind"

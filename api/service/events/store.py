@@ -10,6 +10,7 @@ import os
 import shutil
 import threading
 import time
+import weakref
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import chain
@@ -39,6 +40,8 @@ READ_TIMEOUT_S = 3.0
 BLOCK_BYTES = 4_096
 """SQLite's page size."""
 
+_SUFFIXES = ("", "-wal", "-shm")
+"""The files of one database."""
 _encoder = json.Encoder()
 
 
@@ -127,6 +130,7 @@ class Store:
         self._uptime_s = 0.0
         self._opened_at = 0.0
         self._expired_at_clock = -1
+        self._opened_inodes: list[int | None] = []
 
     # Opening and closing
 
@@ -144,6 +148,7 @@ class Store:
         if version == 0:
             connection.executescript(f"BEGIN; {schema.TABLES} PRAGMA user_version = {schema.VERSION}; COMMIT")
         progress.cluster_id = cluster_id
+        self._opened_inodes = self._inodes()
         self._uptime_s, self._opened_at = progress.uptime_s, time.monotonic()
         return progress, json.decode(self._meta("deleted_tokens") or "[]", type=list[DeletedToken])
 
@@ -157,6 +162,8 @@ class Store:
             os.close(os.open(self.path, os.O_CREAT | os.O_WRONLY, 0o600))  # SQLite gives its other files this mode
         connection = sqlite3.connect(self.path or ":memory:", isolation_level=None, check_same_thread=False)
         self._connection = connection
+        if self.path is None:
+            weakref.finalize(self, connection.close)  # nothing else closes it, and Python 3.13 warns of that
         connection.executescript(f"""
             PRAGMA page_size = {BLOCK_BYTES};
             PRAGMA auto_vacuum = INCREMENTAL;
@@ -186,7 +193,7 @@ class Store:
                 self._remove(self.path)
 
     def _remove(self, path: Path) -> None:
-        for suffix in ("", "-wal", "-shm"):
+        for suffix in _SUFFIXES:
             Path(f"{path}{suffix}").unlink(missing_ok=True)
 
     # Writing
@@ -274,6 +281,9 @@ class Store:
                 self._writer.executescript("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def _fit(self) -> None:
+        # SQLite goes on writing to a file that was deleted, where nobody can read it.
+        if self._inodes() != self._opened_inodes:
+            raise StoreUnusable("its files were deleted or replaced")
         # A transaction adds its pages before the next eviction. They get half as much as the write-ahead log.
         room_bytes = self._room_bytes()
         self._retention().fit(room_bytes - _wal_share(room_bytes) * 3 // 2)
@@ -299,13 +309,20 @@ class Store:
 
     def disk_bytes(self) -> int:
         """The size of the database's files."""
-        return sum(map(self._file_bytes, ("", "-wal", "-shm")))
+        return sum(map(self._file_bytes, _SUFFIXES))
 
     def _file_bytes(self, suffix: str) -> int:
+        status = self._stat(suffix)
+        return 0 if status is None else status.st_size
+
+    def _inodes(self) -> list[int | None]:
+        return [None if status is None else status.st_ino for status in map(self._stat, _SUFFIXES)]
+
+    def _stat(self, suffix: str) -> os.stat_result | None:
         try:
-            return 0 if self.path is None else os.stat(f"{self.path}{suffix}").st_size
+            return None if self.path is None else os.stat(f"{self.path}{suffix}")
         except FileNotFoundError:
-            return 0
+            return None
 
     def _retention(self) -> Retention:
         return Retention(self._writer, self.rows_max, self._limit_log)

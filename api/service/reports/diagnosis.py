@@ -24,6 +24,7 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.spelling import closest_name
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.service import PULL_OUT
+from artemis.auth.actor import Actor
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.copies import mark_of
@@ -150,8 +151,7 @@ class Diagnosis:
             findings += self._pending_pull_outs(lambda target: target.service_id == service_id)
         if not records and not any(finding.key for finding in findings):
             return [await self._unknown(service, None), *findings]
-        text = f"{shown(service)} has {counted(len(records), 'registered instance')}, {available} available."
-        return [Finding("service", text), *findings]
+        return [count_finding(service, len(records), available), *findings]
 
     async def of_machine(self, address: str) -> list[Finding]:
         """Everything that is known about the instances that are or were at an IP address."""
@@ -393,20 +393,33 @@ class Diagnosis:
                         text = f"It expired or was unregistered at {ended}."
                     findings[change.key] = Finding("removed", text, change.key)
         for key, row in self._registry.tombstones.by_key.items():
-            if not wanted(key, row.ip):
-                continue
-            ended, renewed = format_time(row.at_ms), format_time(row.at_ms - row.silent_ms)
-            if row.because == "expired":
-                text = f"Its lease expired at {ended}, because it was last renewed at {renewed}."
-            elif row.because == "check-removed":
-                text = f"It was removed at {ended}, because a check had been failing for its remove_after_ms."
-            else:
-                text = f"It was unregistered at {ended} by {row.address or 'its owner'}{actor_suffix(row.actor)}."
-            findings[key] = Finding(cast(FindingCode, row.because), text, key)
+            if wanted(key, row.ip):
+                findings[key] = removal_finding(key, row.because, row.at_ms, row.address, row.actor, row.silent_ms)
         return list(findings.values())
 
     def _time(self, clock_ms: int) -> str:
         return format_time(clock_ms + self._offset_ms)
+
+
+def removal_finding(
+    key: InstanceKey, cause: str, at_ms: int, address: str | None, actor: Actor | None, silent_ms: int | None = None
+) -> Finding:
+    """Why an instance is gone. ``silent_ms``: the time from its last renewal until then, if it is known."""
+    ended = format_time(at_ms)
+    if cause == "expired":
+        renewal = "" if silent_ms is None else f", because it was last renewed at {format_time(at_ms - silent_ms)}"
+        text = f"Its lease expired at {ended}{renewal}."
+    elif cause == "check-removed":
+        text = f"It was removed at {ended}, because a check had been failing for its remove_after_ms."
+    else:
+        text = f"It was unregistered at {ended} by {address or 'its owner'}{actor_suffix(actor)}."
+    return Finding(cast(FindingCode, cause), text, key)
+
+
+def count_finding(service: str, registered: int, available: int) -> Finding:
+    """The first finding about a whole service."""
+    text = f"{shown(service)} has {counted(registered, 'registered instance')}, {available} available."
+    return Finding("service", text)
 
 
 def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[FindingCode, str]]:

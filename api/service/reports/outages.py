@@ -22,7 +22,7 @@ from artemis.api.service.events.model import (
 from artemis.api.service.events.search import HistoryQuery, HistorySearch
 from artemis.api.service.history import EventFilter, actor_suffix
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.reports.diagnosis import FINDINGS_MAX, Finding, format_time
+from artemis.api.service.reports.diagnosis import FINDINGS_MAX, Finding, count_finding, format_time, removal_finding
 from artemis.api.service.text import change_text, shown
 from artemis.model import InstanceKey, canonical
 
@@ -47,7 +47,38 @@ class OutageReport:
         self._node = node
         self._history = history
 
-    async def of_service(self, service: str) -> Finding | None:
+    async def complete(
+        self, findings: list[Finding], service: str | None, instance: str | None, *, may_list_tokens: bool
+    ) -> list[Finding]:
+        """Add what only the history knows to the findings about a service, an instance or a machine."""
+        findings = await self._with_deleted_tokens(findings, may_list_tokens=may_list_tokens)
+        if service is None:
+            return findings
+        # The state retains a limited number of removals, and then takes the name for one that it has never seen.
+        if findings[0].code in ("never-seen", "other-spelling"):
+            removals = await self._recorded_removals(service, instance, may_list_tokens=may_list_tokens)
+            if removals:
+                findings[:1] = removals if instance else [count_finding(service, 0, 0), *removals]
+        if findings[0].code == "service" and (outage := await self._outage(service)):
+            findings.insert(1, outage)
+        return findings
+
+    async def _recorded_removals(self, service: str, instance: str | None, *, may_list_tokens: bool) -> list[Finding]:
+        """A finding for each instance whose latest event is its removal, the most recent first."""
+        query = HistoryQuery(canonical(service), canonical(instance), 0, 10 * FINDINGS_MAX)
+        findings: list[Finding] = []
+        seen: set[InstanceKey] = set()
+        for row in (await self._history.page(query)).rows:
+            event = row.event
+            if not isinstance(event, InstanceEvent) or (key := _key_of(event)) in seen:
+                continue
+            seen.add(key)
+            if event.event in ("expired", "unregistered", "check-removed"):
+                finding = removal_finding(key, event.event, row.at, event.address, event.actor)
+                findings.append(_with_deletion(finding, event.deleted_token, may_list_tokens=may_list_tokens))
+        return findings
+
+    async def _outage(self, service: str) -> Finding | None:
         """Since when a service has had no serving instance, and what began that. None if one serves."""
         service_id = canonical(service)
         if await serving_now(self._node, service_id):
@@ -91,7 +122,7 @@ class OutageReport:
                 return row.event
         return None
 
-    async def with_deleted_tokens(self, findings: Sequence[Finding], *, may_list_tokens: bool) -> list[Finding]:
+    async def _with_deleted_tokens(self, findings: Sequence[Finding], *, may_list_tokens: bool) -> list[Finding]:
         """Add to each finding about an expiry that the instance's token had been deleted, if it had."""
         tombstones = self._node.registry.tombstones.by_key
         expired_at = {
@@ -115,19 +146,27 @@ class OutageReport:
         deletions: dict[InstanceKey | None, DeletedToken] = {}
         for row in (await self._history.page(query)).rows:
             if isinstance(event := row.event, InstanceEvent) and event.deleted_token is not None:
-                key = InstanceKey(*map(canonical, (event.region_id, event.service_id, event.instance_id)))
+                key = _key_of(event)
                 if expired_at.get(key) == row.at:
                     deletions[key] = event.deleted_token
+        return [
+            _with_deletion(each, deletions.get(each.key), may_list_tokens=may_list_tokens)
+            if each.code == "expired"
+            else each
+            for each in findings
+        ]
 
-        completed = []
-        for finding in findings:
-            deletion = deletions.get(finding.key) if finding.code == "expired" else None
-            if deletion is None:
-                completed.append(finding)
-                continue
-            text = f"It had registered with the token {shown(deletion.name)}, which was deleted at "
-            text += format_time(deletion.at_ms)
-            if may_list_tokens and deletion.actor is not None:
-                text += f" by {deletion.actor.subject or deletion.actor.token}"
-            completed.append(finding._replace(text=f"{finding.text} {text}."))
-        return completed
+
+def _key_of(event: InstanceEvent) -> InstanceKey:
+    return InstanceKey(*map(canonical, (event.region_id, event.service_id, event.instance_id)))
+
+
+def _with_deletion(finding: Finding, deletion: DeletedToken | None, *, may_list_tokens: bool) -> Finding:
+    """Add to a finding about an expiry that the instance's token had been deleted, if it had."""
+    if deletion is None:
+        return finding
+    text = f"It had registered with the token {shown(deletion.name)}, which was deleted at "
+    text += format_time(deletion.at_ms)
+    if may_list_tokens and deletion.actor is not None:
+        text += f" by {deletion.actor.subject or deletion.actor.token}"
+    return finding._replace(text=f"{finding.text} {text}.")

@@ -187,6 +187,11 @@ def damage_event(member, _monkeypatch):
     member.store._writer.execute("UPDATE events SET body = 'x'")
 
 
+def delete_files(member, _monkeypatch):
+    for path in member.directory.iterdir():
+        path.unlink()
+
+
 def fail_writes(member, monkeypatch):
     def fail(*_):
         raise sqlite3.OperationalError("database or disk is full")
@@ -209,7 +214,8 @@ def remove_sqlite(member, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "fault", [damage_header, damage_pages, damage_event, fail_writes, fail_conversion, overflow, remove_sqlite]
+    "fault",
+    [damage_header, damage_pages, damage_event, delete_files, fail_writes, fail_conversion, overflow, remove_sqlite],
 )
 async def test_a_fault_makes_a_gap_and_a_finding_and_reads_go_on(member, monkeypatch, fault):
     monkeypatch.setattr(recorder, "RETRY_S", 0)
@@ -230,6 +236,19 @@ async def test_a_fault_makes_a_gap_and_a_finding_and_reads_go_on(member, monkeyp
     assert [row.event.serving for row in page.rows[:3]] == [1, 0, 1]
     assert page.gaps
     assert "gap" in next(member.recorder.problems())
+
+
+@pytest.mark.parametrize("suffix", ["", "-wal", "-shm"])
+async def test_recording_resumes_after_any_of_its_files_is_deleted(member, monkeypatch, suffix):
+    monkeypatch.setattr(recorder, "RETRY_S", 0)
+    await outage(member, "orders")
+    (member.directory / f"{store.FILE_NAME}{suffix}").unlink()
+    await outage(member, "stock")
+    assert "deleted" in next(member.recorder.problems())
+    await member.sync()
+    await outage(member, "later")
+    page = await member.page("later")
+    assert (page.problem, [row.event.serving for row in page.rows]) == (None, [1, 0, 1])
 
 
 async def test_a_hanging_disk_delays_a_read_only_briefly_and_loses_nothing(member, monkeypatch):
@@ -266,8 +285,14 @@ async def test_changes_of_leader_are_recorded_once_also_across_a_restart(member)
         await member.sync()
     member.start()
     found = [(row.event.event, row.event.member) for row in await member.rows(optional_categories=model.LEADERS)]
-    assert found == [("leader-elected", "n2"), ("leader-lost", "n1"), ("leader-elected", "n1")]
+    assert found == [("leader-elected", "n2"), ("leader-lost", "n1"), ("leader-found", "n1")]
     assert await member.rows() == []
+
+    # The member did not see this election, so it does not claim its time.
+    member.cluster.leader_id, member.cluster.term = "n3", 5
+    member.cluster.advance(10)
+    member.start()
+    assert (await member.rows(optional_categories=model.LEADERS))[0].event == model.LeaderEvent("leader-found", "n3", 5)
 
 
 @pytest.mark.parametrize("name", ["a\x00b", "back\\slash", "größe😀", "%_*?[", "'\"", "\x7f"])
