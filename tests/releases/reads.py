@@ -115,6 +115,7 @@ def status_reads(service):
     for path in ("machines", "regions", f"lost-services?text={service}"):
         yield path, None
     yield f"history?service={service}", None
+    yield f"history/availability?service={service}", None
     yield "why?ip=127.0.1.1", None
     for name in ("plain", "changed", "down", "gone", "expired", "out", "on-machine", "in-zone", "in-group", "never"):
         yield f"history?service={service}&instance={name}", None
