@@ -493,7 +493,7 @@ def test_a_slow_update_keeps_the_focus_where_it_has_moved_meanwhile(page, here, 
     link = page.get_by_role("row", name="10.14.0.1").get_by_role("link", name="Pull out")
     with slow_update(page, here, service):
         link.focus()
-    expect(page.get_by_role("row", name="10.14.0.2")).to_be_visible()
+    expect(page.get_by_role("row", name="http://10.14.0.2/")).to_be_visible()
     expect(link).to_be_focused()
 
 
@@ -523,7 +523,7 @@ def test_without_a_quorum_everything_is_readable_and_nothing_changes(
     page.goto(f"{here}/ui/service?id={service}")
     cluster.kill(*(node for node in cluster.ids if cluster.addresses[node].url != here))
     expect(page.locator(".banner[role=status]")).to_contain_text("No quorum.")
-    expect(page.get_by_role("row", name="10.9.0.1")).to_be_visible()
+    expect(page.get_by_role("row", name="http://10.9.0.1/")).to_be_visible()
     page.get_by_role("link", name="Pull out", exact=True).click()
     expect(page.get_by_role("button", name="Pull out")).to_be_disabled()
     page.get_by_role("link", name="History").click()

@@ -4,12 +4,13 @@ import asyncio
 
 import pytest
 
-from artemis.api.cli.commands.status import judge
+from artemis.api.cli.commands.status import MEMBER_TIMEOUT_S, judge
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.service.reports import service_health
 from artemis.catalog.commands import Register, Registration
+from artemis.client import RetryPolicy
 from tests.support.console import HOSTILE, Console
 from tests.support.http import ADMIN, Api, pull_out
 from tests.support.linked_node import LinkedNode, at, three_regions
@@ -129,7 +130,8 @@ def test_beyond_the_bound_the_newest_healthy_services_are_omitted_and_counted():
     assert "\nartemis_services_omitted 10\n" in response.text
 
 
-def test_status_names_fifty_services_with_outages_first_and_stays_healthy():
+def test_status_names_fifty_services_with_outages_first_and_stays_healthy(monkeypatch):
+    monkeypatch.setattr(service_health, "SEARCH_TIMEOUT_S", 60)
     linked = LinkedNode()
     register(linked, ["a-drained", "b-fine"])
     pull_out(linked.api, "a-drained", "db-1", "lab")
@@ -161,6 +163,15 @@ def test_status_says_when_its_search_timed_out(monkeypatch):
     register(linked, [f"s{number}" for number in range(2_000)])
     (finding,) = report_of(linked.api)["findings"]
     assert "still being counted" in finding["message"]
+
+    # Each report continues the search, so it ends however short the timeout is.
+    assert any(not report_of(linked.api)["findings"] for _ in range(200))
+    linked.add(at("lab", "s7", status="down"))
+    assert unavailable(report_of(linked.api)) == ["s7"]
+
+
+def test_the_search_ends_long_before_the_status_command_gives_up():
+    assert RetryPolicy().within(MEMBER_TIMEOUT_S).read_timeout_s / 3 > service_health.SEARCH_TIMEOUT_S
 
 
 def test_status_ignores_the_outages_that_only_a_stale_member_sees():

@@ -8,7 +8,7 @@ import pytest
 
 from artemis import snapshot
 from artemis.api.service.discovery.routing import RoutingTable, State
-from artemis.api.service.reports import counts
+from artemis.api.service.reports import counts, service_health
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.catalog.commands import Register, Registration, Renew, Unregister
 from artemis.commands import LOG_FORMAT, Proposal
@@ -151,6 +151,7 @@ def run(seed):
 @pytest.mark.parametrize("first_seed", [0, 3, 6])
 def test_the_counts_equal_a_recount(monkeypatch, first_seed):
     monkeypatch.setattr(sweep, "SEARCHED_MAX", 2)  # so that a pull-out takes several entries
+    monkeypatch.setattr(service_health, "SEARCH_TIMEOUT_S", 60)
     seen = sum(map(run, range(first_seed, first_seed + 3)), Counter())
     assert {("own", state) for state in State} | {("failover", State.HELD), ("import", State.HELD), "sweep"} <= set(
         seen

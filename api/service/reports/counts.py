@@ -121,6 +121,8 @@ class CountTable:
         """The services in ``by_service`` that have an instance in any other state than ``up``. Read only."""
         self._suspects: set[str] = set()
         """The services whose entry may be outdated or missing."""
+        self._served: set[str] = set()
+        """The suspects that ``unserved`` has found to be served, and that have not changed since."""
         self._with_holds: set[str] = set()
         self._sequence = count(1)
         # What ``collect`` has seen. The reference is weak, so that a registry is freed when a snapshot replaces it.
@@ -141,11 +143,14 @@ class CountTable:
         is_same_registry = self._registry is not None and self._registry() is registry
         # A service that has only routes moves between the local and an imported index without a change.
         if is_same_registry and regions == self._regions and not isinstance(changes, Compacted):
-            self._suspects.update([change.service_id for change in changes])
+            changed = {change.service_id for change in changes}
         else:
-            self._suspects.update(self.by_service, registry.service_ids(self._region or None))
+            changed = {*self.by_service, *registry.service_ids(self._region or None)}
+            self._served.clear()
         with_holds = registry.services_with_holds(self._region or None)
-        self._suspects |= with_holds | self._with_holds
+        changed |= with_holds | self._with_holds
+        self._suspects |= changed
+        self._served -= changed
         self._registry, self._revision, self._regions = ref(registry), registry.revision, regions
         self._with_holds = with_holds
 
@@ -169,16 +174,17 @@ class CountTable:
         """Yield the canonical id and the counts of each wanted service that has instances, of which none serves.
 
         This is much cheaper than ``refresh``, because a changed service is recounted only if its first instances do
-        not serve.
+        not serve. A search that is cancelled keeps its progress for the next one.
         """
         self.collect()
         slicer = Slicer(MEDIUM_BATCH_SIZE)
-        for service_id in self.not_all_up | self._suspects:
+        for service_id in (self.not_all_up | self._suspects) - self._served:
             await slicer.spend()
             if not is_wanted(service_id):
                 continue
             if service_id in self._suspects:
                 if self._is_obviously_served(service_id):
+                    self._served.add(service_id)
                     continue
                 await slicer.spend(await self._update(service_id))
             counts = self.by_service.get(service_id)

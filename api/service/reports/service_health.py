@@ -29,8 +29,8 @@ SERVICES_MAX = 20_000
 """Maximum number of services in one scrape, not counting the required ones."""
 UNAVAILABLE_SERVICES_MAX = 50
 """Maximum number of findings ``service-unavailable`` in a status report."""
-SEARCH_TIMEOUT_S = 1.0
-"""``artemis status`` counts a member as down if its report takes 2 s, so the search for these findings ends earlier."""
+SEARCH_TIMEOUT_S = 0.2
+"""``artemis status`` counts a member as down if its report takes 0.67 s, so the search ends much earlier."""
 
 
 class ServiceHealth(Struct, frozen=True, gc=False):
