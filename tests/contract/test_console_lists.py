@@ -149,7 +149,8 @@ def test_one_action_is_one_row_of_the_history(page):
     console.operate("pull-out", machine={"ip": "10.0.0.1"})
     console.operate("bring-back", machine={"ip": "10.0.0.1"})
     console.operate("rules/set", service_id="orders", rule="r", groups=[{"group_id": n, "weight": 1} for n in "abc"])
-    assert sorted(row for row in console.get(page).rows("Event", "Subject") if row[0] != "registered") == [
+    rows = console.get(page).rows("Event", "Subject")
+    assert sorted(row for row in rows if row[0] not in ("registered", "leader found")) == [
         ("brought back", "machine 10.0.0.1 3 instances"),
         ("pulled out", "machine 10.0.0.1 3 instances"),
         ("weights changed", "rule r"),
