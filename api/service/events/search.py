@@ -141,6 +141,12 @@ class _Search:
         self._newest = NewestRows(query.limit + 1, query.since_ms, self._shows)
 
     async def run(self) -> History:
+        try:
+            return await self._find()
+        finally:
+            del self._newest  # it refers to this object, and the cycle would keep the rows until a garbage collection
+
+    async def _find(self) -> History:
         query, registry, offset_ms = self._query, self._registry, self._clock.offset_ms()
         state_since_ms = complete_since_ms(registry, self._sources, offset_ms)
         oldest_revision = registry.oldest_revision(self._sources)
