@@ -18,6 +18,7 @@ from tests.support.sample_writes import HOLDER, WRITES, Write
 
 READS = [
     *("/", "/metrics", "/openapi.json", "/api/export", "/api/mirror/instances", "/api/issuers", "/api/whoami"),
+    "/metrics/services",
     "/api/replication/registry/services.json?regionId=local",
     f"/api/sessions/watch?id={HOLDER}&since=0&wait_ms=0",
     *("/api/keys/version?key=old&revision=3", "/api/keys/preview-undo?revision=2", "/api/keys/preview-delete?key=old"),
