@@ -300,7 +300,8 @@ def test_every_metric_that_documents_alerts_and_dashboard_name_is_exported(start
     node = start(None, *(f"--{name}-listen=127.0.0.1:{free_ports(1)[0]}" for name in ("dns", "xds")))
     assert node.http.post("/api/registry/register.json", json={"instances": [INSTANCE]}).status_code == 200
     exported = node.http.get("/metrics").text
-    assert {name for name in named if name.rstrip("_") not in exported} == set()
+    of_services = node.http.get("/metrics/services?required=orders").text
+    assert {name for name in named if name.rstrip("_") not in exported + of_services} == set()
 
     samples = dict(re.findall(r"^([^#\s]\S*) (\S+)$", exported, re.MULTILINE))
     versions = f'python="{platform.python_version()}",version="{version("artemis-registry")}"'
