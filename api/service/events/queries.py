@@ -65,7 +65,7 @@ class Extent(Struct, frozen=True, kw_only=True):
     horizon_ms: int = 0
     """Before this time, any subject may have lost events."""
     subject_horizon_ms: int = 0
-    """The same for the subjects of a ``Selection``. It is at least ``horizon_ms``."""
+    """Before this time, a subject of the ``Selection`` may have lost events. It is at least ``horizon_ms``."""
     started_ms: int = 0
     gaps: tuple[Gap, ...] = ()
     mark: Mark = Mark()
@@ -85,7 +85,7 @@ class Levels(Struct, frozen=True):
     rows: list[tuple[int, int, int, int]]
     """The start in seconds, and the first, minimum and last number of serving instances. The oldest first."""
     extent: Extent
-    """Its horizon is that of the levels."""
+    """``horizon_ms`` is the time before which levels were evicted. Events have a retention of their own."""
 
 
 def select(connection: Connection, selection: Selection) -> Candidates:

@@ -138,51 +138,39 @@ class _Search:
         """Where the selected instances are or recently were. Pull-outs of these machines and zones concern them."""
         self._configured_ids: set[str | None] = set()
         """For selected instances that are worker processes, the configured ids from which their own ids derive."""
-        self._newest = NewestRows(query.limit + 1, query.since_ms, self._shows)
 
     async def run(self) -> History:
-        try:
-            return await self._find()
-        finally:
-            del self._newest  # it refers to this object, and the cycle would keep the rows until a garbage collection
-
-    async def _find(self) -> History:
-        query, registry, offset_ms = self._query, self._registry, self._clock.offset_ms()
-        state_since_ms = complete_since_ms(registry, self._sources, offset_ms)
-        oldest_revision = registry.oldest_revision(self._sources)
+        query = self._query
+        # Not an attribute: it refers to this object, and the cycle would keep the rows until a garbage collection.
+        newest = NewestRows(query.limit + 1, query.since_ms, self._shows)
+        state_since_ms = complete_since_ms(self._registry, self._sources, self._clock.offset_ms())
+        oldest_revision = self._registry.oldest_revision(self._sources)
         if query.service_id and not query.required_flag:
             await self._find_places()
-        extent, problem, stopped_at = await self._search_database()
+        extent, problem, stopped_at = await self._search_database(newest)
 
         # The database knows which changes are effects of actions, and the state does not. So use the state's changes
         # only for periods in which the database has lost those of all selected services.
         changes_horizon_ms = extent.subject_horizon_ms if query.service_id else extent.horizon_ms
         uses_old_changes = state_since_ms < changes_horizon_ms
-        if not query.required_flag and (problem or self._newest.earliest_ms < extent.subject_horizon_ms):
-            await self._search_state(extent, changes_horizon_ms if uses_old_changes else 0, is_behind=bool(problem))
-
-        rows = _without_duplicate_removals(self._newest.rows())
-        truncated = len(self._newest) > query.limit or stopped_at is not None
-        if stopped_at is not None:
-            rows = [row for row in rows if row.position >= stopped_at]
-        rows = rows[: query.limit]
-        older: Position | None = stopped_at
-        if rows and len(self._newest) > query.limit and (stopped_at is None or len(rows) == query.limit):
-            older = rows[-1].position
+        if not query.required_flag and (problem or newest.earliest_ms < extent.subject_horizon_ms):
+            old_changes_until_ms = changes_horizon_ms if uses_old_changes else 0
+            await self._search_state(newest, extent, old_changes_until_ms, is_behind=bool(problem))
+        rows, truncated, older = _cut_page(newest, query.limit, stopped_at)
 
         detailed_since_ms = max([extent.subject_horizon_ms, *(gap.until_ms for gap in extent.gaps)])
         since_ms = max([extent.subject_horizon_ms, *(gap.imported_since_ms for gap in extent.gaps)])
-        if query.optional_categories:
+        if query.optional_categories:  # the state does not fill gaps in these
             since_ms = detailed_since_ms
         elif uses_old_changes and (query.service_id or extent.horizon_ms == extent.subject_horizon_ms):
             since_ms = state_since_ms
-        if problem and oldest_revision > extent.mark.revision:
+        if problem and oldest_revision > extent.mark.revision:  # the state has dropped changes that were never written
             since_ms = max(since_ms, state_since_ms)
         page_since_ms = query.since_ms if older is None else older[0]
         gaps = [gap for gap in extent.gaps if gap.since_ms <= self._until_ms and gap.until_ms > page_since_ms]
         return History(rows, truncated, older, since_ms, detailed_since_ms, gaps, problem)
 
-    async def _search_database(self) -> tuple[Extent, str | None, Position | None]:
+    async def _search_database(self, newest: NewestRows) -> tuple[Extent, str | None, Position | None]:
         """Returns the database's extent, its problem, and the position at which the search ended early, if it did."""
         query, before = self._query, self._query.filter.before
         places = list(map(schema.tag, self._places))
@@ -211,15 +199,17 @@ class _Search:
                 return Extent(), stored.problem, None
             extent, problem = stored.candidates.extent, problem or stored.problem
             for row in stored.candidates.rows:
-                self._newest.add(row)
-            if len(self._newest) > query.limit or not stored.candidates.has_more:
+                newest.add(row)
+            if len(newest) > query.limit or not stored.candidates.has_more:
                 return extent, problem, None
             before, limit = stored.candidates.rows[-1].position, MEDIUM_BATCH_SIZE
         return extent, problem, before
 
-    async def _search_state(self, extent: Extent, changes_horizon_ms: int, *, is_behind: bool) -> None:
+    async def _search_state(
+        self, newest: NewestRows, extent: Extent, changes_horizon_ms: int, *, is_behind: bool
+    ) -> None:
         """Add the state's events from before the database's horizon and, if it ``is_behind``, from after its mark."""
-        query, newest, mark = self._query, self._newest, extent.mark
+        query, mark = self._query, extent.mark
         retained = Retained.of(self._registry, self._clock.offset_ms(), self._sources)
         until_ms = self._until_ms if is_behind else min(self._until_ms, extent.subject_horizon_ms - 1)
 
@@ -326,6 +316,21 @@ class _Search:
             return True
         name = canonical(target.name)
         return name == query.instance_id or name in self._configured_ids or effects > 0
+
+
+def _cut_page(newest: NewestRows, limit: int, stopped_at: Position | None) -> tuple[list[Row], bool, Position | None]:
+    """Return the rows of a page, whether there may be more, and the cursor of the next page.
+
+    ``stopped_at`` is where the search of the database ended early. Older rows from the state belong to a later page.
+    """
+    rows = _without_duplicate_removals(newest.rows())
+    if stopped_at is not None:
+        rows = [row for row in rows if row.position >= stopped_at]
+    rows = rows[:limit]
+    has_more = len(newest) > limit
+    if rows and has_more and (stopped_at is None or len(rows) == limit):
+        return rows, True, rows[-1].position
+    return rows, has_more or stopped_at is not None, stopped_at
 
 
 def _without_duplicate_removals(rows: list[Row]) -> list[Row]:
