@@ -51,6 +51,7 @@ from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
+from artemis.api.service.reports.hiding_nodes import HidingNodes
 from artemis.api.service.reports.inventory import InventoryService
 from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.reports.outages import OutageReport
@@ -112,6 +113,7 @@ class ServiceLayer:
         self.outages = OutageReport(node, self.history)
         self.losses = LossService(node, self.authorizer, self.clock)
         self.service_health = ServiceHealthReport(node, self.counter, self.losses)
+        self.hiding_nodes = HidingNodes(node)
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)
         self.issuers = IssuerService(node)
         self.key_refresher = KeyRefresher(node, processes)

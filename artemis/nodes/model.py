@@ -25,6 +25,8 @@ Kind = Literal["service", "check", "node", "agent", "address", "api"]
 (``agent``). Services of the agent API are also indexed by their ``address`` and by ``api`` markers
 (``artemis.nodes.index``)."""
 Name = tuple[Kind, str]
+FailureKey = tuple[Scope | None, str] | None
+"""The scope and the canonical id of a node's critical check, or None for its maintenance mode."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -119,6 +121,13 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         """The checks with one of these ids, in any case. Each scope can have its own."""
         wanted = set(map(canonical, check_ids))
         return [each for each in self.checks if canonical(each.check.id) in wanted]
+
+    def failures(self) -> dict[FailureKey, NodeCheck | None]:
+        """What hides the node's instances: its critical checks, and its maintenance mode, which has no check."""
+        found: dict[FailureKey, NodeCheck | None] = {} if self.maintenance is None else {None: None}
+        return found | {
+            (each.scope, canonical(each.check.id)): each for each in self.checks if each.current == "critical"
+        }
 
     def alarms(self) -> tuple[Alarm, ...]:
         """The distinct (scope, verdict) pairs that the node's checks and maintenance mode pass on to its instances."""

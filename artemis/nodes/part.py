@@ -11,7 +11,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from artemis.catalog.alarms import node_name_of
+from artemis.catalog.alarms import Alarms, node_name_of
 from artemis.catalog.part import Catalog, InstanceLedger, machine_bucket
 from artemis.errors import DataDamaged
 from artemis.health.commands import TtlResult
@@ -27,6 +27,7 @@ from artemis.nodes.model import (
     CheckExists,
     DeleteNode,
     EditNode,
+    FailureKey,
     Name,
     NameCount,
     NodeAddressIs,
@@ -115,6 +116,9 @@ class Nodes(Part):
         self._unmigrated_names: dict[InstanceKey, str] = {}
         self.instances_revision = 0
         """A revision after which no instance of ``NODES_SERVICE`` has changed. Not replicated."""
+        self.first_hidden_lease_ids: dict[str, dict[FailureKey, int]] = {}
+        """By node and failure, the lease id of the first registration after that failure began. Only for reports: it is
+        not replicated, and lacks the failures that began before the snapshot from which this state was loaded."""
         self._pull_outs: list[Target] = []
         self._converted_checks: list[int] = []
         """Ids of the checks that the migration has yet to update. ``_pull_outs`` is the same kind of queue for
@@ -133,6 +137,11 @@ class Nodes(Part):
         0 since format 7, in which a change of a node gives each of its services a new revision.
         """
         return 0 if self._is_upgraded else self.instances_revision
+
+    @property
+    def alarms(self) -> Alarms:
+        """The verdicts that unhealthy nodes pass on to their instances. Read only."""
+        return self._catalog.alarms
 
     def get(self, name: str) -> NodeEntry | None:
         """The node with this name, in any case."""
@@ -301,11 +310,21 @@ class Nodes(Part):
             for each in self._entries[entry.name].checks:
                 if each.status is not None and each.status.id not in kept:
                     self._health.node_checks.drop(each.status.id)
+        self._note_failures(entry)
         self._store(entry)
         self.revision = state.next_revision()
         self.sweep.add(entry.name, state)
         for part in state.node_parts:
             part.on_node_changed(entry.name, removed=False)
+
+    def _note_failures(self, entry: NodeEntry) -> None:
+        """Update ``first_hidden_lease_ids`` for a node that is about to be stored."""
+        former = self._entries.get(entry.name) or NodeEntry(entry.name)
+        failures, known = entry.failures(), self.first_hidden_lease_ids.pop(entry.name, {})
+        known = {key: lease_id for key, lease_id in known.items() if key in failures}
+        known |= dict.fromkeys(failures.keys() - former.failures().keys(), self._catalog.leases.next_id)
+        if known:
+            self.first_hidden_lease_ids[entry.name] = known
 
     def _store(self, entry: NodeEntry) -> None:
         name, catalog = entry.name, self._catalog

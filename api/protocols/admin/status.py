@@ -23,6 +23,7 @@ from artemis.api.config.table import ConfigError
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.hiding_nodes import hiding_node_findings
 from artemis.api.protocols.admin.members import members_of
 from artemis.api.protocols.admin.probes import child_reasons, is_ready
 from artemis.api.protocols.admin.schemas import Report
@@ -58,7 +59,9 @@ class NodeRoutes:
         layer = self._deps.layer
         scope = layer.discovery.read_scope(request.principal)
         # A node that has not caught up would report outages of the past.
-        unavailable = await layer.service_health.findings(scope) if layer.consistency.is_ready else []
+        of_services: list[HealthFinding] = []
+        if layer.consistency.is_ready:
+            of_services = await layer.service_health.findings(scope) + await hiding_node_findings(self._deps, scope)
         if scope is None:
             key_prefixes = layer.authorizer.visible_prefixes(request.principal, "read-keys")
             findings = await layer.reports.quota_users.explain(self._deployment.findings(self._deps), key_prefixes)
@@ -76,7 +79,7 @@ class NodeRoutes:
             reasons=[*status.reasons, *child_reasons(children)],
             warnings=warnings,
             bootstrap_warnings=[warning for warning in warnings if warning in status.bootstrap_warnings],
-            findings=findings + unavailable,
+            findings=findings + of_services,
             healthy_peers=healthy_peers(status),
             role=status.role,
             leader_id=status.leader_id if status.known_leader else None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import binascii
 from base64 import b64decode
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from http import HTTPStatus
 
 import orjson
@@ -71,6 +71,7 @@ class TransactionRoutes:
             response = self._coordination.respond(failure, headers + NOT_APPLIED)
             response.status_code, response.outcome = HTTPStatus.CONFLICT, "condition-failed"
             return response
+        headers += warning_headers(self._deps, self._deps.layer.hiding_nodes.warnings(_registered(verbs)))
         if is_partial:
             headers.append(warning_header(_PARTIAL_RESULTS))
         response = self._coordination.respond(b"", headers)
@@ -183,3 +184,10 @@ def _message(failed: KeyFailure | str) -> str:
         "unknown": f"unknown KV verb {_quoted(verb.verb[:64])}",
     }
     return specific.get((verb.verb, failure)) or general[failure]
+
+
+def _registered(verbs: Sequence[Verb]) -> Iterator[tuple[str, str]]:
+    """The node and the name of each service that the verbs store."""
+    for verb in verbs:
+        if isinstance(verb, CatalogVerb) and verb.stores and isinstance(verb.subject, Service):
+            yield verb.node, verb.subject.name

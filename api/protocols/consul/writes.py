@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -26,6 +26,7 @@ from artemis.api.service.consul.draft import Write
 from artemis.api.service.errors import NotFound
 from artemis.api.service.native.consul import CHECK_PREFIX, Status
 from artemis.api.service.registration.checks import NOTE_BYTES_MAX, truncated_note
+from artemis.api.service.registration.input_warnings import InputWarning
 from artemis.api.service.writes.retries import idempotency_key
 
 _PARAMETERS = ("dc", "enable", "note", "reason", "replace-existing-checks")
@@ -54,7 +55,8 @@ class WriteRoutes:
             replace_checks = _replaces_checks(request)
         write, host = self._agent_write(request, warnings, body, service.id)
         revision = await self._agents.register(write, host, service, checks, replace_checks=replace_checks)
-        return written(self._deps, revision, warnings=warnings)
+        hidden = self._deps.layer.hiding_nodes.warnings([(self._agents.node_of(host).name, service.name)])
+        return written(self._deps, revision, warnings=[*hidden, *warnings])
 
     async def deregister(self, request: ApiRequest) -> ApiResponse:
         service_id = path_name(request, "a service id")
@@ -116,7 +118,9 @@ class WriteRoutes:
         datacenter, content = decoding.catalog_registration(_parsed(body), warnings)
         service_id = "" if content.service is None else content.service.id
         write = self._catalog_write(request, datacenter, body, content.node.name, service_id)
-        return self._true(await self._catalog.register(write, content), warnings)
+        revision = await self._catalog.register(write, content)
+        registered = [] if content.service is None else [(content.node.name, content.service.name)]
+        return self._true(revision, [*self._deps.layer.hiding_nodes.warnings(registered), *warnings])
 
     async def catalog_deregister(self, request: ApiRequest) -> ApiResponse:
         body = await self._body(request)
@@ -152,7 +156,7 @@ class WriteRoutes:
             key = idempotency_key(options.request_id, ("consul", request.scope["raw_path"], parameters, body, host))
         return Write(call_context(request, options), key, options.expected_revision)
 
-    def _true(self, revision: int, warnings: WarningCollector) -> ApiResponse:
+    def _true(self, revision: int, warnings: Iterable[InputWarning]) -> ApiResponse:
         """The response to a write of the catalog API."""
         headers = warning_headers(self._deps, warnings)
         return ApiResponse(b"true", "success", self._deps.node.serving_status(), revision, "linearizable", headers)

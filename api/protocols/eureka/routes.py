@@ -80,7 +80,8 @@ class EurekaRoutes:
         options = self._deps.options.write(request)
         call = call_context(request, options)
         revision = await self._writes.register(call, instance, fields, options.expected_revision)
-        return written(self._deps, revision, HTTPStatus.NO_CONTENT, [*warnings, *registration_warnings(sent)])
+        hidden = await self._deps.layer.hiding_nodes.warnings_about([instance])
+        return written(self._deps, revision, HTTPStatus.NO_CONTENT, [*hidden, *warnings, *registration_warnings(sent)])
 
     async def renew(self, request: ApiRequest) -> ApiResponse:
         """Renew the lease of one instance. As in Eureka, the parameters ``status`` and ``overriddenstatus`` have no

@@ -27,8 +27,9 @@ NAME_CHARACTERS_MAX = 64
 PROTOCOL = "ignored"
 """``NativeRegistration.protocol`` under which the names of ignored fields are stored."""
 
-WarningReason = Literal["unknown-field", "unknown-status", "invalid-value", "adjusted"]
-"""``adjusted``: a valid value was moved within a limit, or has no effect."""
+WarningReason = Literal["unknown-field", "unknown-status", "invalid-value", "adjusted", "hidden"]
+"""``adjusted``: a valid value was moved within a limit, or has no effect. ``hidden``: a Consul node hides the
+instance."""
 
 STATUSES = ("up", "down", "starting", "unhealthy", "unknown", "out_of_service")
 _USUAL_WEIGHTS = frozenset(map(str, range(101)))

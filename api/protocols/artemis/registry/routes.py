@@ -69,6 +69,9 @@ class RegistryRoutes:
         specs = list(filter(None, body.instances))
         result = await self._registration.register(call, specs, policy, _if_match(options, body), ignored=body.ignored)
         headers = _registration_headers(result)
+        if (hiding_nodes := self._deps.layer.hiding_nodes).may_exist:
+            registered = (spec.to_instance() for spec in _accepted(specs, result))
+            headers += warning_headers(self._deps, await hiding_nodes.warnings_about(registered))
         if not all(map(looks_usual, specs)):
             headers += warning_headers(self._deps, _value_warnings(specs, result))
         return self._respond("register", request.dialect, body, result, headers)
@@ -148,10 +151,14 @@ def _field_warnings(body: WriteBody) -> Iterator[InputWarning]:
         yield unknown_field(name, likely if is_list or likely is None else f"instances[].{likely}")
 
 
+def _accepted(specs: Sequence[InstanceSpec], result: WriteResult) -> Iterator[InstanceSpec]:
+    failed = {id(failure.item) for failure in result.failures}
+    return (spec for spec in specs if id(spec) not in failed)
+
+
 def _value_warnings(specs: Sequence[InstanceSpec], result: WriteResult) -> Iterator[InputWarning]:
     """Warnings about suspicious values, for up to ``UNUSUAL_MAX`` of the successfully registered instances."""
-    failed = {id(failure.item) for failure in result.failures}
-    unusual = (spec for spec in specs if id(spec) not in failed and not looks_usual(spec))
+    unusual = (spec for spec in _accepted(specs, result) if not looks_usual(spec))
     return (warning for spec in islice(unusual, UNUSUAL_MAX) for warning in value_warnings(spec))
 
 

@@ -1,0 +1,163 @@
+"""A Consul node whose maintenance mode or critical check hides the instances that register afterwards is reported."""
+
+import json
+import shlex
+
+import pytest
+
+from artemis.api.service.reports import hiding_nodes
+from tests.support.access import Site, bearer
+from tests.support.consul_agent import CRITICAL, SETTINGS, A, B, Host, addresses, listed, put
+from tests.support.http import Api, snake_instance
+from tests.support.loopback import LoopbackCluster
+
+ODD_ID = """it's $(a) "check\""""
+FAILURES = {
+    "maintenance": ("agent/maintenance?enable=true", None),
+    "agent's check": ("agent/check/register", {"Name": "disk", "TTL": "1m"}),
+    "catalog's check": ("catalog/register", {"Node": A, "Address": A, "Check": {**CRITICAL, "CheckID": ODD_ID}}),
+}
+SERVICE = {"Service": "web", "ID": "new", "Port": 80}
+REGISTRATIONS = {
+    "agent": lambda host: host.register(ID="new"),
+    "catalog": lambda host: put(
+        host, "catalog/register", {"Node": host.address, "Address": host.address, "Service": SERVICE}
+    ),
+    "transaction": lambda host: put(
+        host,
+        "txn",
+        [
+            {"Node": {"Verb": "set", "Node": {"Node": host.address, "Address": host.address}}},
+            {"Service": {"Verb": "set", "Node": host.address, "Service": SERVICE}},
+        ],
+    ),
+    "native": lambda host: host.api.post(
+        "/api/registry/register",
+        {"instances": [snake_instance("web", "new", ip=host.address, machine_name=None, region_id="local")]},
+    ),
+    "eureka": lambda host: host.api.post(
+        "/eureka/apps/WEB",
+        {
+            "instance": {
+                "instanceId": "new",
+                "app": "WEB",
+                "hostName": host.address,
+                "ipAddr": host.address,
+                "status": "UP",
+                "port": {"$": 80, "@enabled": "true"},
+                "dataCenterInfo": {"@class": "com.netflix.appinfo.MyDataCenterInfo", "name": "MyOwn"},
+            }
+        },
+    ),
+}
+
+
+@pytest.fixture(autouse=True)
+def patient_search(monkeypatch):
+    monkeypatch.setattr(hiding_nodes, "SEARCH_TIMEOUT_S", 60)
+
+
+@pytest.fixture
+def cluster():
+    return LoopbackCluster("n1", "n2")
+
+
+@pytest.fixture
+def host(cluster):
+    return Host(Api(cluster["n1"], SETTINGS), A)
+
+
+def messages(report):
+    return [each["message"] for each in report.json()["findings"] if "hide" in each["code"]]
+
+
+def reported(api):
+    return messages(api.get("/api/status/report"))
+
+
+@pytest.mark.parametrize("protocol", REGISTRATIONS)
+@pytest.mark.parametrize("failure", FAILURES)
+def test_a_hidden_registration_is_warned_and_the_reported_command_ends_it(host, failure, protocol):
+    assert put(host, *FAILURES[failure]).status_code == 200
+    response = REGISTRATIONS[protocol](host)
+    assert response.is_success
+    assert f"hidden, because its Consul node '{A}'" in response.headers["warning"]
+    assert addresses(host.api) == []
+
+    (message,) = reported(host.api)
+    assert f"node '{A}'" in message
+    assert "hides 1 instance that registered afterwards" in message
+    *options, url = shlex.split(message[message.index("curl ") :])
+    body = json.loads(options[-1]) if "-d" in options else None
+    assert put(host, url.removeprefix("http://n1.test:8080/v1/"), body).status_code == 200
+    assert addresses(host.api) == [A]
+    assert reported(host.api) == []
+
+
+@pytest.mark.parametrize("protocol", REGISTRATIONS)
+def test_other_nodes_and_checks_that_only_warn_cause_no_warning(host, protocol):
+    host.put("maintenance?enable=true")
+    other = Host(host.api, B)
+    other.put("check/register", {"Name": "disk", "TTL": "1m", "Status": "warning"})
+    assert "hidden" not in REGISTRATIONS[protocol](other).headers.get("warning", "")
+    assert [each["ip"] for each in listed(host.api)] == [B]
+    assert reported(host.api) == []
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+def test_only_later_registrations_count_also_after_a_snapshot(cluster, host, failure):
+    def on_both_members():
+        cluster["n2"].install_snapshot(cluster["n1"])
+        return reported(host.api), reported(Api(cluster["n2"], SETTINGS))
+
+    host.register(ID="old")
+    cluster.advance(1_000)
+    put(host, *FAILURES[failure])
+    assert on_both_members() == ([], [])
+    cluster.advance(1_000)
+    host.register(ID="new")
+    for (message,) in on_both_members():
+        assert "hides 1 instance that registered afterwards ('new' of 'web')" in message
+
+
+def test_a_later_edit_of_the_node_does_not_end_the_finding(host):
+    host.put("maintenance?enable=true")
+    host.register(ID="new")
+    host.put("check/register", {"Name": "disk", "TTL": "1m", "Status": "passing"})
+    assert len(reported(host.api)) == 1
+
+
+def test_a_new_host_that_registers_the_same_service_id_is_reported(host):
+    host.register()
+    host.put("maintenance?enable=true")
+    assert reported(host.api) == []
+    assert "hidden" in host.register().headers["warning"]
+    assert len(reported(host.api)) == 1
+
+
+def test_a_check_that_fails_after_the_registration_is_not_reported(cluster, host):
+    host.put("check/register", {"Name": "disk", "TTL": "1m", "Status": "passing"})
+    host.register()
+    cluster.advance(1_000)
+    host.put("check/fail/disk")
+    assert (addresses(host.api), reported(host.api)) == ([], [])
+
+
+def test_the_findings_are_bounded(host):
+    for number in range(hiding_nodes.FAILURES_MAX + 1):
+        each = Host(host.api, f"10.0.1.{number}")
+        each.put("maintenance?enable=true")
+        each.register()
+    *named, more = reported(host.api)
+    assert len(named) == hiding_nodes.FAILURES_MAX
+    assert more.startswith("further Consul nodes")
+
+
+def test_a_token_sees_only_the_instances_that_it_may_read():
+    site = Site(http=SETTINGS)
+    admin = bearer(site.token("admin"))
+    site.ask("/v1/agent/maintenance?enable=true", method="PUT", **admin)
+    site.ask("/v1/agent/service/register", {"Name": "web"}, method="PUT", **admin)
+    for service, count in (("web", 1), ("shop", 0)):
+        token = site.ask("/api/tokens/create", {"id": service, "right": "read", "read_services": [service]}, **admin)
+        assert len(messages(site.ask("/api/status/report", method="GET", **bearer(token.json()["token"])))) == count
