@@ -56,6 +56,7 @@ from artemis.api.metrics import (
 )
 from artemis.api.protocols.admin.probes import summary
 from artemis.api.protocols.common.targets import SkippedInstances
+from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.protocols.xds.messages import Port
 from artemis.api.protocols.xds.process import XdsProcess
@@ -213,9 +214,15 @@ def _own_token(config: Config) -> Token:
 
 
 def _dns(
-    config: Config, node: ConsensusNode, sockets: DnsSockets, skipped: SkippedInstances, filters: Mapping[str, Filter]
+    config: Config,
+    node: ConsensusNode,
+    sockets: DnsSockets,
+    skipped: SkippedInstances,
+    filters: Mapping[str, Filter],
+    authorizer: Authorizer,
 ) -> DnsProcess:
-    return DnsProcess(node, skipped, sockets, config.dns, config.http, DiscoveryFilters(filters))
+    consul = ConsulNames(node, lambda: authorizer.mode == "enforce") if config.http.consul else None
+    return DnsProcess(node, skipped, sockets, config.dns, config.http, DiscoveryFilters(filters), consul)
 
 
 def _start_background_jobs(
@@ -305,8 +312,9 @@ def _parts(
         GrowthCollector().start()
         ProtectionLog(node)
         skipped, filters, token = SkippedInstances(), installed(), _own_token(config)
+        authorizer = Authorizer(node, config.http.access, _now_ms, own=token, audit=audit)
         if dns_sockets is not None:
-            dns = _dns(config, node, dns_sockets, skipped, filters)
+            dns = _dns(config, node, dns_sockets, skipped, filters, authorizer)
             reloader.deployment.children.append(dns.child)
             metrics.register(CallbackCollector(dns_metrics, dns))
             tasks.append(asyncio.ensure_future(dns.run()))
@@ -319,7 +327,7 @@ def _parts(
             deployment=reloader.deployment,
             skipped=skipped,
             filters=filters,
-            authorizer=Authorizer(node, config.http.access, _now_ms, own=token, audit=audit),
+            authorizer=authorizer,
             process_metrics=process_metrics,
             processes=workers,
             recorder=recorder,

@@ -346,6 +346,11 @@ class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):
         IpNetworks, "Networks that may send DNS queries. Queries from the node's own machine are always allowed."
     ] = ()
     ttl_s: Annotated[int, Meta(ge=0, le=86_400), "TTL of DNS records: how long resolvers may cache a response."] = 0
+    resolve_hosts: Annotated[
+        bool,
+        "Resolve the host names of instances with the system's resolver, and serve their addresses in DNS. Forwarders"
+        " and proxies cannot use a host name otherwise.",
+    ] = False
 
 
 class Config(Struct, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ from websockets.asyncio.client import connect
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.directory import NameDirectory
 from artemis.api.protocols.dns.messages import NameQuery
+from artemis.api.protocols.dns.rotation import Rotation
 from artemis.api.protocols.dns.wire import HEADER_BYTES, parse_query
 from artemis.api.protocols.dns.zone import Zone
 from artemis.api.server.lifecycle import uvicorn_config
@@ -138,8 +139,9 @@ class Site:
         found = await self._directory.find(NameQuery(name, False, version))
         if found is not None:
             query = dns.message.make_query(f"{name}.artemis.", rdtype).to_wire()
-            head, tail = self._zone.answer(parse_query(query, over_tcp=True), found).variants[0]
-            response = dns.message.from_wire(query[:2] + head + query[HEADER_BYTES:] + tail)
+            encoded = self._zone.answer(parse_query(query, over_tcp=True), found)
+            tail = Rotation(encoded).next_answers() + encoded.rest
+            response = dns.message.from_wire(query[:2] + encoded.head + query[HEADER_BYTES:] + tail)
             records = [record for each in response.answer for record in each]
             self._records[name, rdtype] = found.version, records
         return records

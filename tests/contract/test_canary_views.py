@@ -5,11 +5,14 @@ from collections import Counter
 
 import pytest
 
+from artemis.api.config.sources import load
+from artemis.api.protocols.common.deployment import of_config
 from artemis.api.protocols.consul.canary import with_share
 from artemis.api.protocols.eureka import routes as eureka_routes
 from artemis.api.service.discovery.routing import Share
 from artemis.api.service.native.consul import Service
-from tests.support.linked_node import LinkedNode, at, put
+from tests.support.http import Api
+from tests.support.linked_node import SETTINGS, LinkedNode, at, put
 from tests.support.name_server import name_server
 
 STABLE_1, STABLE_2, NEXT = "10.1.0.1", "10.1.0.2", "10.1.0.3"
@@ -141,6 +144,17 @@ def test_shares_hold_among_the_instances_that_a_view_can_represent(address, view
     (text,) = omissions(linked, "instance=db-10")
     assert text.startswith(explanation)
     assert omissions(linked) == [text] * 5 + ["Some views omit 2 more instances."]
+
+
+@pytest.mark.parametrize("resolves_hosts", [False, True])
+def test_why_names_the_dns_callers_that_cannot_use_a_host_name(resolves_hosts):
+    linked = orders()
+    linked.add(at("lab", "orders", 4, **HOST_NAME))
+    config = load({}, {"ARTEMIS_NODE_ID": "n1", "ARTEMIS_DNS_RESOLVE_HOSTS": str(resolves_hosts)})
+    linked.api = Api(linked.node, SETTINGS, of_config(config))
+    (text,) = omissions(linked, "instance=db-4")
+    for word in ("CoreDNS", "dnsmasq", "HAProxy", "nginx", "dns_resolve_hosts"):
+        assert (word in text) != resolves_hosts
 
 
 def test_a_share_of_0_holds_although_a_view_omits_all_other_instances():

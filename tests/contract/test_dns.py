@@ -26,25 +26,14 @@ from artemis.api.protocols.dns.messages import QueryBatch
 from artemis.api.protocols.dns.node_client import NodeClient
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.service.discovery.filters import DiscoveryFilters
-from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.catalog.commands import Register, Registration
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.members import Announce
-from artemis.model import Instance, Member
+from artemis.model import Member
 from tests.support.examples import examples
 from tests.support.linked_node import at, in_failover
 from tests.support.loopback import LoopbackCluster
-from tests.support.name_server import HOST, Server, bound, name_server
-
-
-async def register(node: ReplicatedRegistry, *instances: Instance) -> None:
-    items = tuple(Registration(each, 60_000) for each in instances)
-    await node.propose(Register(items), timeout_ms=1_000)
-
-
-def instance(service_id: str, instance_id: str, ip: str | None, **fields: Any) -> Instance:
-    return Instance(service_id=service_id, instance_id=instance_id, ip=ip, **{"port": 80, **fields})
+from tests.support.name_server import HOST, Server, bound, instance, name_server, register
 
 
 def section(records: list[Any]) -> list[str]:

@@ -20,10 +20,13 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.protocols.common.targets import SkippedInstances
+from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.protocols.dns.server import serve
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.catalog.commands import Register, Registration
+from artemis.model import Instance
 
 HOST = "127.0.0.1"
 
@@ -39,6 +42,27 @@ class Server:
         query = dns.asyncquery.tcp if tcp else dns.asyncquery.udp
         return await query(question, HOST, timeout=5, port=self.port)
 
+    async def records(self, name: str, rdtype: str = "A") -> list[str] | str:
+        """The sorted data of the answer records, or the response code if it is not NOERROR."""
+        response = await self.ask(name, rdtype, tcp=True)
+        if response.rcode() != dns.rcode.NOERROR:
+            return dns.rcode.to_text(response.rcode())
+        return sorted(in_order(response))
+
+
+def in_order(response: dns.message.Message) -> list[str]:
+    """The data of the answer records, in the order of the message."""
+    return [str(record) for records in response.answer for record in records]
+
+
+async def register(node: ReplicatedRegistry, *instances: Instance) -> None:
+    items = tuple(Registration(each, 60_000) for each in instances)
+    await node.propose(Register(items), timeout_ms=1_000)
+
+
+def instance(service_id: str, instance_id: str, ip: str | None, **fields: Any) -> Instance:
+    return Instance(service_id=service_id, instance_id=instance_id, ip=ip, **{"port": 80, **fields})
+
 
 def bound() -> DnsSockets:
     tcp = socket.create_server((HOST, 0))
@@ -49,14 +73,18 @@ def bound() -> DnsSockets:
 
 @contextlib.asynccontextmanager
 async def name_server(
-    node: ReplicatedRegistry, filters: DiscoveryFilters | None = None, ttl_s: int = 0
+    node: ReplicatedRegistry,
+    filters: DiscoveryFilters | None = None,
+    *,
+    consul: ConsulNames | None = None,
+    **dns_settings: Any,
 ) -> AsyncIterator[Server]:
     """Run the DNS server and the node's end of its IPC socket in this process.
 
     Only ``test_a_new_process_takes_over`` starts a real DNS subprocess.
     """
-    sockets, settings = bound(), DnsSettings(ttl_s=ttl_s)
-    process = DnsProcess(node, SkippedInstances(), sockets, settings, HttpSettings(region_id="lab"), filters)
+    sockets, settings = bound(), DnsSettings(**dns_settings)
+    process = DnsProcess(node, SkippedInstances(), sockets, settings, HttpSettings(region_id="lab"), filters, consul)
     near, far = socket.socketpair()
     setup = process.setup(far.detach())
     setup = replace(setup, udp_fd=os.dup(setup.udp_fd), tcp_fd=os.dup(setup.tcp_fd))

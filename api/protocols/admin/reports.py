@@ -19,6 +19,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.checks import check_state
 from artemis.api.protocols.admin.cursors import decode_cursor, encode_cursor
 from artemis.api.protocols.common.bodies import Fields, report, to_fields
+from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.reports.diagnosis import FINDINGS_MAX
@@ -79,7 +80,7 @@ async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+async def why(deps: Dependencies, deployment: Deployment, request: DialectRequest) -> ApiResponse:
     """Explain the state of a ``service``, of one ``instance`` of it, or of the instances at an ``ip``.
 
     ``region`` and ``zone`` are the location of the client whose lookups miss the instance.
@@ -93,7 +94,9 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     scope = deps.layer.discovery.read_scope(request.principal, service)
 
     async def query() -> Fields:
-        diagnosis = deps.layer.reports.diagnosis(given.get("region"), given.get("zone"), scope)
+        diagnosis = deps.layer.reports.diagnosis(
+            given.get("region"), given.get("zone"), scope, dns_resolves_hosts=deployment.dns_resolves_hosts
+        )
         if service is None:
             findings = await diagnosis.of_machine(given["ip"])
         elif instance is None:

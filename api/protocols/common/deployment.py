@@ -56,6 +56,11 @@ class Deployment:
     member_queries: MemberQueries | None = None
     """Sends queries to the other members. Set only in the process that runs Raft, not in HTTP workers."""
 
+    @property
+    def dns_resolves_hosts(self) -> bool:
+        """The setting ``dns_resolve_hosts``. HTTP workers know it only from ``properties``."""
+        return self.properties.get("dns_resolve_hosts") == "true"
+
     def findings(self, deps: Dependencies, *, services: bool = True) -> list[HealthFinding]:
         """Return all problems known to this node that need an operator's attention.
 

@@ -16,7 +16,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.consul import selectors
-from artemis.api.protocols.consul.encoding import MEMBERS_SERVICE, Entry, Json
+from artemis.api.protocols.consul.encoding import Entry, Json
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
 from artemis.api.protocols.consul.queries import Describe, Queries, body_key, known_index, path_name
@@ -32,6 +32,7 @@ from artemis.api.protocols.consul.rows import (
     selected,
 )
 from artemis.api.service.consul.catalog import node_name_of
+from artemis.api.service.consul.nodes import MEMBERS_SERVICE
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.work import hold
 from artemis.auth.scopes import ServiceScope

@@ -20,7 +20,7 @@ from artemis.api.protocols.consul.canary import share_check, with_share
 from artemis.api.protocols.consul.credentials import without_secrets
 from artemis.api.protocols.consul.primary import with_role
 from artemis.api.service.checks.text import short_reason_text
-from artemis.api.service.consul.nodes import NodeReads, applies_within, member_entry, member_node
+from artemis.api.service.consul.nodes import MEMBERS_SERVICE, NodeReads, applies_within, member_entry, member_node
 from artemis.api.service.consul.presenting import describe
 from artemis.api.service.discovery.routing import RoutingTable, State
 from artemis.api.service.native.consul import (
@@ -39,8 +39,6 @@ from artemis.nodes.model import NodeCheck, NodeEntry
 
 Json = dict[str, Any]
 VERSION = version("artemis-registry")
-MEMBERS_SERVICE = "consul"
-"""The service under which Consul lists its servers, and Artemis its members."""
 NODE_META = {"consul-network-segment": ""}
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 

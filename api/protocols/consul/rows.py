@@ -18,11 +18,12 @@ from artemis.api.http.cache import trimmed
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.views import LINES_BYTES_MAX, Views
-from artemis.api.protocols.consul.encoding import MEMBERS_SERVICE, Encoder, Entry, Json, RemoteEncoder
+from artemis.api.protocols.consul.encoding import Encoder, Entry, Json, RemoteEncoder
 from artemis.api.protocols.consul.filtering import RowFilter
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.cluster import health_of
+from artemis.api.service.consul.nodes import MEMBERS_SERVICE
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.slicing import BATCH_BYTES, HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, weight

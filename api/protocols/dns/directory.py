@@ -8,6 +8,7 @@
 | ``_orders._tcp.service``, ``_orders._tcp``, ``_orders._blue`` | its instances, in the form of RFC 2782 |
 | ``n1.node.<region>`` | a member of the cluster |
 | ``ns`` | this node |
+| ``consul.service``, ``db1.node`` | with Consul's API, if no name above matches: see ``consul_names`` |
 
 Names under ``addr`` encode their own address, so ``zone`` resolves them without the node.
 """
@@ -15,33 +16,36 @@ Names under ``addr`` encode their own address, so ``zone`` resolves them without
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_address
 from typing import NamedTuple
 
-import msgspec
-
-from artemis.api.config.addresses import Url
 from artemis.api.protocols.common.targets import SkippedInstances
-from artemis.api.protocols.dns.dotted_tags import DottedTags
-from artemis.api.protocols.dns.messages import Host, NameQuery, NameResult
+from artemis.api.protocols.dns.consul_names import ConsulNames
+from artemis.api.protocols.dns.dotted_names import DottedNames
+from artemis.api.protocols.dns.hosts import host_at, host_of_member, txt_data
+from artemis.api.protocols.dns.messages import (
+    HOSTS_BYTES_MAX,
+    SRV_WEIGHT_MAX,
+    Host,
+    NameQuery,
+    NameResult,
+    encode_hosts,
+)
+from artemis.api.service.consul.nodes import MEMBERS_SERVICE
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint, Router, RoutingTable
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, weight
 from artemis.catalog.roles import PRIMARY_TAG, PRIMARY_TOKEN
-from artemis.model import Member, Record, canonical
+from artemis.catalog.services import ServiceView
+from artemis.model import Record, canonical
 from artemis.weights import integer_weights
 
 VIEW = "dns"
-HOSTS_BYTES_MAX = 65_535
-"""Maximum size of a DNS message."""
 FRESH_MS = 200
 FRESH_MS_PER_RECORD = 0.2
 """Extra cache lifetime per instance. A service of 5,000, which takes about 40 ms to read, is cached a second longer."""
-TEXT_BYTES_MAX = 255
-SRV_WEIGHT_MAX = 65_535
 
 
 class _ServiceName(NamedTuple):
@@ -62,7 +66,12 @@ class NameDirectory:
     """Resolves the DNS process's queries from the applied state, which also works without a quorum."""
 
     def __init__(
-        self, node: ReplicatedRegistry, skipped: SkippedInstances, region: str, filters: DiscoveryFilters
+        self,
+        node: ReplicatedRegistry,
+        skipped: SkippedInstances,
+        region: str,
+        filters: DiscoveryFilters,
+        consul: ConsulNames | None = None,
     ) -> None:
         """``region`` is the label of this cluster in qualified names, in lower case."""
         self._node = node
@@ -70,7 +79,8 @@ class NameDirectory:
         self._router = Router(filters)
         self._filters = filters
         self._skipped = skipped
-        self._dotted_tags: dict[str | None, DottedTags] = {}
+        self._consul = consul
+        self._dotted_tags: dict[str | None, DottedNames] = {}
         """The index of the tags that contain dots, by imported region. The key None is for the local services."""
         self._service_suffixes = (".service", f".service.{region}")
         self._node_suffix = f".node.{region}"
@@ -94,14 +104,30 @@ class NameDirectory:
                 fresh_ms = FRESH_MS + int(len(records) * FRESH_MS_PER_RECORD)
                 hosts, is_volatile = await self._hosts(table, records, tag, with_text=lookup.with_text)
                 if hosts:
-                    return NameResult("present", revision, version, fresh_ms, _encoded(hosts), is_volatile)
-                # Version 0 forces a full lookup next time: whether subdomains exist depends on other services too.
-                return NameResult("present" if await self._has_subdomains(name) else "missing", revision, 0, fresh_ms)
+                    return NameResult("present", revision, version, fresh_ms, encode_hosts(hosts), is_volatile)
+                # This result has no version, because whether subdomains exist depends on other services too.
+                return await self._find_other(lookup, revision, fresh_ms)
         member_id = status.node_id if name == "ns" else name.removesuffix(self._node_suffix)
         for member in catalog.members.values():
             if member_id != name and canonical(member.node_id) == canonical(member_id):
-                return NameResult("present", revision, hosts=_encoded([_host_of(member)]))
-        return NameResult("present" if await self._has_subdomains(name) else "missing", revision)
+                return NameResult("present", revision, hosts=encode_hosts([host_of_member(member)]))
+        return await self._find_other(lookup, revision, FRESH_MS)
+
+    async def _find_other(self, lookup: NameQuery, revision: int, fresh_ms: int) -> NameResult:
+        """Resolve a name that no instance or member has."""
+        name, consul = lookup.name, self._consul
+        if consul is not None:
+            if (MEMBERS_SERVICE, None) in self._services(name) and (members := consul.members()):
+                return NameResult("present", revision, 0, fresh_ms, encode_hosts(members))
+            if (node := self._node_name(name)) is not None:
+                hosts = await consul.node(node, with_text=lookup.with_text)
+                if hosts is not None or await consul.any_node_ends_with(node):
+                    return NameResult("present", revision, 0, fresh_ms, encode_hosts(hosts or []))
+        return NameResult("present" if await self._has_subdomains(name) else "missing", revision, 0, fresh_ms)
+
+    def _node_name(self, name: str) -> str | None:
+        """The labels before ``.node`` or ``.node.<region>``, or None if the name has neither suffix."""
+        return next((name.removesuffix(each) for each in (self._node_suffix, ".node") if name.endswith(each)), None)
 
     async def _has_subdomains(self, name: str) -> bool:
         """Whether names below ``name`` exist. If so, ``name`` must not get NXDOMAIN, which tells resolvers that its
@@ -110,7 +136,7 @@ class NameDirectory:
         members = (canonical(member.node_id) + self._node_suffix for member in catalog.members.values())
         if name in ("", "service") or any(f".{each}".endswith(f".{name}") for each in (*self._fixed_names, *members)):
             return True
-        if name.removeprefix("service.") in catalog.regions:
+        if name.removeprefix("service.") in catalog.regions or (name == "node" and self._consul is not None):
             return True
         split = self._split(name)
         stem = split.stem
@@ -138,12 +164,21 @@ class NameDirectory:
         if tags is None:
             for removed in self._dotted_tags.keys() - {None, *self._catalog.regions}:
                 del self._dotted_tags[removed]
-            tags = self._dotted_tags[name.region] = DottedTags(self._catalog, self._router, name.region)
+            tags = self._dotted_tags[name.region] = DottedNames(self._catalog, self._tags_of, name.region)
         if name.under_service:
             for labels, service_id in _splits(name.stem):
                 if await tags.any_ends_with(labels, name.service_id(service_id)):
                     return True
         return await tags.any_ends_with(name.stem)
+
+    async def _tags_of(self, service: ServiceView, slicer: Slicer) -> set[str]:
+        """The canonical tags of the instances that get traffic."""
+        table, tags = await self._router.table(service), set[str]()
+        for record in table.service.records:
+            if (endpoint := table.endpoint(record)) is not None and endpoint.gets_traffic:
+                tags.update(map(canonical, endpoint.tags))
+            await slicer.spend(weight(record))
+        return tags
 
     def _split(self, name: str) -> _ServiceName:
         for suffix in self._service_suffixes:
@@ -180,8 +215,8 @@ class NameDirectory:
             serving = (each for each in some if table.state(each, each.instance).is_serving)
             for endpoint in self._skipped.endpoints(VIEW, serving, table):
                 if endpoint.gets_traffic and (tag is None or tag in map(canonical, endpoint.tags)):
-                    host = Host(
-                        *_address_and_name(endpoint.host),
+                    host = host_at(
+                        endpoint.host,
                         endpoint.port,
                         endpoint.weight if endpoint.share is None else weights[endpoint.share.fraction],
                         _txt_data(endpoint) if with_text else b"",
@@ -199,24 +234,5 @@ def _splits(name: str) -> Iterator[tuple[str, str]]:
     return ((name[:position], name[position + 1 :]) for position, each in enumerate(name) if each == ".")
 
 
-def _address_and_name(host: str) -> tuple[bytes, str]:
-    """Split a host into the ``address`` and ``name`` of a ``Host``, one of which is empty."""
-    try:
-        return ip_address(host).packed, ""
-    except ValueError:
-        return b"", host
-
-
-def _host_of(member: Member) -> Host:
-    address = Url(member.url).address
-    return Host(*_address_and_name(address.host), address.port, 1)
-
-
 def _txt_data(endpoint: Endpoint) -> bytes:
-    """Encode the metadata as TXT record data, omitting entries that are too long for it."""
-    entries = [f"{key}={value}".encode() for key, value in endpoint.metadata.items()]
-    return b"".join([len(entry).to_bytes() + entry for entry in entries if len(entry) <= TEXT_BYTES_MAX])
-
-
-def _encoded(hosts: list[Host]) -> msgspec.Raw:
-    return msgspec.Raw(msgspec.msgpack.encode(hosts))
+    return txt_data([f"{key}={value}" for key, value in endpoint.metadata.items()])

@@ -10,6 +10,10 @@ from typing import Literal
 
 import msgspec
 
+SRV_WEIGHT_MAX = 65_535
+HOSTS_BYTES_MAX = 65_535
+"""Maximum size of a DNS message, and so of the hosts of one name."""
+
 
 class DnsServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The command-line argument of the DNS process. The file descriptors are inherited from the node."""
@@ -20,6 +24,7 @@ class DnsServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     domain: str
     region: str
     ttl_s: int
+    resolve_hosts: bool
     allowed: tuple[str, ...]
     """Networks that may query, in addition to loopback."""
     udp_limit: int | None
@@ -48,9 +53,13 @@ class QueryBatch(msgspec.Struct, frozen=True, array_like=True):
     connections: int = 0
     cache_bytes: int = 0
     dropped_log_lines: int = 0
+    warnings: list[str] = []
+    """New lines for the node's log."""
 
 
 class Host(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An instance, member or node that a name resolves to. Without a port, it has no SRV record."""
+
     address: bytes
     """A packed IPv4 or IPv6 address. Empty if the host has only a name."""
     name: str = ""
@@ -72,3 +81,14 @@ class NameResult(msgspec.Struct, frozen=True, array_like=True):
     """An encoded list of ``Host``."""
     is_volatile: bool = False
     """Whether the result identifies a service's elected primary, in which case resolvers must not cache it."""
+
+
+_hosts_decoder = msgspec.msgpack.Decoder(list[Host])
+
+
+def encode_hosts(hosts: list[Host]) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.msgpack.encode(hosts))
+
+
+def decode_hosts(encoded: msgspec.Raw) -> list[Host]:
+    return _hosts_decoder.decode(encoded)

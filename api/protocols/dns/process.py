@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 from typing import NamedTuple, NoReturn
 
@@ -13,10 +14,13 @@ from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.common.targets import REGION, SkippedInstances
+from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.directory import NameDirectory
 from artemis.api.protocols.dns.messages import DnsServerSettings, QueryBatch
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+
+logger = logging.getLogger(__name__)
 
 SECONDS_PER_LOOKUP = 0.0001
 """Pause per resolved name. It caps a flood of new names at 10,000 a second, a tenth of the node's time."""
@@ -42,7 +46,9 @@ class DnsProcess:
         dns: DnsSettings,
         http: HttpSettings,
         filters: DiscoveryFilters | None = None,
+        consul: ConsulNames | None = None,
     ) -> None:
+        """``consul``: the further names to serve if Consul's API is enabled."""
         region = http.region_id.lower() or REGION
         limits = {**DEFAULT_LIMITS, **http.rate_limits}
         self._sockets = sockets
@@ -53,12 +59,13 @@ class DnsProcess:
             domain=dns.domain,
             region=region,
             ttl_s=dns.ttl_s,
+            resolve_hosts=dns.resolve_hosts,
             allowed=tuple(map(str, dns.allowed)),
             udp_limit=limits["dns"] if http.rate_limiting else None,
             client_percent=http.client_percent_max,
             exempt=tuple(map(str, http.client_percent_exempt)),
         )
-        self._directory = NameDirectory(node, skipped, region, filters or DiscoveryFilters({}))
+        self._directory = NameDirectory(node, skipped, region, filters or DiscoveryFilters({}), consul)
         self.child = ChildProcess("dns", "artemis.api.protocols.dns.server", required=True)
         self.report = QueryBatch()
         """The latest message from the DNS process, with its counters."""
@@ -82,6 +89,8 @@ class DnsProcess:
             self.child.mark_up()
             self.child.note_dropped_lines(self.report.dropped_log_lines)
             self.child.note_alive()
+            for warning in self.report.warnings:
+                logger.warning("%s", warning)
             for lookup in self.report.lookups:
                 writer.write(frame(await self._directory.find(lookup)))
                 await writer.drain()

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
+from math import inf
 
 import msgspec
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
+from artemis.api.protocols.dns.host_names import HostNames
 from artemis.api.protocols.dns.node_client import UNAVAILABLE, CachedName, NodeClient, never_expiring
+from artemis.api.protocols.dns.rotation import Rotation
 from artemis.api.protocols.dns.wire import (
     HEADER_BYTES,
     TYPE_AND_CLASS_BYTES,
+    DnsQuestion,
     EncodedResponse,
     MalformedQuery,
     encode_response,
@@ -23,6 +27,7 @@ from artemis.api.service.bounded_cache import BoundedCache
 
 CACHE_BYTES_MAX = 32 * 1024 * 1024
 CACHE_OVERHEAD_BYTES = 1_000
+RECORD_OVERHEAD_BYTES = 90
 OPT_BYTES = 11
 """Size of an OPT record without options."""
 REFRESH_AGE = 0.5
@@ -32,21 +37,24 @@ REFRESH_AGE = 0.5
 class _CachedResponse(msgspec.Struct):
     """An encoded response and the cached name that it was built from."""
 
-    response: EncodedResponse
+    rotation: Rotation
     name: CachedName
     end: int
     """Offset at which the question section ends."""
-    variant: int = 0
+    expires_at: float
+    """When the response must be rebuilt even if ``name`` is unchanged, because it has the addresses of host names."""
 
 
 class Responder:
     """Builds and caches the responses for UDP and TCP."""
 
-    def __init__(self, zone: Zone, node: NodeClient) -> None:
+    def __init__(self, zone: Zone, node: NodeClient, host_names: HostNames | None) -> None:
+        """``host_names``: None if host names are served as they were registered."""
         self.counts: Counter[Rcode] = Counter()
         """Responses by response code."""
         self._zone = zone
         self._node = node
+        self._host_names = host_names
         self._cache: BoundedCache[bytes, _CachedResponse] = BoundedCache(CACHE_BYTES_MAX, _size)
 
     @property
@@ -56,7 +64,7 @@ class Responder:
     def cached(self, message: bytes, now: float, *, over_tcp: bool) -> bytes | None:
         """Return the response to an equivalent recent query, if it is still fresh. ``now`` is monotonic time."""
         entry = self._cache.get(_cache_key(message, over_tcp))
-        if entry is None:
+        if entry is None or now >= entry.expires_at:
             return None
         name = entry.name
         age = name.age(now)
@@ -73,27 +81,35 @@ class Responder:
         except MalformedQuery as exc:
             self.counts[exc.rcode] += 1
             return header_only(message, exc.rcode)
-        rcode = self._zone.rejection_code(question)
-        if rcode is not None:
-            name, answer = never_expiring(UNAVAILABLE), encode_response(question, rcode, authoritative=False)
-        else:
-            address = self._zone.decode_address_name(question)
-            key = (self._zone.relative_name(question), question.rdtype == RdataType.TXT)
-            name = await self._node.find(key) if address is None else never_expiring(address)
-            answer = self._zone.answer(question, name.found)
-        entry = _CachedResponse(answer, name, HEADER_BYTES + question.name_bytes + TYPE_AND_CLASS_BYTES)
+        response, name, expires_at = await self._build(question)
         cache_key = _cache_key(message, over_tcp)
+        former = self._cache.get(cache_key)
+        # An unchanged response continues its round, so the order is even for queries that are minutes apart too.
+        rotation = former.rotation if former and former.rotation.response == response else Rotation(response)
+        entry = _CachedResponse(rotation, name, HEADER_BYTES + question.name_bytes + TYPE_AND_CLASS_BYTES, expires_at)
         if cache_key:
             self._cache.put(cache_key, entry)
         return self._personalize(message, entry)
 
+    async def _build(self, question: DnsQuestion) -> tuple[EncodedResponse, CachedName, float]:
+        """Return the response, the cached name that it depends on, and the time at which it expires in any case."""
+        zone = self._zone
+        if (rcode := zone.rejection_code(question)) is not None:
+            return encode_response(question, rcode, authoritative=False), never_expiring(UNAVAILABLE), inf
+        if (address := zone.decode_address_name(question.name)) is not None:
+            return zone.answer(question, address), never_expiring(address), inf
+        name = await self._node.find((zone.relative_name(question.name), question.rdtype == RdataType.TXT))
+        found, expires_at = name.found, inf
+        if self._host_names is not None:
+            found, expires_at = await self._host_names.resolve(found, question.rdtype)
+        return zone.answer(question, found), name, expires_at
+
     def _personalize(self, message: bytes, entry: _CachedResponse) -> bytes:
-        """Return the next variant (record order) of the response, with the id and the letter case of ``message``."""
-        code, variants = entry.response
-        self.counts[code] += 1
-        entry.variant = (entry.variant + 1) % len(variants)
-        head, tail = variants[entry.variant]
-        return message[:2] + head + message[HEADER_BYTES : entry.end] + tail
+        """Return the response in its next order of records, with the id and the letter case of ``message``."""
+        rotation = entry.rotation
+        rcode, head, _, rest, _ = rotation.response
+        self.counts[rcode] += 1
+        return b"".join((message[:2], head, message[HEADER_BYTES : entry.end], rotation.next_answers(), rest))
 
 
 def _cache_key(message: bytes, over_tcp: bool) -> bytes:
@@ -109,4 +125,7 @@ def _cache_key(message: bytes, over_tcp: bool) -> bytes:
 
 
 def _size(key: bytes, entry: _CachedResponse) -> int:
-    return CACHE_OVERHEAD_BYTES + len(key) + sum(len(tail) for _, tail in entry.response.variants)
+    response = entry.rotation.response
+    # The answers are held twice: one by one, and joined in the order of the current round.
+    answer_bytes = 2 * sum(map(len, response.answers)) + RECORD_OVERHEAD_BYTES * len(response.answers)
+    return CACHE_OVERHEAD_BYTES + len(key) + answer_bytes + len(response.rest)

@@ -12,9 +12,11 @@ import uvloop
 
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.protocols.dns.access import LOOPBACK, ClientPolicy
+from artemis.api.protocols.dns.host_names import HostNames
 from artemis.api.protocols.dns.messages import DnsServerSettings, NameQuery, QueryBatch
 from artemis.api.protocols.dns.node_client import NodeClient
 from artemis.api.protocols.dns.responder import Responder
+from artemis.api.protocols.dns.system_resolver import SystemResolver
 from artemis.api.protocols.dns.tcp import CONNECTIONS_MAX, TcpServer
 from artemis.api.protocols.dns.udp import UdpServer
 from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX
@@ -33,11 +35,13 @@ async def serve(setup: DnsServerSettings) -> None:
     def report(lookups: list[NameQuery]) -> QueryBatch:
         codes = {code.name: count for code, count in responder.counts.items()}
         cache_bytes = responder.size_bytes + node.size_bytes
-        return QueryBatch(lookups, codes, dict(ignored), connections.used, cache_bytes, stderr.dropped_lines())
+        dropped_lines, warnings = stderr.dropped_lines(), resolver.take_warnings()
+        return QueryBatch(lookups, codes, dict(ignored), connections.used, cache_bytes, dropped_lines, warnings)
 
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=setup.node_fd))
     node = NodeClient(reader, writer, report)
-    responder = Responder(Zone(setup.domain, setup.region, setup.ttl_s), node)
+    zone, resolver = Zone(setup.domain, setup.region, setup.ttl_s), SystemResolver()
+    responder = Responder(zone, node, HostNames(zone, node, resolver) if setup.resolve_hosts else None)
     udp = socket.socket(fileno=setup.udp_fd)
     tcp = socket.socket(fileno=setup.tcp_fd)
     handler = TcpServer(responder, policy, connections, ignored).serve
@@ -48,6 +52,7 @@ async def serve(setup: DnsServerSettings) -> None:
         await node.run()
     finally:
         asyncio.get_running_loop().remove_reader(udp)
+        resolver.close()
         udp.close()
         server.close()
         writer.close()

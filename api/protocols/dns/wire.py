@@ -6,7 +6,6 @@ compression pointers to the question, so the same bytes serve every letter case 
 
 from __future__ import annotations
 
-import random
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -26,7 +25,6 @@ QUESTION_BYTES_MAX = 1232
 EDNS_BYTES_MAX = 1232
 """The largest datagram that common network paths do not fragment."""
 TCP_BYTES_MAX = 65_535
-SHUFFLES = 8
 
 QR, AA, TC, RD = 0x8000, 0x0400, 0x0200, 0x0100
 _OPCODE = 0x7800
@@ -62,10 +60,16 @@ class DnsQuestion(NamedTuple):
 
 
 class EncodedResponse(NamedTuple):
-    """Equivalent variants of one response. Each is the header without the id, and the bytes after the question."""
+    """A response without its id and its question. ``Rotation`` decides the order of the answer records."""
 
     rcode: Rcode
-    variants: list[tuple[bytes, bytes]]
+    head: bytes
+    """The header after the id."""
+    answers: tuple[bytes, ...]
+    rest: bytes
+    """The authority section and the additional section."""
+    one_answer: bool
+    """Whether the answers are alternatives, of which each message has one."""
 
 
 def is_query(message: bytes) -> bool:
@@ -118,11 +122,12 @@ def encode_response(
     additional: Sequence[bytes] = (),
     *,
     authoritative: bool = True,
+    one_answer: bool = False,
 ) -> EncodedResponse:
-    """Encode a response in several random orders of its answer records, for load balancing.
+    """Encode a response. With ``one_answer``, each message carries one of the ``answers``.
 
-    An oversized response loses the additional section first, then answer records from the end. Every variant keeps the
-    same records, so clients that use a truncated response do not see servers come and go.
+    An oversized response loses the additional section first, then answer records from the end. It is cut before the
+    records are rotated, so clients that use a truncated response do not see servers come and go.
     """
     opt = b""
     if question.edns is not None:
@@ -130,20 +135,20 @@ def encode_response(
         opt = b"\0" + struct.pack("!HHIH", RdataType.OPT, EDNS_BYTES_MAX, extended, 0)
     room = question.bytes_max - HEADER_BYTES - question.name_bytes - TYPE_AND_CLASS_BYTES - len(opt) - len(authority)
     included: list[bytes] = []
-    for each in answers:
-        room -= len(each)
-        if room < 0:
-            break
-        included.append(each)
+    if one_answer:
+        included += answers if max(map(len, answers)) <= room else ()
+    else:
+        for each in answers:
+            room -= len(each)
+            if room < 0:
+                break
+            included.append(each)
     truncated = len(included) < len(answers)
     extra = additional if not truncated and sum(map(len, additional)) <= room else ()
     flags = QR | question.flags | rcode & 15 | (AA if authoritative else 0) | (TC if truncated else 0)
-    head = struct.pack("!5H", flags, 1, len(included), bool(authority), len(extra) + bool(opt))
-    rest = b"".join((authority, *extra, opt))
-    orders = SHUFFLES if len(included) > 1 else 1
-    return EncodedResponse(
-        rcode, [(head, b"".join((*random.sample(included, len(included)), rest))) for _ in range(orders)]
-    )
+    answer_count = min(len(included), 1) if one_answer else len(included)
+    head = struct.pack("!5H", flags, 1, answer_count, bool(authority), len(extra) + bool(opt))
+    return EncodedResponse(rcode, head, tuple(included), b"".join((authority, *extra, opt)), one_answer)
 
 
 def header_only(message: bytes, rcode: Rcode) -> bytes:

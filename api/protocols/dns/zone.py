@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import random
+import re
 import struct
 
 import dns.name
-import msgspec
 from dns.rcode import Rcode
 from dns.rdataclass import IN
 from dns.rdatatype import RdataType
 
-from artemis.api.protocols.dns.messages import Host, NameResult
+from artemis.api.protocols.dns.messages import Host, NameResult, decode_hosts, encode_hosts
 from artemis.api.protocols.dns.wire import (
     HEADER_BYTES,
     QUESTION_NAME,
-    SHUFFLES,
     DnsQuestion,
     EncodedResponse,
     encode_response,
@@ -29,8 +27,7 @@ _TYPE_BY_SIZE = {4: RdataType.A, 16: RdataType.AAAA}
 """Address record types by address length in bytes."""
 _ADDRESS_TYPES = (RdataType.A, RdataType.AAAA, RdataType.ANY, RdataType.CNAME)
 """Query types that a CNAME can answer."""
-
-_hosts_decoder = msgspec.msgpack.Decoder(list[Host])
+_PLAIN_NAME = re.compile(r"(?=.{1,253}\Z)[\w-]{1,63}(?:\.[\w-]{1,63})*", re.ASCII)
 
 NEGATIVE_TTL_S = 0
 """How long resolvers may cache NXDOMAIN and empty responses."""
@@ -43,6 +40,7 @@ class Zone:
         """``domain`` is the zone's name. ``region`` is the label of this cluster in qualified names."""
         self._name = dns.name.from_text(domain.lower())
         self._addresses = dns.name.from_text(f"addr.{region.lower()}", self._name)
+        self._suffix = f".{self._name.to_text(omit_final_dot=True)}"
         self._ttl_s = ttl_s
         # The following are in wire format.
         self._name_bytes = len(self._name.to_digestable())
@@ -57,13 +55,16 @@ class Zone:
             return Rcode.REFUSED
         return None
 
-    def relative_name(self, question: DnsQuestion) -> str:
-        """Return the queried name in lower case, without the zone."""
-        return b".".join(question.name.relativize(self._name).labels).decode("utf-8", "replace").lower()
+    def contains(self, host: str) -> bool:
+        """Whether a host name, in lower case and without a trailing dot, is in this zone."""
+        return f".{host}".endswith(self._suffix)
 
-    def decode_address_name(self, question: DnsQuestion) -> NameResult | None:
+    def relative_name(self, name: dns.name.Name) -> str:
+        """Return a name of this zone in lower case, without the zone."""
+        return b".".join(name.relativize(self._name).labels).decode("utf-8", "replace").lower()
+
+    def decode_address_name(self, name: dns.name.Name) -> NameResult | None:
         """Resolve a name under ``addr``, which encodes an address: ``0a000007`` is 10.0.0.7. None for others."""
-        name = question.name
         if len(name) != len(self._addresses) + 1 or not name.is_subdomain(self._addresses):
             return None
         try:
@@ -72,21 +73,18 @@ class Zone:
             return NameResult("missing")
         if len(address) not in _TYPE_BY_SIZE or len(name.labels[0]) != 2 * len(address):
             return NameResult("missing")
-        return NameResult("present", hosts=msgspec.Raw(msgspec.msgpack.encode([Host(address)])))
+        return NameResult("present", hosts=encode_hosts([Host(address)]))
 
     def answer(self, question: DnsQuestion, found: NameResult) -> EncodedResponse:
         """Encode the response to a question in this zone."""
         if found.state == "unable":
             return encode_response(question, Rcode.SERVFAIL, authoritative=False)
-        hosts = _hosts_decoder.decode(found.hosts)
+        hosts = decode_hosts(found.hosts)
         ttl_s = 0 if found.is_volatile else self._ttl_s
         aliases = self._aliases(question, hosts, ttl_s)
         if aliases:
-            # A name may have only one CNAME and no other records. Encode one response per CNAME, to be served in
-            # rotation.
-            return EncodedResponse(
-                Rcode.NOERROR, [encode_response(question, Rcode.NOERROR, [each]).variants[0] for each in aliases]
-            )
+            # A name may have only one CNAME and no other records.
+            return encode_response(question, Rcode.NOERROR, aliases, one_answer=True)
         answers, additional = self._records(question, found, hosts, ttl_s)
         if answers:
             return encode_response(question, Rcode.NOERROR, answers, b"", additional)
@@ -94,12 +92,11 @@ class Zone:
         return encode_response(question, Rcode.NXDOMAIN if found.state == "missing" else Rcode.NOERROR, (), soa)
 
     def _aliases(self, question: DnsQuestion, hosts: list[Host], ttl_s: int) -> list[bytes]:
-        """Return CNAME records for a sample of the host names, unless any host has an IP address."""
-        names = dict.fromkeys(host.name for host in hosts if host.name)
+        """Return a CNAME record for each host name, unless any host has an IP address."""
         if question.rdtype not in _ADDRESS_TYPES or any(host.address for host in hosts):
             return []
-        chosen = random.sample(list(names), min(SHUFFLES, len(names)))
-        return [record(QUESTION_NAME, RdataType.CNAME, ttl_s, _wire(name)) for name in chosen]
+        targets = dict.fromkeys(_wire(host.name) for host in hosts if host.name)
+        return [record(QUESTION_NAME, RdataType.CNAME, ttl_s, target) for target in targets]
 
     def _records(
         self, question: DnsQuestion, found: NameResult, hosts: list[Host], ttl_s: int
@@ -154,4 +151,7 @@ class Zone:
 
 
 def _wire(host: str) -> bytes:
+    """Encode a host name in lower case."""
+    if _PLAIN_NAME.fullmatch(host):  # ten times as fast as dnspython, which matters for thousands of names
+        return b"".join([len(label).to_bytes() + label for label in host.lower().encode().split(b".")]) + b"\0"
     return dns.name.from_text(host).to_digestable()

@@ -13,6 +13,9 @@ from artemis.model import Member, canonical
 from artemis.nodes.model import NodeCheck, NodeEntry
 from artemis.nodes.registrations import CatalogNode
 
+MEMBERS_SERVICE = "consul"
+"""The service under which Consul lists its servers, and Artemis its members."""
+
 
 def member_node(member: Member) -> CatalogNode:
     return CatalogNode(member.node_id, Url(member.url).address.host, is_agent=True)

@@ -47,7 +47,7 @@ class Requirement(Enum):
         return None
 
 
-def explain_omission(record: Record, instance: Instance, weight: int) -> str | None:
+def explain_omission(record: Record, instance: Instance, weight: int, *, dns_resolves_hosts: bool) -> str | None:
     """Return which views omit an instance that is in traffic with this effective weight, and why. None if none does."""
     if not Requirement.HOST_AND_PORT.is_met_by(record, instance):
         views = ["DNS", "Envoy", "Prometheus", "Traefik"]
@@ -58,9 +58,13 @@ def explain_omission(record: Record, instance: Instance, weight: int) -> str | N
         missing = "host" if endpoint_of(instance) is None else "port"
         return f"{', '.join(sorted(views))} and xDS omit it, because it has no usable {missing}."
     if not Requirement.IP_AND_PORT.is_met_by(record, instance):
+        text = "Envoy and xDS omit it, because it has a host name instead of an IP address."
+        if dns_resolves_hosts:
+            return text
         return (
-            "Envoy and xDS omit it, because it has a host name instead of an IP address."
-            " So do DNS A and AAAA records while another instance has an IP address."
+            f"{text} So do DNS A and AAAA records while another instance has an IP address. Callers that query DNS"
+            " through CoreDNS, dnsmasq, HAProxy or nginx cannot use it at all. Set dns_resolve_hosts to serve its"
+            " addresses."
         )
     if not weight:
         return "Envoy and xDS omit it, because its metadata has a weight of 0."

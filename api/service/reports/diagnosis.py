@@ -94,9 +94,12 @@ class Diagnosis:
         region_id: str | None,
         zone_id: str | None,
         scope: ServiceScope | None,
+        *,
+        dns_resolves_hosts: bool,
     ) -> None:
         """``region_id`` and ``zone_id``: the client's location, if known. ``scope``: the services to search."""
         self._scope = scope
+        self._dns_resolves_hosts = dns_resolves_hosts
         self._registry = registry
         self._router = router
         self._location = canonical(region_id), canonical(zone_id)
@@ -141,7 +144,7 @@ class Diagnosis:
                 available += table.state(record, record.instance).is_up
                 if len(findings) <= FINDINGS_MAX and (current := self._registry.find_any(record.key)):
                     findings += [each for each in self._of_record(current, table, {}) if each.code != "listed"]
-                    omitted += _omission(current, table)
+                    omitted += self._omission(current, table)
         findings += omitted[:OMISSIONS_MAX]
         if (more := len(omitted) - OMISSIONS_MAX) > 0:
             findings.append(Finding("omitted", f"Some views omit {counted(more, 'more instance')}."))
@@ -210,7 +213,7 @@ class Diagnosis:
             table = await self._table(key.service_id)
             if (record := self._registry.find_any(key)) is not None:  # the instance may be gone by now
                 findings += self._of_record(record, table, moves)
-                omitted += _omission(record, table)
+                omitted += self._omission(record, table)
         return findings + omitted
 
     async def _table(self, service_id: str) -> RoutingTable:
@@ -228,6 +231,16 @@ class Diagnosis:
         found += self._registration_state(record, moves, has_problems=bool(found))
         found += [("registration-warning", each.text) for each in warnings_of(record)]
         yield from (Finding(code, text, key) for code, text in found)
+
+    def _omission(self, record: Record, table: RoutingTable) -> Iterator[Finding]:
+        """Yield a finding if an instance gets traffic, but some discovery protocols omit it."""
+        instance = record.instance
+        if not table.state(record, instance).is_serving or table.excludes(record):
+            return
+        share = table.share(record)
+        weight = own_weight(instance) if share is None else share.weight
+        if text := explain_omission(record, instance, weight, dns_resolves_hosts=self._dns_resolves_hosts):
+            yield Finding("omitted", text, record.key)
 
     def _registration_state(
         self, record: Record, moves: Mapping[InstanceKey, str], *, has_problems: bool
@@ -434,16 +447,6 @@ def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[Fi
         if not own_weight(instance):
             text = "Its metadata has a weight of 0, so it gets no part of its group's share."
         yield "no-share", text
-
-
-def _omission(record: Record, table: RoutingTable) -> Iterator[Finding]:
-    """Yield a finding if an instance gets traffic, but some discovery protocols omit it."""
-    instance = record.instance
-    if not table.state(record, instance).is_serving or table.excludes(record):
-        return
-    share = table.share(record)
-    if text := explain_omission(record, instance, own_weight(instance) if share is None else share.weight):
-        yield Finding("omitted", text, record.key)
 
 
 async def _workers_of(instance_id: str, records: Sequence[Record]) -> list[InstanceKey]:

@@ -153,10 +153,18 @@ class ReportService:
         return await list_checks(self._node.registry, query)
 
     def diagnosis(
-        self, region_id: str | None = None, zone_id: str | None = None, scope: ServiceScope | None = None
+        self, region_id: str | None, zone_id: str | None, scope: ServiceScope | None, *, dns_resolves_hosts: bool
     ) -> Diagnosis:
         """Create a diagnosis of the services in ``scope``. The ids are the client's location, if known."""
-        return Diagnosis(self._node.registry, self._router, self._clock, region_id, zone_id, scope)
+        return Diagnosis(
+            self._node.registry,
+            self._router,
+            self._clock,
+            region_id,
+            zone_id,
+            scope,
+            dns_resolves_hosts=dns_resolves_hosts,
+        )
 
     def region_findings(self, service: str) -> list[Finding]:
         """The findings about a service's failover, and about the links to the regions it imports from."""

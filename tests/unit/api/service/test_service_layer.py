@@ -156,7 +156,7 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
     assert (summary.registered, summary.in_traffic, summary.up) == (3, 2, 1)
     history = await layer.history.page(HistoryQuery("orders", "i1", 0, 10))
     assert {row.event.event for row in history.rows} == {"registered", "pull-out", "pulled-out"}
-    findings = await layer.reports.diagnosis().of_instance("Orders", "I1")
+    findings = await layer.reports.diagnosis(None, None, None, dns_resolves_hosts=False).of_instance("Orders", "I1")
     assert [finding.code for finding in findings] == ["pulled-out"]
     await layer.traffic.bring_back(call(), target, by)
     assert await listed(layer) == ["i1", "i2", "i3"]

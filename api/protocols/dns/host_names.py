@@ -1,0 +1,178 @@
+"""Replaces the host names of instances by their addresses, for the setting ``dns_resolve_hosts``.
+
+Forwarders and proxies do not follow a CNAME or an SRV target that leaves the zone. A host name within the zone is
+followed here and never given to the system's resolver, which might ask this server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Mapping
+from math import inf
+from time import monotonic
+from typing import NamedTuple
+
+import dns.name
+from dns.rdatatype import RdataType
+from msgspec.structs import replace
+
+from artemis.api.protocols.dns.messages import (
+    HOSTS_BYTES_MAX,
+    SRV_WEIGHT_MAX,
+    Host,
+    NameResult,
+    decode_hosts,
+    encode_hosts,
+)
+from artemis.api.protocols.dns.node_client import UNAVAILABLE, NodeClient
+from artemis.api.protocols.dns.system_resolver import Resolution, SystemResolver
+from artemis.api.protocols.dns.zone import Zone
+from artemis.weights import integer_weights
+
+WAIT_S = 1.0
+"""How long after the start of a lookup a query still waits for it, if the response would have no address."""
+SHORT_WAIT_S = 0.1
+"""The same if the response would only be incomplete, or have addresses that were not refreshed for long."""
+WAITERS_MAX = 200
+"""Further queries get what is known, so that they leave room in the UDP server's queue for other names."""
+INNER_NAMES_MAX = 64
+INNER_HOSTS_MAX = 1_000
+"""How many host names within the zone one response follows, and how many of their instances it considers."""
+
+_RESOLVED_TYPES = (RdataType.A, RdataType.AAAA, RdataType.ANY, RdataType.CNAME, RdataType.SRV)
+
+
+class _Inner(NamedTuple):
+    """The node's result for a host name within the zone."""
+
+    hosts: list[Host]
+    found: NameResult
+
+
+class HostNames:
+    """Completes the node's results with the addresses of host names."""
+
+    def __init__(self, zone: Zone, node: NodeClient, resolver: SystemResolver) -> None:
+        self._zone = zone
+        self._node = node
+        self._resolver = resolver
+        self._waiters = 0
+
+    async def resolve(self, found: NameResult, rdtype: int) -> tuple[NameResult, float]:
+        """Return ``found`` with addresses in place of host names, and the monotonic time until which that is valid.
+
+        A host without a known address keeps its name. If no host has an address, and one may still get one, the result
+        is ``UNAVAILABLE``: SERVFAIL makes resolvers try another member, and proxies keep their servers.
+        """
+        hosts = decode_hosts(found.hosts) if rdtype in _RESOLVED_TYPES else []
+        if not any(host.name for host in hosts):
+            return found, inf
+        inner = await self._follow_inner_names(hosts)
+        reached = [*hosts, *(host for each in inner.values() for host in each.hosts)]
+        names = [name for name in _names_of(reached) if not self._zone.contains(name)]
+        outer = self._resolver.request(names)
+        await self._wait(outer.values(), has_address=any(host.address for host in reached))
+        expires_at = monotonic() + found.fresh_ms / 1000
+
+        addresses = {name: _addresses_of(name, inner, outer) for name in _names_of(hosts)}
+        if not any(addresses.values()) and not any(host.address for host in hosts):
+            is_unknown = any(each.addresses is None for each in outer.values())
+            if is_unknown or any(each.found.state == "unable" for each in inner.values()):
+                return UNAVAILABLE, expires_at
+        # Without an address, a name within the zone would be a CNAME that leads nowhere, or back to itself.
+        hosts = [host for host in hosts if not self._zone.contains(_name_of(host)) or addresses[_name_of(host)]]
+        expanded = _expand(hosts, addresses, is_srv=rdtype == RdataType.SRV)
+        is_volatile = found.is_volatile or any(each.found.is_volatile for each in inner.values())
+        return replace(found, hosts=encode_hosts(expanded), is_volatile=is_volatile), expires_at
+
+    async def _follow_inner_names(self, hosts: list[Host]) -> dict[str, _Inner]:
+        """Look up the host names within the zone, and those that they lead to. Each is visited once."""
+        inner: dict[str, _Inner] = {}
+        room = INNER_HOSTS_MAX
+        while True:
+            names = [name for name in _names_of(hosts) if self._zone.contains(name) and name not in inner]
+            names = names[: INNER_NAMES_MAX - len(inner)]
+            if not names:
+                return inner
+            hosts = []
+            for name, found in zip(names, await asyncio.gather(*map(self._find, names)), strict=True):
+                own = decode_hosts(found.hosts)[:room] if room else []
+                inner[name] = _Inner(own, found)
+                hosts += own
+                room -= len(own)
+
+    async def _find(self, host: str) -> NameResult:
+        name = dns.name.from_text(host)
+        found = self._zone.decode_address_name(name)
+        return found or (await self._node.find((self._zone.relative_name(name), False))).found
+
+    async def _wait(self, resolutions: Collection[Resolution], *, has_address: bool) -> None:
+        """Wait briefly for the lookups that the response depends on. Routine refreshes and retries delay nothing."""
+        outdated_before = monotonic() - 2 * self._resolver.refresh_s
+        awaited = {
+            each.lookup: each.started_at
+            for each in resolutions
+            if each.lookup is not None and not each.has_failed and each.finished_at < outdated_before
+        }
+        if not awaited or self._waiters >= WAITERS_MAX:
+            return
+        started_at = max(awaited.values())
+        self._waiters += 1
+        try:
+            if (left_s := started_at + SHORT_WAIT_S - monotonic()) > 0:
+                await asyncio.wait(awaited, timeout=left_s)
+            while not has_address and not any(each.addresses for each in resolutions):
+                running = [lookup for lookup in awaited if not lookup.done()]
+                left_s = started_at + WAIT_S - monotonic()
+                if not running or left_s <= 0:
+                    break
+                await asyncio.wait(running, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._waiters -= 1
+
+
+def _name_of(host: Host) -> str:
+    return host.name.lower().removesuffix(".")
+
+
+def _names_of(hosts: list[Host]) -> Iterator[str]:
+    """The distinct host names, in the form of ``_name_of``."""
+    return iter(dict.fromkeys([_name_of(host) for host in hosts if host.name]))
+
+
+def _addresses_of(name: str, inner: Mapping[str, _Inner], outer: Mapping[str, Resolution]) -> list[bytes]:
+    """The distinct addresses that a host name leads to."""
+    addresses: list[bytes] = []
+    pending, seen = [name], {name}
+    while pending:
+        current = pending.pop()
+        if current in outer:
+            addresses += outer[current].addresses or ()
+        elif current in inner:
+            hosts = inner[current].hosts
+            addresses += [host.address for host in hosts if host.address]
+            new = [each for each in _names_of(hosts) if each not in seen]
+            seen.update(new)
+            pending += new
+    return list(dict.fromkeys(addresses))
+
+
+def _expand(hosts: list[Host], addresses: Mapping[str, list[bytes]], *, is_srv: bool) -> list[Host]:
+    """Replace each host by one for each of its addresses, as many as fit into a message. They share its weight."""
+    parts: list[tuple[Host, float]] = []
+    size, is_divided = 0, False
+    for host in hosts:
+        own = addresses.get(_name_of(host)) or []
+        if is_srv:
+            # A proxy makes a server of each record. One without a route for IPv6 would lose a part of the weight.
+            own = [each for each in own if len(each) == 4] or own
+        is_divided |= len(own) > 1
+        parts += [(replace(host, address=each, name=""), host.weight / len(own)) for each in own]
+        parts += [] if own else [(host, host.weight)]
+        size += sum(map(len, own))
+        if size > HOSTS_BYTES_MAX:
+            break
+    if not is_divided:
+        return [host for host, _ in parts]
+    weights = integer_weights([weight for _, weight in parts], SRV_WEIGHT_MAX, reduce=False)
+    return [replace(host, weight=weights[weight]) for host, weight in parts]

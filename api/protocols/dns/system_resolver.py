@@ -1,0 +1,159 @@
+"""A cache of the system resolver's results for the host names of instances.
+
+``getaddrinfo`` blocks, has no timeout and returns no TTL. So each lookup runs in a thread of its own, and a result is
+refreshed in the background when it is used after ``REFRESH_S``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections import OrderedDict
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_address
+from math import inf
+from socket import getaddrinfo
+from time import monotonic
+
+NAMES_MAX = 10_000
+UNUSED_S = 60.0
+"""A full cache evicts only a name that was not queried for this long, so that new names cannot displace busy ones."""
+ADDRESSES_MAX = 16
+"""For each name and address family."""
+REFRESH_S = 5.0
+REFRESHES_PER_S = 200
+"""With more than 1,000 names, the interval grows to keep the refreshes below this rate."""
+THREADS_MAX = 256
+THREADS_PER_SERVICE_MAX = 32
+RETRY_THREADS_MAX = 32
+"""For the names whose last lookup failed, which may each hold a thread until the resolver times out."""
+WARNING_INTERVAL_S = 10.0
+
+
+def look_up(name: str) -> tuple[bytes, ...]:
+    """Return the packed addresses of a name in a stable order, IPv4 first. Blocks, and raises ``OSError``."""
+    found = getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM)
+    addresses = {ip_address(address[0]).packed for *_, address in found}
+    ipv4, ipv6 = (sorted(each for each in addresses if len(each) == size)[:ADDRESSES_MAX] for size in (4, 16))
+    return (*ipv4, *ipv6)
+
+
+@dataclass(slots=True)
+class Resolution:
+    """What is known about one host name. The times are monotonic."""
+
+    addresses: tuple[bytes, ...] | None = None
+    """Empty if the resolver says that the name has none. None if the resolver has never answered."""
+    has_failed: bool = False
+    """Whether the last lookup found no address."""
+    used_at: float = -inf
+    started_at: float = -inf
+    finished_at: float = -inf
+    lookup: asyncio.Task[None] | None = None
+    """The lookup that is queued or running."""
+
+
+class SystemResolver:
+    """Looks up host names in the background, at most once at a time each."""
+
+    def __init__(self) -> None:
+        self._names = OrderedDict[str, Resolution]()
+        """The least recently used first."""
+        self._threads = asyncio.Semaphore(THREADS_MAX)
+        self._retry_threads = asyncio.Semaphore(RETRY_THREADS_MAX)
+        self._warnings: list[str] = []
+        self._warned_at = -inf
+
+    @property
+    def refresh_s(self) -> float:
+        return max(REFRESH_S, len(self._names) / REFRESHES_PER_S)
+
+    def request(self, names: Collection[str]) -> dict[str, Resolution]:
+        """Return the resolutions of the host names of one service, and start the lookups that are due."""
+        now, refresh_s = monotonic(), self.refresh_s
+        # A service whose names hang must leave threads for the other services.
+        service_threads = asyncio.Semaphore(THREADS_PER_SERVICE_MAX)
+        found = {}
+        for name in names:
+            resolution = self._entry(name, now)
+            if resolution is None:
+                self._warn(name, f"{NAMES_MAX:,} host names are in use, which is the limit")
+                resolution = Resolution()
+            elif resolution.lookup is None and now >= resolution.finished_at + refresh_s:
+                threads = self._retry_threads if resolution.has_failed else service_threads
+                resolution.started_at = now
+                resolution.lookup = asyncio.ensure_future(self._refresh(name, resolution, threads))
+            found[name] = resolution
+        return found
+
+    def take_warnings(self) -> list[str]:
+        """Return the warnings since the last call, for the node's log."""
+        warnings, self._warnings = self._warnings, []
+        return warnings
+
+    def close(self) -> None:
+        """Abandon all lookups."""
+        for resolution in self._names.values():
+            if resolution.lookup is not None:
+                resolution.lookup.cancel()
+
+    def _entry(self, name: str, now: float) -> Resolution | None:
+        """The cached resolution of a name, which is added if necessary. None if there is no room."""
+        if name not in self._names:
+            if len(self._names) >= NAMES_MAX:
+                oldest = next(iter(self._names.values()))
+                if oldest.lookup is not None or now < oldest.used_at + UNUSED_S:
+                    return None
+                self._names.popitem(last=False)
+            self._names[name] = Resolution()
+        self._names.move_to_end(name)
+        resolution = self._names[name]
+        resolution.used_at = now
+        return resolution
+
+    async def _refresh(self, name: str, resolution: Resolution, threads: asyncio.Semaphore) -> None:
+        try:
+            async with threads, self._threads:
+                resolution.addresses = tuple(await _in_thread(name))
+            resolution.has_failed = False
+        except (OSError, RuntimeError) as exc:  # RuntimeError: the system refuses another thread
+            code = exc.errno if isinstance(exc, socket.gaierror) else None
+            # Only a missing name ends its last addresses. glibc also reports "no data" if just the query for A failed.
+            if code == socket.EAI_NONAME or (code == socket.EAI_NODATA and not resolution.addresses):
+                resolution.addresses = ()
+            if not resolution.has_failed:
+                kept = "; its last addresses are still served" if resolution.addresses else ""
+                self._warn(name, f"{exc}{kept}")
+            resolution.has_failed = True
+        finally:
+            resolution.lookup, resolution.finished_at = None, monotonic()
+
+    def _warn(self, name: str, reason: str) -> None:
+        """Warn at a limited rate, because an outage of the resolver concerns every name."""
+        if monotonic() >= self._warned_at + WARNING_INTERVAL_S:
+            self._warned_at = monotonic()
+            self._warnings.append(f"DNS cannot resolve the host name {name}: {reason}")
+
+
+async def _in_thread(name: str) -> Sequence[bytes]:
+    """Run ``look_up`` in a daemon thread. An executor's threads would delay the exit of the process."""
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
+    outcome: list[Sequence[bytes] | OSError] = []
+
+    def run() -> None:
+        try:
+            outcome.append(look_up(name))
+        except (OSError, ValueError) as exc:
+            outcome.append(exc if isinstance(exc, OSError) else OSError(str(exc)))
+        with suppress(RuntimeError):  # the event loop has closed
+            loop.call_soon_threadsafe(done.set)
+
+    threading.Thread(target=run, name="getaddrinfo", daemon=True).start()
+    await done.wait()
+    if isinstance(result := outcome.pop(), OSError):
+        raise result
+    return result

@@ -1,0 +1,213 @@
+"""The setting ``dns_resolve_hosts``. The system's resolver is replaced, so that no test sends it a query."""
+
+import asyncio
+import contextlib
+import socket
+import threading
+from collections import Counter
+from ipaddress import ip_address
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from artemis.api.protocols.dns import directory, host_names, system_resolver
+from jepsen_lite.waiting import until_async
+from tests.support.examples import examples
+from tests.support.loopback import LoopbackCluster
+from tests.support.name_server import instance, name_server, register
+
+pytestmark = pytest.mark.anyio
+
+DB = "db.service.artemis."
+TEMPORARY_FAILURE = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+
+class Resolver:
+    """Stands in for ``socket.getaddrinfo``. A name that begins with ``slow`` blocks until ``released`` is set."""
+
+    def __init__(self):
+        self.names = {}
+        self.asked = Counter()
+        self.released = threading.Event()
+
+    def __call__(self, name, *_, **__):
+        name = name.decode()
+        self.asked[name] += 1
+        if name.startswith("slow"):
+            self.released.wait(60)
+        result = self.names.get(name, socket.gaierror(socket.EAI_NONAME, "Name or service not known"))
+        if isinstance(result, OSError):
+            raise type(result)(*result.args)
+        return [(0, 0, 0, "", (address, 0)) for address in result]
+
+    async def until_asked_again(self, server, name):
+        """Query until a lookup that began after this call has ended."""
+        wanted = self.asked[name] + 2
+
+        async def is_asked():
+            await server.ask(DB)
+            return self.asked[name] >= wanted
+
+        await until_async(is_asked)
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture
+def resolver(monkeypatch):
+    found = Resolver()
+    monkeypatch.setattr(system_resolver, "getaddrinfo", found)
+    # So that a query waits for its lookups on a slow machine too.
+    monkeypatch.setattr(host_names, "SHORT_WAIT_S", 4.0)
+    yield found
+    found.released.set()
+
+
+@pytest.fixture
+def refreshes_often(monkeypatch):
+    monkeypatch.setattr(system_resolver, "REFRESH_S", 0.01)
+    monkeypatch.setattr(directory, "FRESH_MS", 10)
+
+
+@pytest.fixture
+def waits_briefly(resolver, monkeypatch):
+    monkeypatch.setattr(host_names, "SHORT_WAIT_S", 0.01)
+    monkeypatch.setattr(host_names, "WAIT_S", 0.02)
+
+
+@contextlib.asynccontextmanager
+async def serving(*instances, resolve_hosts=True, **hosts_by_service):
+    node = LoopbackCluster()["n1"]
+    await register(node, *instances)
+    for service, hosts in hosts_by_service.items():
+        await register(node, *(instance(service, f"i{number}", host) for number, host in enumerate(hosts)))
+    async with name_server(node, resolve_hosts=resolve_hosts) as server:
+        yield server
+
+
+def srv(weight, address):
+    return f"1 {weight} 80 {ip_address(address).packed.hex()}.addr.lab.artemis."
+
+
+async def test_a_host_name_is_served_as_its_addresses(resolver):
+    resolver.names = {"pg.example": ["10.0.0.5", "fd00::5"]}
+    async with serving(db=["PG.example"], mixed=["10.0.0.1", "pg.example"]) as server:
+        assert await server.records(DB) == ["10.0.0.5"]
+        assert await server.records(DB, "AAAA") == ["fd00::5"]
+        assert await server.records(DB, "SRV") == [srv(1, "10.0.0.5")]
+        assert await server.records("mixed.service.artemis.") == ["10.0.0.1", "10.0.0.5"]
+    assert resolver.asked.keys() == {"pg.example"}
+
+
+async def test_without_the_setting_nothing_is_resolved(resolver):
+    async with serving(db=["pg.example"], mixed=["10.0.0.1", "pg.example"], resolve_hosts=False) as server:
+        assert await server.records(DB) == ["pg.example."]
+        assert await server.records(DB, "SRV") == ["1 1 80 pg.example."]
+        assert await server.records("mixed.service.artemis.") == ["10.0.0.1"]
+    assert not resolver.asked
+
+
+async def test_only_the_names_of_serving_instances_are_resolved(resolver):
+    async with serving(instance("off", "i", "off.example", status="down"), db=["pg.example"]) as server:
+        assert await server.records("pg.example.") == "REFUSED"
+        for name in ("other.example.service", "other.example.node.lab", "other.example", "off.service"):
+            assert await server.records(f"{name}.artemis.") == "NXDOMAIN"
+    assert not resolver.asked
+
+
+async def test_the_addresses_of_an_instance_share_its_weight(resolver):
+    resolver.names = {"three.example": ["10.0.0.1", "10.0.0.2", "10.0.0.3"]}
+    async with serving(db=["three.example", "10.0.0.9"]) as server:
+        expected = [*(srv(21_845, each) for each in resolver.names["three.example"]), srv(65_535, "10.0.0.9")]
+        assert await server.records(DB, "SRV") == expected
+
+
+async def test_results_are_cached(resolver, monkeypatch):
+    monkeypatch.setattr(system_resolver, "REFRESH_S", 600)
+    monkeypatch.setattr(directory, "FRESH_MS", 1)
+    resolver.names = {"pg.example": ["10.0.0.5"]}
+    async with serving(db=["pg.example", "missing.example"]) as server:
+        for rdtype in ("A", "AAAA", "SRV") * 5:
+            await server.ask(DB, rdtype)
+    assert resolver.asked == {"pg.example": 1, "missing.example": 1}
+
+
+async def test_an_address_follows_its_name_and_outlives_a_failure(resolver, refreshes_often, caplog):
+    resolver.names["pg.example"] = ["10.0.0.5"]
+    async with serving(db=["pg.example"]) as server:
+        assert await server.records(DB) == ["10.0.0.5"]
+        resolver.names["pg.example"] = ["10.0.0.6"]
+        await until_async(lambda: server.records(DB), equals=["10.0.0.6"])
+
+        for failure in (TEMPORARY_FAILURE, socket.gaierror(socket.EAI_NODATA, "No address"), OSError("No files")):
+            resolver.names["pg.example"] = failure
+            await resolver.until_asked_again(server, "pg.example")
+            assert await server.records(DB) == ["10.0.0.6"]
+        await until_async(lambda: "cannot resolve the host name pg.example" in caplog.text)
+        assert "its last addresses are still served" in caplog.text
+
+        del resolver.names["pg.example"]
+        await until_async(lambda: server.records(DB), equals=["pg.example."])
+
+
+@pytest.mark.parametrize("host", ["slow.example", "failing.example"])
+async def test_a_name_that_is_not_resolved_yet_is_a_server_failure(resolver, refreshes_often, waits_briefly, host):
+    resolver.names[host] = TEMPORARY_FAILURE
+    async with serving(db=[host], mixed=[host, "10.0.0.1"]) as server:
+        for rdtype in ("A", "AAAA", "SRV"):
+            assert await server.records(DB, rdtype) == "SERVFAIL"
+        assert await server.records("mixed.service.artemis.") == ["10.0.0.1"]
+        resolver.names[host] = ["10.0.0.5"]
+        resolver.released.set()
+        await until_async(lambda: server.records(DB), equals=["10.0.0.5"])
+
+
+async def test_lookups_that_hang_delay_no_other_name(resolver, waits_briefly):
+    resolver.names["pg.example"] = ["10.0.0.5"]
+    hanging = [f"slow{number}.example" for number in range(2 * system_resolver.THREADS_MAX)]
+    async with serving(stuck=hanging, db=["pg.example"], plain=["10.0.0.1"]) as server:
+        for rdtype in ("A", "AAAA", "SRV"):
+            assert await server.records("stuck.service.artemis.", rdtype) == "SERVFAIL"
+        assert await server.records("plain.service.artemis.") == ["10.0.0.1"]
+        await until_async(lambda: server.records(DB), equals=["10.0.0.5"])
+        assert len(resolver.asked) <= system_resolver.THREADS_PER_SERVICE_MAX + 1
+
+
+async def test_the_cache_and_the_addresses_of_a_name_are_bounded(resolver, monkeypatch, caplog):
+    monkeypatch.setattr(system_resolver, "NAMES_MAX", 1)
+    monkeypatch.setattr(directory, "FRESH_MS", 10)
+    resolver.names = {"pg.example": [f"10.0.1.{number}" for number in range(100)], "new.example": ["10.0.0.7"]}
+    async with serving(db=["pg.example"], new=["new.example"]) as server:
+        assert len(await server.records(DB)) == system_resolver.ADDRESSES_MAX
+        assert await server.records("new.service.artemis.") == "SERVFAIL"
+        await until_async(lambda: "host names are in use, which is the limit" in caplog.text)
+        monkeypatch.setattr(system_resolver, "UNUSED_S", 0)
+        await until_async(lambda: server.records("new.service.artemis."), equals=["10.0.0.7"])
+
+
+SERVICES = "abcd"
+HOSTS = [*(f"{name}.service.artemis" for name in SERVICES + "x"), "0a000009.addr.lab.artemis", "10.0.0.1", "10.0.0.2"]
+
+
+@settings(max_examples=examples(15), deadline=None)
+@given(st.fixed_dictionaries({name: st.sets(st.sampled_from(HOSTS), min_size=1, max_size=2) for name in SERVICES}))
+def test_names_within_the_zone_lead_to_the_reachable_addresses_and_never_loop(hosts):
+    def reachable(service):
+        found = set(hosts[service])
+        for _ in SERVICES:
+            found = found.union(*(hosts.get(host.partition(".")[0], ()) for host in found))
+        return sorted("10.0.0.9" if ".addr." in host else host for host in found if ".service." not in host)
+
+    async def run():
+        async with serving(**{name: sorted(each) for name, each in hosts.items()}) as server:
+            for service in SERVICES:
+                assert await server.records(f"{service}.service.artemis.") == reachable(service)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(system_resolver, "getaddrinfo", resolver := Resolver())
+        asyncio.run(run())
+    assert not resolver.asked
