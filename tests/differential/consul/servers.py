@@ -93,7 +93,7 @@ def _version() -> tuple[int, ...]:
     return tuple(map(int, re.search(r"v(\d+)\.(\d+)", printed).groups()))
 
 
-def agent_settings(http_port: int, server_port: int, gossip_port: int) -> dict:
+def agent_settings(http_port: int, server_port: int, gossip_port: int, dns_port: int = -1) -> dict:
     """The configuration of a single agent that talks to nothing but its check targets."""
     settings = {
         "node_name": NODE,
@@ -112,7 +112,7 @@ def agent_settings(http_port: int, server_port: int, gossip_port: int) -> dict:
             "server": server_port,
             "serf_lan": gossip_port,
             "serf_wan": -1,
-            "dns": -1,
+            "dns": dns_port,
             "grpc": -1,
         },
     }
@@ -123,11 +123,11 @@ def agent_settings(http_port: int, server_port: int, gossip_port: int) -> dict:
 
 
 @contextlib.contextmanager
-def consul(directory: Path) -> Iterator[Server]:
+def consul(directory: Path, dns_port: int = -1) -> Iterator[Server]:
     """A single agent in server mode that keeps its state in memory."""
     http_port, *other_ports = free_ports(3)
     file = directory / "consul.json"
-    file.write_text(json.dumps(agent_settings(http_port, *other_ports)))
+    file.write_text(json.dumps(agent_settings(http_port, *other_ports, dns_port)))
     with running(directory, "consul", "agent", "-dev", f"-config-file={file}"):
         with contextlib.closing(_when_ready(http_port, "Consul")) as server:
             yield server
