@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import orjson
@@ -32,8 +32,16 @@ class Consul(System):
     name = "Consul"
     version_command = ("consul", "version")
 
-    def __init__(self, directory: Path, size: int, *, management_token: str | None = None) -> None:
-        """A ``management_token`` enables ACLs, with the default policy ``deny``."""
+    def __init__(
+        self,
+        directory: Path,
+        size: int,
+        *,
+        management_token: str | None = None,
+        dns_ports: Mapping[str, int] | None = None,
+    ) -> None:
+        """A ``management_token`` enables ACLs, with the default policy ``deny``. ``dns_ports`` enables DNS."""
+        self._dns_ports = dns_ports or {}
         self._management_token = management_token
         self._gossip = dict(zip(("n1", "n2", "n3"), free_ports(3), strict=True))
         super().__init__(directory, size)
@@ -58,7 +66,7 @@ class Consul(System):
                 "server": address.raft_port,
                 "serf_lan": self._gossip[node],
                 "serf_wan": -1,
-                "dns": -1,
+                "dns": self._dns_ports.get(node, -1),
                 "grpc": -1,
                 **({"grpc_tls": -1} if self._has_tls_port() else {}),
             },
