@@ -131,7 +131,9 @@ class ServiceLayer:
         self.keys = KeyService(node, self.authorizer, self.sessions, self.watches, wakeups)
         self.key_versions = KeyVersionService(node, self.authorizer, self.keys)
         self.key_reversals = KeyReversalService(node, self.authorizer, self.clock, self.keys, self.key_versions)
-        services = Services(self.authorizer, validator, self.registration, self.rules, self.failover, self.keys)
+        services = Services(
+            self.authorizer, validator, self.registration, self.rules, self.failover, self.keys, self.hiding_nodes
+        )
         self.apply = ApplyService(node, services)
         self.definitions = DefinitionReads(node, self.authorizer, settings.region_id)
         shared = SharedServices(

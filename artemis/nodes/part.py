@@ -11,6 +11,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from artemis import formats
 from artemis.catalog.alarms import Alarms, node_name_of
 from artemis.catalog.part import Catalog, InstanceLedger, machine_bucket
 from artemis.errors import DataDamaged
@@ -54,7 +55,10 @@ _revision_of = attrgetter("revision")
 
 
 class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """First row of the snapshot section. One row per node follows, then one per item of ``NameIndex.departures``."""
+    """First row of the snapshot section. One row per node follows, then one per item of ``NameIndex.departures``.
+
+    From ``formats.FAILURE_ORDER`` on, the section ends with the count and the items of ``first_hidden_lease_ids``.
+    """
 
     revision: int
     digest: int
@@ -117,8 +121,8 @@ class Nodes(Part):
         self.instances_revision = 0
         """A revision after which no instance of ``NODES_SERVICE`` has changed. Not replicated."""
         self.first_hidden_lease_ids: dict[str, dict[FailureKey, int]] = {}
-        """By node and failure, the lease id of the first registration after that failure began. Only for reports: it is
-        not replicated, and lacks the failures that began before the snapshot from which this state was loaded."""
+        """By node and failure, the lease id of the first registration after that failure began. Only for reports. It
+        lacks the failures that began before ``formats.FAILURE_ORDER``."""
         self._pull_outs: list[Target] = []
         self._converted_checks: list[int] = []
         """Ids of the checks that the migration has yet to update. ``_pull_outs`` is the same kind of queue for
@@ -310,7 +314,8 @@ class Nodes(Part):
             for each in self._entries[entry.name].checks:
                 if each.status is not None and each.status.id not in kept:
                     self._health.node_checks.drop(each.status.id)
-        self._note_failures(entry)
+        if state.log_format >= formats.FAILURE_ORDER:
+            self._note_failures(entry)
         self._store(entry)
         self.revision = state.next_revision()
         self.sweep.add(entry.name, state)
@@ -320,9 +325,10 @@ class Nodes(Part):
     def _note_failures(self, entry: NodeEntry) -> None:
         """Update ``first_hidden_lease_ids`` for a node that is about to be stored."""
         former = self._entries.get(entry.name) or NodeEntry(entry.name)
-        failures, known = entry.failures(), self.first_hidden_lease_ids.pop(entry.name, {})
-        known = {key: lease_id for key, lease_id in known.items() if key in failures}
-        known |= dict.fromkeys(failures.keys() - former.failures().keys(), self._catalog.leases.next_id)
+        failures, former_failures = entry.failures(), former.failures()
+        # A new dictionary, because a frozen snapshot may share the old one.
+        known = {key: each for key, each in self.first_hidden_lease_ids.pop(entry.name, {}).items() if key in failures}
+        known |= {key: self._catalog.leases.next_id for key in failures if key not in former_failures}
         if known:
             self.first_hidden_lease_ids[entry.name] = known
 
@@ -432,7 +438,10 @@ class Nodes(Part):
             self._converted_checks.copy(),
             self.member_meta.copy(),
         )
-        return Section([head, *self._entries.values(), *index.departures])
+        rows: list[object] = [head, *self._entries.values(), *index.departures]
+        if state.log_format >= formats.FAILURE_ORDER:
+            rows += [len(self.first_hidden_lease_ids), *self.first_hidden_lease_ids.items()]
+        return Section(rows)
 
     def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(_SectionHead)
@@ -446,6 +455,9 @@ class Nodes(Part):
         for _ in range(head.departure_count):
             self.index.add_departure(reader.row(tuple[str, Name]))
         self.index.contested = dict.fromkeys(head.contested)
+        if state.log_format >= formats.FAILURE_ORDER:
+            items = (reader.row(tuple[str, dict[FailureKey, int]]) for _ in range(reader.row(int)))
+            self.first_hidden_lease_ids = dict(items)
 
     def after_restore(self, state: State) -> None:
         for record in self._own_records():

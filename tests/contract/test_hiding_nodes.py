@@ -5,12 +5,14 @@ import shlex
 
 import pytest
 
+from artemis import formats
 from artemis.api.service.reports import hiding_nodes
 from tests.support.access import Site, bearer
 from tests.support.consul_agent import CRITICAL, SETTINGS, A, B, Host, addresses, listed, put
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 
+ADMIN = {"authorization": "Bearer of the tests"}
 ODD_ID = """it's $(a) "check\""""
 FAILURES = {
     "maintenance": ("agent/maintenance?enable=true", None),
@@ -104,8 +106,12 @@ def test_other_nodes_and_checks_that_only_warn_cause_no_warning(host, protocol):
     assert reported(host.api) == []
 
 
+@pytest.mark.parametrize("log_format", [formats.FAILURE_ORDER - 1, formats.FAILURE_ORDER])
 @pytest.mark.parametrize("failure", FAILURES)
-def test_only_later_registrations_count_also_after_a_snapshot(cluster, host, failure):
+def test_only_later_registrations_count_also_after_a_snapshot(failure, log_format):
+    cluster = LoopbackCluster("n1", "n2", log_format=log_format)
+    host = Host(Api(cluster["n1"], SETTINGS), A)
+
     def on_both_members():
         cluster["n2"].install_snapshot(cluster["n1"])
         return reported(host.api), reported(Api(cluster["n2"], SETTINGS))
@@ -120,11 +126,22 @@ def test_only_later_registrations_count_also_after_a_snapshot(cluster, host, fai
         assert "hides 1 instance that registered afterwards ('new' of 'web')" in message
 
 
-def test_a_later_edit_of_the_node_does_not_end_the_finding(host):
-    host.put("maintenance?enable=true")
+@pytest.mark.parametrize("failure", FAILURES)
+def test_later_edits_of_the_node_and_restarts_do_not_end_the_finding(cluster, host, failure):
+    put(host, *FAILURES[failure])
     host.register(ID="new")
-    host.put("check/register", {"Name": "disk", "TTL": "1m", "Status": "passing"})
-    assert len(reported(host.api)) == 1
+    for name in ("memory", "load"):
+        host.put("check/register", {"Name": name, "TTL": "1m", "Status": "passing"})
+        cluster["n1"].install_snapshot(cluster["n1"])
+        assert len(reported(host.api)) == 1
+
+
+def test_apply_warns_of_the_instances_that_are_hidden(host):
+    host.put("maintenance?enable=true")
+    instances = [{"service_id": "web", "instance_id": ip, "url": f"http://{ip}:80/"} for ip in (A, B)]
+    body = {"set": "web", "objects": {"instances": instances}}
+    (warning,) = host.api.post("/api/apply", body, **ADMIN).json()["result"]["warnings"]
+    assert f"hidden, because its Consul node '{A}'" in warning["message"]
 
 
 def test_a_new_host_that_registers_the_same_service_id_is_reported(host):

@@ -43,11 +43,13 @@ from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.regions.failover import FailoverService
 from artemis.api.service.registration.input_warnings import value_warnings
 from artemis.api.service.registration.service import RegistrationService
+from artemis.api.service.reports.hiding_nodes import HidingNodes
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost
 from artemis.api.service.traffic.rules import RuleService
 from artemis.api.service.validation import Extras, InstanceSpec, ItemFailure, WritePolicy, WriteValidator
+from artemis.catalog.alarms import node_name_of
 from artemis.catalog.commands import Unregister
 from artemis.coordination.commands import SetElection
 from artemis.coordination.model import primary_lock
@@ -77,6 +79,7 @@ class Services(NamedTuple):
     rules: RuleService
     failover: FailoverService
     keys: KeyService
+    hiding_nodes: HidingNodes
 
 
 class Comparison(NamedTuple):
@@ -188,6 +191,8 @@ class ObjectPlanner:
             raise _error_of(checked)
         self._planned.setdefault(ref.service_id, {})[ref.instance_key] = instance
         warnings += [warning.text for warning in value_warnings(instance)]
+        hidden = self._services.hiding_nodes.warnings([(node_name_of(instance), instance.service_id)])
+        warnings += [warning.text for warning in hidden]
 
         old = None if stored is None else describe_instance(stored, stored_checks, self._home_region)
         new = describe_instance(instance, checked.checks, self._home_region)

@@ -108,7 +108,7 @@ class HidingNodes:
         """Whether an instance registered after a failure began."""
         if first_lease_id is not None:
             return record.lease_id >= first_lease_id
-        # The failure is older than this member's snapshot, so the stored state has to tell.
+        # The failure began before ``formats.FAILURE_ORDER``, so its start can only be estimated.
         if check is not None and check.status is not None:
             running = self._node.registry.health.table.by_id.get(check.status.id)
             return running is not None and record.granted_ms > running.since_ms
