@@ -126,6 +126,14 @@ async def test_the_addresses_of_an_instance_share_its_weight(resolver):
         assert await server.records(DB, "SRV") == expected
 
 
+@pytest.mark.parametrize(("count", "expected"), [(2, (18_000, 9_000)), (15, (65_535, 4_369))])
+async def test_names_that_share_an_address_add_up_their_weights(resolver, count, expected):
+    resolver.names = {f"{number}.example": ["10.0.0.1"] for number in range(count)} | {"own.example": ["10.0.0.2"]}
+    instances = [instance("db", name, name, metadata={"weight": "9000"}) for name in resolver.names]
+    async with serving(*instances) as server:
+        assert set(await server.records(DB, "SRV")) == set(map(srv, expected, ("10.0.0.1", "10.0.0.2")))
+
+
 async def test_results_are_cached(resolver, monkeypatch):
     monkeypatch.setattr(system_resolver, "REFRESH_S", 600)
     monkeypatch.setattr(directory, "FRESH_MS", 1)
@@ -166,15 +174,49 @@ async def test_a_name_that_is_not_resolved_yet_is_a_server_failure(resolver, ref
         await until_async(lambda: server.records(DB), equals=["10.0.0.5"])
 
 
-async def test_lookups_that_hang_delay_no_other_name(resolver, waits_briefly):
+def hanging(count, prefix=""):
+    return [f"slow{prefix}{number}.example" for number in range(count)]
+
+
+@pytest.mark.parametrize(
+    "stuck",
+    [
+        {"db": [*hanging(100), "pg.example"]},
+        {"stuck": hanging(system_resolver.THREADS_MAX + 1)},
+        {f"stuck{number}": hanging(32, f"{number}-") for number in range(9)},
+    ],
+    ids=["in the same service", "in a large service", "in many services"],
+)
+async def test_lookups_that_hang_delay_no_other_name(resolver, waits_briefly, stuck):
     resolver.names["pg.example"] = ["10.0.0.5"]
-    hanging = [f"slow{number}.example" for number in range(2 * system_resolver.THREADS_MAX)]
-    async with serving(stuck=hanging, db=["pg.example"], plain=["10.0.0.1"]) as server:
-        for rdtype in ("A", "AAAA", "SRV"):
-            assert await server.records("stuck.service.artemis.", rdtype) == "SERVFAIL"
+    async with serving(**{"db": ["pg.example"], **stuck}, plain=["10.0.0.1"]) as server:
+        for service in stuck:
+            await server.ask(f"{service}.service.artemis.")
+        started = sum(min(len(each), system_resolver.GROUP_THREADS_MAX) for each in stuck.values())
+        await until_async(lambda: len(resolver.asked), equals=started)
         assert await server.records("plain.service.artemis.") == ["10.0.0.1"]
         await until_async(lambda: server.records(DB), equals=["10.0.0.5"])
-        assert len(resolver.asked) <= system_resolver.THREADS_PER_SERVICE_MAX + 1
+
+
+async def test_names_that_keep_hanging_do_not_delay_one_that_failed_quickly(
+    resolver, refreshes_often, waits_briefly, monkeypatch
+):
+    monkeypatch.setattr(system_resolver, "GROUP_THREADS_MAX", 2)
+    unresolved = [f"1 1 80 {name}." for name in hanging(4)]
+    async with serving(stuck=hanging(4), db=["pg.example"]) as server:
+        await until_async(lambda: server.records(DB), equals=["pg.example."])
+        with monkeypatch.context() as patch:
+            patch.setattr(system_resolver, "SLOW_S", 0)
+            resolver.released.set()
+            await until_async(lambda: server.records("stuck.service.artemis.", "SRV"), equals=unresolved)
+        resolver.released.clear()
+        resolver.names["pg.example"] = ["10.0.0.5"]
+
+        async def query_both():
+            await server.ask("stuck.service.artemis.")
+            return await server.records(DB)
+
+        await until_async(query_both, equals=["10.0.0.5"])
 
 
 async def test_the_cache_and_the_addresses_of_a_name_are_bounded(resolver, monkeypatch, caplog):

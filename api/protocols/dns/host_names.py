@@ -7,6 +7,7 @@ followed here and never given to the system's resolver, which might ask this ser
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from math import inf
 from time import monotonic
@@ -107,12 +108,12 @@ class HostNames:
         return found or (await self._node.find((self._zone.relative_name(name), False))).found
 
     async def _wait(self, resolutions: Collection[Resolution], *, has_address: bool) -> None:
-        """Wait briefly for the lookups that the response depends on. Routine refreshes and retries delay nothing."""
+        """Wait briefly for the lookups that the response depends on. Routine refreshes and slow names delay nothing."""
         outdated_before = monotonic() - 2 * self._resolver.refresh_s
         awaited = {
             each.lookup: each.started_at
             for each in resolutions
-            if each.lookup is not None and not each.has_failed and each.finished_at < outdated_before
+            if each.lookup is not None and not each.was_slow and each.finished_at < outdated_before
         }
         if not awaited or self._waiters >= WAITERS_MAX:
             return
@@ -158,8 +159,12 @@ def _addresses_of(name: str, inner: Mapping[str, _Inner], outer: Mapping[str, Re
 
 
 def _expand(hosts: list[Host], addresses: Mapping[str, list[bytes]], *, is_srv: bool) -> list[Host]:
-    """Replace each host by one for each of its addresses, as many as fit into a message. They share its weight."""
-    parts: list[tuple[Host, float]] = []
+    """Replace each host by one for each of its addresses, as many as fit into a message.
+
+    The addresses of a host share its weight. Hosts that share an address and a port add up their weights there, because
+    a response cannot have a record twice.
+    """
+    weights: dict[tuple[bytes, str, int], float] = defaultdict(float)
     size, is_divided = 0, False
     for host in hosts:
         own = addresses.get(_name_of(host)) or []
@@ -167,12 +172,13 @@ def _expand(hosts: list[Host], addresses: Mapping[str, list[bytes]], *, is_srv: 
             # A proxy makes a server of each record. One without a route for IPv6 would lose a part of the weight.
             own = [each for each in own if len(each) == 4] or own
         is_divided |= len(own) > 1
-        parts += [(replace(host, address=each, name=""), host.weight / len(own)) for each in own]
-        parts += [] if own else [(host, host.weight)]
+        targets = [(each, "") for each in own] or [(host.address, host.name)]
+        for address, name in targets:
+            weights[address, name, host.port] += host.weight / len(targets)
         size += sum(map(len, own))
         if size > HOSTS_BYTES_MAX:
             break
-    if not is_divided:
-        return [host for host, _ in parts]
-    weights = integer_weights([weight for _, weight in parts], SRV_WEIGHT_MAX, reduce=False)
-    return [replace(host, weight=weights[weight]) for host, weight in parts]
+    if not is_divided and max(weights.values(), default=0) <= SRV_WEIGHT_MAX:
+        return [Host(*target, round(weight)) for target, weight in weights.items()]
+    scaled = integer_weights(list(weights.values()), SRV_WEIGHT_MAX, reduce=False)
+    return [Host(*target, scaled[weight]) for target, weight in weights.items()]

@@ -10,7 +10,7 @@ import asyncio
 import socket
 import threading
 from collections import OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -26,10 +26,14 @@ ADDRESSES_MAX = 16
 REFRESH_S = 5.0
 REFRESHES_PER_S = 200
 """With more than 1,000 names, the interval grows to keep the refreshes below this rate."""
-THREADS_MAX = 256
-THREADS_PER_SERVICE_MAX = 32
-RETRY_THREADS_MAX = 32
-"""For the names whose last lookup failed, which may each hold a thread until the resolver times out."""
+THREADS_MAX = 768
+"""Each lookup holds a socket. With the TCP connections, they fit into the usual limit of 1,024 open files."""
+GROUP_THREADS_MAX = 256
+"""For the names of one service, and for all names whose last lookup was slow. The rest is left to other names."""
+SLOW_S = 1.0
+STARTS_MAX = 32
+START_S = 0.05
+"""A group starts ``STARTS_MAX`` lookups at a time. One that takes longer than this lets the next one start."""
 WARNING_INTERVAL_S = 10.0
 
 
@@ -49,11 +53,21 @@ class Resolution:
     """Empty if the resolver says that the name has none. None if the resolver has never answered."""
     has_failed: bool = False
     """Whether the last lookup found no address."""
+    was_slow: bool = False
+    """Whether the last lookup took over ``SLOW_S``, as one does that waits for the resolver's timeout."""
     used_at: float = -inf
     started_at: float = -inf
     finished_at: float = -inf
     lookup: asyncio.Task[None] | None = None
     """The lookup that is queued or running."""
+
+
+class _Group:
+    """The limits that some lookups share."""
+
+    def __init__(self) -> None:
+        self.threads = asyncio.Semaphore(GROUP_THREADS_MAX)
+        self.starts = asyncio.Semaphore(STARTS_MAX)
 
 
 class SystemResolver:
@@ -63,7 +77,7 @@ class SystemResolver:
         self._names = OrderedDict[str, Resolution]()
         """The least recently used first."""
         self._threads = asyncio.Semaphore(THREADS_MAX)
-        self._retry_threads = asyncio.Semaphore(RETRY_THREADS_MAX)
+        self._slow_names = _Group()
         self._warnings: list[str] = []
         self._warned_at = -inf
 
@@ -74,8 +88,7 @@ class SystemResolver:
     def request(self, names: Collection[str]) -> dict[str, Resolution]:
         """Return the resolutions of the host names of one service, and start the lookups that are due."""
         now, refresh_s = monotonic(), self.refresh_s
-        # A service whose names hang must leave threads for the other services.
-        service_threads = asyncio.Semaphore(THREADS_PER_SERVICE_MAX)
+        of_service = _Group()
         found = {}
         for name in names:
             resolution = self._entry(name, now)
@@ -83,9 +96,9 @@ class SystemResolver:
                 self._warn(name, f"{NAMES_MAX:,} host names are in use, which is the limit")
                 resolution = Resolution()
             elif resolution.lookup is None and now >= resolution.finished_at + refresh_s:
-                threads = self._retry_threads if resolution.has_failed else service_threads
+                group = self._slow_names if resolution.was_slow else of_service
                 resolution.started_at = now
-                resolution.lookup = asyncio.ensure_future(self._refresh(name, resolution, threads))
+                resolution.lookup = asyncio.ensure_future(self._refresh(name, resolution, group))
             found[name] = resolution
         return found
 
@@ -114,10 +127,17 @@ class SystemResolver:
         resolution.used_at = now
         return resolution
 
-    async def _refresh(self, name: str, resolution: Resolution, threads: asyncio.Semaphore) -> None:
+    async def _refresh(self, name: str, resolution: Resolution, group: _Group) -> None:
         try:
-            async with threads, self._threads:
-                resolution.addresses = tuple(await _in_thread(name))
+            async with group.threads, self._threads:
+                async with group.starts:
+                    thread = _LookupThread(name)
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(START_S):
+                            await thread.done.wait()
+                await thread.done.wait()
+            resolution.was_slow = thread.duration_s > SLOW_S
+            resolution.addresses = thread.take_result()
             resolution.has_failed = False
         except (OSError, RuntimeError) as exc:  # RuntimeError: the system refuses another thread
             code = exc.errno if isinstance(exc, socket.gaierror) else None
@@ -138,22 +158,29 @@ class SystemResolver:
             self._warnings.append(f"DNS cannot resolve the host name {name}: {reason}")
 
 
-async def _in_thread(name: str) -> Sequence[bytes]:
-    """Run ``look_up`` in a daemon thread. An executor's threads would delay the exit of the process."""
-    loop = asyncio.get_running_loop()
-    done = asyncio.Event()
-    outcome: list[Sequence[bytes] | OSError] = []
+class _LookupThread:
+    """Runs ``look_up`` in a daemon thread. An executor's threads would delay the exit of the process."""
 
-    def run() -> None:
+    def __init__(self, name: str) -> None:
+        self.done = asyncio.Event()
+        self.duration_s = 0.0
+        self._addresses: tuple[bytes, ...] = ()
+        self._errors: list[OSError] = []
+        arguments = name, asyncio.get_running_loop()
+        threading.Thread(target=self._run, args=arguments, name="getaddrinfo", daemon=True).start()
+
+    def take_result(self) -> tuple[bytes, ...]:
+        """Return the addresses, or raise the ``OSError``. Keeping the error here would create a reference cycle."""
+        if self._errors:
+            raise self._errors.pop()
+        return self._addresses
+
+    def _run(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
+        began = monotonic()
         try:
-            outcome.append(look_up(name))
+            self._addresses = look_up(name)
         except (OSError, ValueError) as exc:
-            outcome.append(exc if isinstance(exc, OSError) else OSError(str(exc)))
+            self._errors.append(exc if isinstance(exc, OSError) else OSError(str(exc)))
+        self.duration_s = monotonic() - began
         with suppress(RuntimeError):  # the event loop has closed
-            loop.call_soon_threadsafe(done.set)
-
-    threading.Thread(target=run, name="getaddrinfo", daemon=True).start()
-    await done.wait()
-    if isinstance(result := outcome.pop(), OSError):
-        raise result
-    return result
+            loop.call_soon_threadsafe(self.done.set)

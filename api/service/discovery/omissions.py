@@ -60,7 +60,7 @@ def explain_omission(record: Record, instance: Instance, weight: int, *, dns_res
     if not Requirement.IP_AND_PORT.is_met_by(record, instance):
         text = "Envoy and xDS omit it, because it has a host name instead of an IP address."
         if dns_resolves_hosts:
-            return text
+            return f"{text} DNS has its addresses only if that name resolves."
         return (
             f"{text} So do DNS A and AAAA records while another instance has an IP address. Callers that query DNS"
             " through CoreDNS, dnsmasq, HAProxy or nginx cannot use it at all. Set dns_resolve_hosts to serve its"
