@@ -110,6 +110,37 @@ def test_the_previous_jwt_serves_while_the_key_of_its_successor_is_fetched(tmp_p
     assert "".join(sent) == expected
 
 
+@pytest.mark.parametrize(
+    ("statuses", "subject", "expected"),
+    [
+        ({"a": 503, "c": 200}, "pod", "ac"),
+        ({"a": 503, "c": 503, "b": 200}, "pod", "acb"),
+        ({"a": 503, "c": 401, "b": 200}, "pod", "acb"),
+        ({"a": 503, "c": 503, "b": 503}, "pod", "acbb"),
+        ({"a": 503}, "other", "aaaa"),
+    ],
+)
+def test_a_kept_jwt_whose_key_was_withdrawn_gives_way_to_its_successors(tmp_path, statuses, subject, expected):
+    """While the issuer is down, a node cannot tell a withdrawn key from a new one, and responds with 503."""
+    claims = {"a": ("pod", 600), "b": (subject, 700), "c": (subject, 800)}
+    texts = {name: sign({"sub": sub, "exp": time.time() + left_s}) for name, (sub, left_s) in claims.items()}
+    path, sent = tmp_path / "token", []
+    path.write_text(texts["a"])
+
+    def handle(request):
+        sent.extend(name for name, text in texts.items() if text in request.headers["authorization"])
+        status = statuses[sent[-1]] if len(sent) < 4 else 200
+        return httpx.Response(status, headers={"www-authenticate": "Bearer"}, stream=httpx.ByteStream(b"{}"))
+
+    with ArtemisClient(["n1"], token_file=path, transport=httpx.MockTransport(handle)) as client:
+        access_token_of(client).is_kept_for_all_calls = True
+        for name in "bc":
+            path.write_text(texts[name])
+            access_token_of(client).file_headers()
+        client.request("/api/keys")
+    assert "".join(sent) == expected
+
+
 def test_a_call_follows_its_file_through_several_expiries(tmp_path):
     path, sent = tmp_path / "token", []
     path.write_text("0")
