@@ -122,6 +122,10 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         wanted = set(map(canonical, check_ids))
         return [each for each in self.checks if canonical(each.check.id) in wanted]
 
+    def hides(self, service_id: str) -> bool:
+        """Whether maintenance mode or a critical check hides the node's instances of a service (canonical id)."""
+        return any(check is None or check.applies_to(service_id) for check in self.failures().values())
+
     def failures(self) -> dict[FailureKey, NodeCheck | None]:
         """What hides the node's instances: its critical checks, and its maintenance mode, which has no check."""
         found: dict[FailureKey, NodeCheck | None] = {} if self.maintenance is None else {None: None}

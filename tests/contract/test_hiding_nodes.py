@@ -170,6 +170,17 @@ def test_the_findings_are_bounded(host):
     assert more.startswith("further Consul nodes")
 
 
+def test_a_limited_tokens_check_is_reported_only_for_its_own_services():
+    site = Site(http=SETTINGS)
+    admin, limited = bearer(site.token("admin")), bearer(site.token("register", "shop", "_consul-nodes"))
+    node = {"Node": "db1", "Address": A}
+    assert site.ask("/v1/catalog/register", {**node, "Check": CRITICAL}, method="PUT", **limited).status_code == 200
+    for service, count in (("web", 0), ("shop", 1)):
+        response = site.ask("/v1/catalog/register", {**node, "Service": {"Service": service}}, method="PUT", **admin)
+        assert response.headers.get("warning", "").count("hidden") == count
+        assert len(messages(site.ask("/api/status/report", method="GET", **admin))) == count
+
+
 def test_a_token_sees_only_the_instances_that_it_may_read():
     site = Site(http=SETTINGS)
     admin = bearer(site.token("admin"))

@@ -33,7 +33,7 @@ from artemis.weights import integer_weights
 WAIT_S = 1.0
 """How long after the start of a lookup a query still waits for it, if the response would have no address."""
 SHORT_WAIT_S = 0.1
-"""The same if the response would only be incomplete, or have addresses that were not refreshed for long."""
+"""Replaces ``WAIT_S`` if the response would only be incomplete, or have stale addresses."""
 WAITERS_MAX = 200
 """Further queries get what is known, so that they leave room in the UDP server's queue for other names."""
 INNER_NAMES_MAX = 64

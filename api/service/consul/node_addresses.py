@@ -15,7 +15,7 @@ from artemis.api.service.consul.nodes import MEMBERS_SERVICE, member_node
 from artemis.api.service.consul.presenting import describe
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.catalog.alarms import covers, node_name_of
+from artemis.catalog.alarms import node_name_of
 from artemis.machines import canonical_address
 from artemis.model import Member, canonical
 from artemis.nodes.registrations import CatalogNode, decode
@@ -37,8 +37,7 @@ class NodeAddresses:
         # Without a quorum no member counts as up, but this one still serves stale reads.
         for node_id in sorted((up or {status.node_id}) & registry.members.keys()):
             entry = registry.nodes.get(node_id)
-            alarms = () if entry is None else entry.alarms()
-            if not any(verdict == "failing" and covers(scope, MEMBERS_SERVICE) for scope, verdict in alarms):
+            if entry is None or not entry.hides(MEMBERS_SERVICE):
                 members.append(registry.members[node_id])
         return members
 

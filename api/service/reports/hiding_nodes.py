@@ -16,7 +16,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
 from artemis.api.service.text import shown
 from artemis.auth.scopes import ServiceScope
-from artemis.catalog.alarms import covers, node_name_of
+from artemis.catalog.alarms import node_name_of
 from artemis.model import Instance, Record, canonical
 from artemis.nodes.model import NodeCheck, NodeEntry
 
@@ -50,10 +50,9 @@ class HidingNodes:
             return []
         nodes = self._node.registry.nodes
         for name, service_id in registered:
-            alarms = nodes.alarms.get(canonical(name), ())
-            if any(verdict == "failing" and covers(scope, canonical(service_id)) for scope, verdict in alarms):
-                entry = nodes.get(name)
-                state = "is in maintenance mode" if entry and entry.maintenance is not None else "has a critical check"
+            entry = nodes.get(name)
+            if entry is not None and entry.hides(canonical(service_id)):
+                state = "has a critical check" if entry.maintenance is None else "is in maintenance mode"
                 text = f"The instance is hidden, because its Consul node {shown(name)} {state}. See artemis status."
                 return [InputWarning("hidden", text)]
         return []
