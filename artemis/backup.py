@@ -146,6 +146,8 @@ def summarize(label: Label, registry: Registry) -> Summary:
         "keys": len(registry.keys.by_name),
         "locks": len(registry.locks.by_name),
     }
+    if registry.teams.by_name:
+        counts["teams"] = len(registry.teams.by_name)
     return Summary(label, registry.revision, registry.clock_ms, digest(registry), counts)
 
 
@@ -162,6 +164,8 @@ def digest(registry: Registry) -> str:
         kept += (registry.keys.checksum,)
     if registry.issuers.by_name:
         kept += (registry.issuers.checksum,)
+    if registry.teams.by_name:
+        kept += (registry.teams.checksum,)
     return blake2b(_encoder.encode(kept), digest_size=8).hexdigest()
 
 

@@ -149,7 +149,9 @@ EXPORT_ACTORS: Final = 10
 """An export token may be an ``ExtendedToken``. Version 0.6.0 would update such a token with a ``PutToken`` that cannot
 be decoded."""
 
-# Format 11, written by version 0.8.0, has the commands of format 10.
+# Format 11, written by version 0.8.0, adds ``EditTeams``.
 
+TEAMS: Final = 11
+"""Teams own names, and their shares of the quotas limit writes (``teams``)."""
 FAILURE_ORDER: Final = 11
 """The state tells which instances registered after a Consul node began to hide them."""

@@ -369,8 +369,8 @@ class KeyVersions(Part):
         skipped = len(plan.skipped) + plan.dropped
         if not plan.operation_count or (skipped and not command.partial):
             return Refused(state.revision, "conflict")
-        if plan.exceeds_quota(state):
-            return Refused(state.revision, "key-quota")
+        if reason := plan.refusal(state):
+            return Refused(state.revision, reason)
         self._write(plan, state)
         if state.log_format >= formats.VERSIONS_BY_CONTENT and plan.operation_count >= write.key_count:
             state.work += self.table.drop_undone(write, self.settings.key_versions_bytes)
@@ -387,8 +387,8 @@ class KeyVersions(Part):
         if not plan.is_complete:
             return Refused(state.revision, "conflict")
         if plan.operation_count:
-            if plan.exceeds_quota(state):
-                return Refused(state.revision, "key-quota")
+            if reason := plan.refusal(state):
+                return Refused(state.revision, reason)
             payer = self.payer_of(plan, state.actor, state.address)
             if payer is None or self._is_entry_full(plan.operation_count):
                 return Refused(state.revision, "too-large")

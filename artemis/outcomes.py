@@ -160,14 +160,37 @@ class VerbsApplied(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=60):
-    """Outcome of a transaction step that puts or deletes a token, an import or a failover policy."""
+    """Outcome of a transaction step that puts or deletes a token, an import, a failover policy or teams."""
 
     revision: int
     existed: bool
     """Whether an object with this name existed before the step."""
 
 
-RefusalReason = Literal[
+QuotaName = Literal["instances", "bytes", "nodes", "checks", "probes", "keys", "key_bytes"]
+"""The quotas that a team has a share of. ``nodes`` are Consul's, of which there may be as many as instances."""
+
+
+class FullShare(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
+    """The reason for refusing a write that would exceed a team's ``share`` of ``quota``, which is ``limit``."""
+
+    team: str
+    quota: QuotaName
+    share: int
+    limit: int
+
+
+class Overlap(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=2):
+    """The reason for refusing teams of which two would own the same service or key: ``outer`` covers ``inner``."""
+
+    namespace: Literal["service", "key"]
+    outer_team: str
+    outer: str
+    inner_team: str
+    inner: str
+
+
+_PlainReason = Literal[
     "expired",
     "request-id-reused",
     "superseded",
@@ -187,7 +210,9 @@ RefusalReason = Literal[
     "key-locked",
     "unmet",
     "ownership-quota",
+    "team-quota",
 ]
+RefusalReason = _PlainReason | FullShare | Overlap
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=5):
@@ -201,6 +226,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     ``management-quota``: a transaction would exceed the size of the management plane.
     ``key-quota``: there would be too many keys, or too large ones. ``key-locked``: another session holds the key.
     ``ownership-quota``: the sets of ``artemis apply`` would own too many objects.
+    ``team-quota``: there would be too many teams, or they would have too many names.
     ``unmet`` is only for ``Part.plan``, and becomes ``Aborted``.
     ``artemis.regions.commands`` and ``artemis.coordination.commands`` explain the other reasons.
     """

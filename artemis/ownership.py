@@ -29,6 +29,7 @@ from artemis.model import InstanceKey
 from artemis.outcomes import Configured, RefusalReason
 from artemis.part import Command, Ledger, Part, Plan, Precondition, Section, SectionReader, State
 from artemis.regions.failover import Failover
+from artemis.teams.part import Teams
 
 # These bounds are part of the log format.
 SET_OBJECTS_MAX = 10_000
@@ -41,7 +42,7 @@ _ROW_BYTES = 100
 
 _RECENT_SETS_MAX = 1_000
 
-Kind = Literal["instance", "rule", "primary", "failover", "key"]
+Kind = Literal["instance", "rule", "primary", "failover", "key", "team"]
 ABSENT = b""
 """The version of an object that does not exist."""
 
@@ -54,7 +55,7 @@ class ObjectRef(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     kind: Kind
     service_id: str = ""
     name: str = ""
-    """The instance id, the name of the rule, or the key."""
+    """The instance id, the name of the rule or team, or the key."""
     region_id: str = ""
 
     @property
@@ -148,6 +149,8 @@ def version_of(ref: ObjectRef, state: State) -> bytes:
         case "key":
             entry = state.part(Keys).by_name.get(ref.name)
             content = None if entry is None else entry.revision
+        case "team":
+            content = state.part(Teams).by_name.get(ref.name)
     return ABSENT if content is None else blake2b(_encoder.encode(content), digest_size=8).digest()
 
 

@@ -8,7 +8,7 @@ share of the digest. ``artemis.parts`` lists all parts.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import ClassVar, NamedTuple, Never, Protocol, TypeVar
 
@@ -19,6 +19,7 @@ from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Outcome, RefusalReason, StepOutcome
 from artemis.region_ids import ReservedIds
 from artemis.ring import E, Ring
+from artemis.teams.accounts import Accounts, Growth
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Part")
@@ -60,13 +61,26 @@ class Precondition(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 class Ledger:
     """Accumulates what a transaction's steps will store, to check one quota. Subclasses take no arguments."""
 
+    is_shared: ClassVar[bool] = False
+    """Whether teams have shares of this quota. The subclass then implements ``has_room`` and ``charge``."""
+
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         """Why the net result of all steps must be refused, or None. A result that needs no more room must pass."""
         raise NotImplementedError
 
+    def has_room(self, accounts: Accounts) -> bool:
+        """Whether the shares of teams certainly have room for this ledger. It is the fast path of ``charge``."""
+        return True
+
+    def charge(self, growth: Growth, plan: Plan, state: State) -> None:
+        """Add the net result of all steps to ``growth``."""
+
 
 class Plan:
     """The ledgers of a transaction that has not changed anything yet (``artemis.transactions``)."""
+
+    new_accounts: Callable[[], Accounts] | None = None
+    """Set by a step that changes the teams. It counts the accounts that apply to the other steps."""
 
     def __init__(self) -> None:
         self._ledgers: dict[type[Ledger], Ledger] = {}
@@ -78,11 +92,25 @@ class Plan:
         return self._ledgers[kind]  # type: ignore[return-value]
 
     def refusal(self, state: State) -> RefusalReason | None:
-        """The first refusal of any ledger."""
+        """The first refusal of any ledger, or else the first share of a team that would be exceeded."""
         for ledger in list(self._ledgers.values()):
             if reason := ledger.refusal(self, state):
                 return reason
+        accounts = state.accounts
+        if self.new_accounts is not None and any(ledger.is_shared for ledger in self._ledgers.values()):
+            accounts = self.new_accounts()
+        if accounts is not None:
+            for ledger in self._ledgers.values():
+                if not ledger.has_room(accounts):
+                    return self.growth(accounts, state).refusal()
         return None
+
+    def growth(self, accounts: Accounts, state: State) -> Growth:
+        """What the steps add to the accounts of teams."""
+        growth = Growth(accounts)
+        for ledger in list(self._ledgers.values()):
+            ledger.charge(growth, self, state)
+        return growth
 
 
 class StateLimits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -315,6 +343,8 @@ class State:
         """Where parts note their changes for a local history. None if nobody observes. Not a part of the state."""
         self.reserved = ReservedIds()
         """The ids of imported regions. A part may store this object."""
+        self.accounts: Accounts | None = None
+        """What each team uses of the quotas. None while there are no teams, so that writes then count nothing."""
         self._parts: dict[type[Part], Part] = {}
         for kind in parts:
             self._parts[kind] = kind(self)

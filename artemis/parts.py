@@ -25,6 +25,7 @@ from artemis.ownership import Ownership
 from artemis.part import Part
 from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
+from artemis.teams.part import Teams
 
 PARTS: tuple[type[Part], ...] = (
     Management,
@@ -49,6 +50,7 @@ PARTS: tuple[type[Part], ...] = (
     Losses,
     Issuers,
     KeyVersions,
+    Teams,
 )
 """The order in which ``Part.advance`` is called and snapshot sections are written. Released parts must keep their
 order."""

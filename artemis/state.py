@@ -47,6 +47,7 @@ from artemis.part import State, StateLimits
 from artemis.parts import PARTS
 from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
+from artemis.teams.part import Teams
 
 
 class RegistryState(State):
@@ -69,6 +70,7 @@ class RegistryState(State):
         self.keys = self.part(Keys)
         self.key_versions = self.part(KeyVersions)
         self.losses = self.part(Losses)
+        self.teams = self.part(Teams)
         self.overload = self.part(Overload)
         self._catalog = self.part(Catalog)
         self._history = self.part(ChangeHistory)

@@ -162,9 +162,9 @@ class Server:
     """One node's HTTP side with its connections."""
 
     def __init__(self) -> None:
-        node = LaterNode()
+        self.node = LaterNode()
         app = create_app(
-            node,
+            self.node,
             HttpSettings(rate_limits={"register": 10_000_000, "heartbeat": 10_000_000}),
             now_ms=lambda: int(time.time() * 1000),
         )
@@ -197,7 +197,8 @@ class Server:
         protocol = HttpProtocol(config=self.config, server_state=ServerState(), app_state={})
 
         def answered(data: bytes) -> None:
-            if not data.startswith(b"HTTP/1.1 200") or b'"status":"success"' not in data:
+            is_success = b'"status":"success"' in data or b'"succeeded":true' in data
+            if not data.startswith(b"HTTP/1.1 204") and not (data.startswith(b"HTTP/1.1 200") and is_success):
                 self._failure = data
             self._left -= 1
             if self._left >= CONNECTIONS:

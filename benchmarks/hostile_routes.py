@@ -192,6 +192,8 @@ EXAMPLES: dict[str, Example] = {
     # With fixed keys and no host in its URL, the node connects to nothing.
     "POST /api/issuers/add": Example({"name": "i", "url": "urn:i", "audiences": ["a#"], "jwks": {"keys": [_JWK]}}),
     "POST /api/issuers/remove": Example({"name": "i"}),
+    "POST /api/teams/set": Example({"name": "t", "services": ["t#"], "keys": ["t/#"], "share": "50%"}),
+    "POST /api/teams/delete": Example({"name": "t"}),
     "POST /api/members/change": Example({"id": "n1", "change": "lead"}),
     "POST /api/regions/export": Example({"name": "eu", "services": ["s#"]}),
     "POST /api/regions/import": Example({"region": "eu", "token": "t"}, is_refused=True),

@@ -20,6 +20,14 @@ groups:
             )
             and on (job, cluster, instance) artemis:services_current
           )
+      # One series for every service, with the label "team" if it has one. The alerts copy that label. They use topk,
+      # because two series of one service would fail the whole rule, and members may briefly disagree about an owner.
+      - record: artemis:service_team
+        expr: >-
+          group by (job, cluster, service_id, team) (
+            artemis_service_owner and on (job, cluster, instance) artemis:services_current
+          )
+          or on (job, cluster, service_id) group by (job, cluster, service_id) (artemis:service_instances:max)
 
       # All causes share one alert, so that an outage stays one page when its failing instances are removed.
       # Restarting them does not end it either: "starting" keeps an open page open. After five minutes without a serving
@@ -46,8 +54,9 @@ groups:
               )
             )
           )
+          * on (job, cluster, service_id) group_left (team) topk by (job, cluster, service_id) (1, artemis:service_team)
           or (
-            max by (job, cluster, service_id) (ALERTS{alertname="ArtemisServiceDown", alertstate="firing"})
+            max by (job, cluster, service_id, team) (ALERTS{alertname="ArtemisServiceDown", alertstate="firing"})
             and on (job, cluster) up
             unless on (job, cluster) artemis:services_current
           )
@@ -58,9 +67,12 @@ groups:
           runbook_url: docs/troubleshooting.md#nothing-serves-a-service
       - alert: ArtemisServiceDegraded
         expr: >-
-          sum by (job, cluster, service_id) (artemis:service_instances:max{state=~"failing|down"})
-          / sum by (job, cluster, service_id) (artemis:service_instances:max) > 0.5
-          and on (job, cluster, service_id) artemis:service_instances:max{state=~"up|warning|held"} > 0
+          (
+            sum by (job, cluster, service_id) (artemis:service_instances:max{state=~"failing|down"})
+            / sum by (job, cluster, service_id) (artemis:service_instances:max) > 0.5
+            and on (job, cluster, service_id) artemis:service_instances:max{state=~"up|warning|held"} > 0
+          )
+          * on (job, cluster, service_id) group_left (team) topk by (job, cluster, service_id) (1, artemis:service_team)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -69,13 +81,16 @@ groups:
       # The second condition also covers a service that has only a failover, whose instances are all pulled out.
       - alert: ArtemisServicePulledOut
         expr: >-
-          artemis:service_serving:max == 0
-          and on (job, cluster, service_id) (
-            artemis:service_instances:max{state="pulled-out"} > 0
-            or (artemis_service_failover_instances and on (job, cluster, instance) artemis:services_current)
+          (
+            artemis:service_serving:max == 0
+            and on (job, cluster, service_id) (
+              artemis:service_instances:max{state="pulled-out"} > 0
+              or (artemis_service_failover_instances and on (job, cluster, instance) artemis:services_current)
+            )
+            unless on (job, cluster, service_id) artemis:service_instances:max{state="starting"} > 0
+            unless on (job, cluster, service_id) ALERTS{alertname="ArtemisServiceDown"}
           )
-          unless on (job, cluster, service_id) artemis:service_instances:max{state="starting"} > 0
-          unless on (job, cluster, service_id) ALERTS{alertname="ArtemisServiceDown"}
+          * on (job, cluster, service_id) group_left (team) topk by (job, cluster, service_id) (1, artemis:service_team)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -83,9 +98,12 @@ groups:
           runbook_url: docs/troubleshooting.md#nothing-serves-a-service
       - alert: ArtemisServiceStarting
         expr: >-
-          artemis:service_serving:max == 0
-          and on (job, cluster, service_id) artemis:service_instances:max{state="starting"} > 0
-          unless on (job, cluster, service_id) ALERTS{alertname="ArtemisServiceDown"}
+          (
+            artemis:service_serving:max == 0
+            and on (job, cluster, service_id) artemis:service_instances:max{state="starting"} > 0
+            unless on (job, cluster, service_id) ALERTS{alertname="ArtemisServiceDown"}
+          )
+          * on (job, cluster, service_id) group_left (team) topk by (job, cluster, service_id) (1, artemis:service_team)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -94,19 +112,31 @@ groups:
       # A service with the policy --always and no instance of its own runs only in other regions, as intended.
       - alert: ArtemisServiceFailedOver
         expr: >-
-          max by (job, cluster, service_id) (
-            (
-              artemis_service_failover_instances{always="false"}
-              or (artemis_service_failover_instances and on (job, cluster, service_id) artemis:service_instances:max > 0)
-            )
-            and on (job, cluster, instance) artemis:services_current
-          ) > 0
-          unless on (job, cluster, service_id) artemis:service_instances:max{state=~"up|warning|held"} > 0
+          (
+            max by (job, cluster, service_id) (
+              (
+                artemis_service_failover_instances{always="false"}
+                or (artemis_service_failover_instances and on (job, cluster, service_id) artemis:service_instances:max > 0)
+              )
+              and on (job, cluster, instance) artemis:services_current
+            ) > 0
+            unless on (job, cluster, service_id) artemis:service_instances:max{state=~"up|warning|held"} > 0
+          )
+          * on (job, cluster, service_id) group_left (team) topk by (job, cluster, service_id) (1, artemis:service_team)
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "only other regions serve {{ $labels.service_id }}; see 'artemis failover list'"
           runbook_url: docs/troubleshooting.md#a-region-is-stale-or-in-failover
+      - alert: ArtemisTeamShareNearlyUsed
+        expr: >-
+          max by (job, cluster, team, quota) (
+            artemis_team_share_used and on (job, cluster, instance) artemis:services_current
+          ) >= 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: "team {{ $labels.team }} has used at least 80 % of its share of {{ $labels.quota }}; writes beyond the share are refused"
+          runbook_url: docs/troubleshooting.md#a-team-nears-its-share
       - alert: ArtemisServicesOmitted
         expr: max by (job, cluster) (artemis_services_omitted and on (job, cluster, instance) artemis:services_current) > 0
         for: 5m

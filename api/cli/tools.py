@@ -29,6 +29,7 @@ from artemis.api.cli.commands.run import run
 from artemis.api.cli.commands.services import describe, find, instances, machines, services
 from artemis.api.cli.commands.snapshots import snapshot
 from artemis.api.cli.commands.status import status
+from artemis.api.cli.commands.team import team
 from artemis.api.cli.commands.tls import tls
 from artemis.api.cli.commands.token import token, whoami
 from artemis.api.cli.commands.traffic import bring_back, pull_out, traffic
@@ -65,7 +66,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Keep definitions in files": (apply, export),
     "Coordinate": (lock, locks, primary, kv),
     "Manage the cluster": (member, leader, snapshot, recover, tls, debug),
-    "Manage access": (token, issuer, whoami),
+    "Manage access": (token, issuer, whoami, team),
     "Regions": (region, failover),
     "Migrate": (bridge,),
     "Configure": (config, convert_config, xds_bootstrap, completion),

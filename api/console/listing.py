@@ -10,7 +10,7 @@ from starlette.datastructures import QueryParams
 
 from artemis.api.console.api_client import ApiClient, Row
 
-COMMAND_FILTERS = ("health", "group", "tag", "metadata", "zone")
+COMMAND_FILTERS = ("health", "group", "tag", "metadata", "zone", "team")
 """The filters that the ``artemis`` command also accepts as options."""
 INSTANCE_FILTERS = (*COMMAND_FILTERS, "region", "machine")
 """The parameters of the API that select instances."""

@@ -80,10 +80,12 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     history = await api.read("history", service=name, limit=EVENT_ROWS, collapse="true")
     availability = await api.read("history/availability", service=name, period=period)
     row = next((row for row in similar["services"] if canonical(row["service_id"]) == canonical(name)), None)
+    loss = await _loss(api, name) if row is None or not row["up"] else None
     fields = {
         "name": name if row is None else row["service_id"],
         "row": row,
-        "loss": await _loss(api, name) if row is None or not row["up"] else None,
+        "loss": loss,
+        "team": (row or loss or {}).get("team"),
         **regional,
         "found": found,
         "listing": listing,

@@ -57,6 +57,7 @@ from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.reports.outages import OutageReport
 from artemis.api.service.reports.service import ReportService
 from artemis.api.service.reports.service_health import ServiceHealthReport
+from artemis.api.service.teams.service import TeamService
 from artemis.api.service.traffic.rules import RuleService
 from artemis.api.service.traffic.service import TrafficService
 from artemis.api.service.validation import WriteValidator
@@ -115,6 +116,7 @@ class ServiceLayer:
         self.service_health = ServiceHealthReport(node, self.counter, self.losses)
         self.hiding_nodes = HidingNodes(node)
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)
+        self.teams = TeamService(node, self.authorizer)
         self.issuers = IssuerService(node)
         self.key_refresher = KeyRefresher(node, processes)
         self.authorizer.authenticator.unknown_keys.request_fetch = self.key_refresher.request
@@ -132,7 +134,14 @@ class ServiceLayer:
         self.key_versions = KeyVersionService(node, self.authorizer, self.keys)
         self.key_reversals = KeyReversalService(node, self.authorizer, self.clock, self.keys, self.key_versions)
         services = Services(
-            self.authorizer, validator, self.registration, self.rules, self.failover, self.keys, self.hiding_nodes
+            self.authorizer,
+            validator,
+            self.registration,
+            self.rules,
+            self.failover,
+            self.keys,
+            self.hiding_nodes,
+            self.teams,
         )
         self.apply = ApplyService(node, services)
         self.definitions = DefinitionReads(node, self.authorizer, settings.region_id)

@@ -27,15 +27,18 @@ from artemis.api.service.reports.inventory import InventoryQuery, InventoryServi
 from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer
 from artemis.api.service.validation import Extras, InstanceSpec, ItemFailure, WritePolicy, WriteValidator
-from artemis.api.service.writes.commit import commit, optimistic, update
+from artemis.api.service.writes.commit import Outdated, commit, optimistic, update
+from artemis.api.service.writes.refusals import error_for, share_error
 from artemis.catalog.commands import InstanceIs, Unregister
 from artemis.coordination.commands import HoldsLock
 from artemis.errors import InvalidInput
-from artemis.health.commands import CheckedRegistration
+from artemis.health.commands import CheckedRegistration, RegisterChecked
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, canonical, encode_instance
 from artemis.nodes.registrations import PROTOCOL as CONSUL
-from artemis.outcomes import Registered, Transacted
-from artemis.part import Command, Precondition
+from artemis.outcomes import FullShare, Refused, Registered, Transacted
+from artemis.part import Command, Plan, Precondition
+from artemis.registry import Registry
+from artemis.teams.accounts import Growth
 from artemis.transactions import Transaction
 
 ITEMS_MAX = 500
@@ -66,6 +69,22 @@ class ChangeResult(NamedTuple):
     """The lease epoch of a registration that succeeded."""
     error: str | None = None
     is_conflict: bool = False
+
+
+class _ShareFilter:
+    """Chooses the changes of one batch that fit into the shares of their teams, by the applied state."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._growth = None if registry.accounts is None else Growth(registry.accounts)
+
+    def admit(self, item: CheckedRegistration | InstanceKey) -> FullShare | None:
+        """Count a registration or a removal, or return the share that has no room for it."""
+        if self._growth is None:
+            return None
+        plan = Plan()
+        self._registry.plan(Unregister((item,)) if isinstance(item, InstanceKey) else RegisterChecked((item,)), plan)
+        return self._growth.admit(plan.growth(self._growth.accounts, self._registry))
 
 
 class MirrorService:
@@ -110,7 +129,8 @@ class MirrorService:
     ) -> tuple[list[ChangeResult] | None, int]:
         """Apply the changes whose conditions hold, in one command. Return a result for each, and the revision.
 
-        Instead of the results, return None if ``fence`` does not hold. Nothing was written then.
+        A change that would exceed the share of its team fails alone. Instead of the results, return None if ``fence``
+        does not hold. Nothing was written then.
         """
         paths = ["/".join(msgspec.structs.astuple(each.instance.key)) for each in changes[:ITEMS_MAX]]
         call.describe = lambda: {"instances": paths}
@@ -150,6 +170,7 @@ class MirrorService:
         conditions: list[Precondition] = [] if fence is None else [fence]
         registrations: dict[int, CheckedRegistration] = {}
         removals: list[InstanceKey] = []
+        shares = _ShareFilter(self._node.registry)
         for position, (change, item) in enumerate(zip(changes, validated, strict=True)):
             if isinstance(item, str):
                 results[position] = ChangeResult(error=item)
@@ -160,6 +181,9 @@ class MirrorService:
             if change.expected_epoch not in (None, epoch):
                 found = f"has epoch {epoch}" if epoch else "does not exist"
                 results[position] = ChangeResult(error=f"condition failed: the instance {found}", is_conflict=True)
+                continue
+            if full := shares.admit(item):
+                results[position] = ChangeResult(error=share_error(full).message)
                 continue
             if change.expected_epoch is not None:
                 conditions.append(InstanceIs(key, epoch=epoch))
@@ -175,7 +199,12 @@ class MirrorService:
             steps.append(Unregister(tuple(removals)))
         if not steps:
             return results, self._node.registry.revision
-        outcome = await commit(self._node, call, optimistic(steps, conditions), Transacted)
+        transaction = optimistic(steps, conditions)
+        outcome = await commit(self._node, call, transaction, (Transacted, Refused))
+        if isinstance(outcome, Refused) and isinstance(outcome.reason, FullShare):
+            raise Outdated  # another write has taken the room, so choose the changes again
+        if not isinstance(outcome, Transacted):
+            raise error_for(outcome, transaction, self._node.registry)
         if isinstance(registered := outcome.outcomes[0], Registered):
             for position, epoch in zip(registrations, registered.lease_ids, strict=True):
                 results[position] = ChangeResult(epoch)

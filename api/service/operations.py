@@ -300,6 +300,11 @@ ADD_ISSUER = Operation(
 REMOVE_ISSUER = Operation(
     name="remove-issuer", permission="admin", writes=True, audit_subject=("issuer",), openapi="removeIssuer"
 )
+LIST_TEAMS = Operation(name="list-teams", permission="read", read_limit="applied", openapi="listTeams")
+SET_TEAM = Operation(name="set-team", permission="admin", writes=True, audit_subject=("team",), openapi="setTeam")
+DELETE_TEAM = Operation(
+    name="delete-team", permission="admin", writes=True, audit_subject=("team",), openapi="deleteTeam"
+)
 CHANGE_MEMBERS = Operation(
     name="change-members", permission="admin", writes=True, audit_subject=("member",), openapi="changeMembers"
 )

@@ -6,9 +6,21 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from artemis.teams.model import NO_TEAM, WHOLE
+
 CAPACITY_WARNING = "capacity: "
 """The prefix of warnings about capacity limits. They concern the whole cluster, so every member reports them."""
 QUOTED_CHARACTERS_MAX = 60
+QUOTA_NOUNS = {
+    "instances": "instances",
+    "bytes": "bytes of instances",
+    "nodes": "Consul nodes",
+    "checks": "checks",
+    "probes": "probes per second",
+    "keys": "keys",
+    "key_bytes": "bytes of keys",
+}
+"""What each quota counts that teams have shares of."""
 _LITERALS = {None: "null", True: "true", False: "false"}
 
 
@@ -51,6 +63,16 @@ def percent(share: float) -> str:
     value = 100 * round(share, 9)  # sums of shares have rounding errors
     digits = next((digits for digits in range(1, 8) if 0 < round(value, digits) < 100), 0)
     return f"{value:.{digits}f}".removesuffix(".0") + "%"
+
+
+def share_text(share: int) -> str:
+    """Format the share of a team exactly, such as "12.5%"."""
+    return f"{100 * share / WHOLE:.4f}".rstrip("0").removesuffix(".") + "%"
+
+
+def team_text(name: str) -> str:
+    """Name a team in a sentence."""
+    return "the names without a team" if name == NO_TEAM else f"team '{name}'"
 
 
 def region_warnings(stale: Iterable[str], failover_count: int, services: Sequence[str]) -> Iterator[tuple[str, str]]:

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from artemis.model import Instance, InstanceKey
 from artemis.part import Command, Precondition
+from artemis.teams.accounts import Amounts
 
 
 class Registration(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -117,6 +118,10 @@ class Quota(
         Meta(ge=1, le=1 << 24),
         "Maximum size of one instance. What Consul or Eureka clients register may take as much again.",
     ] = 64 * 1024
+
+    def shared(self) -> Amounts:
+        """The quotas that teams have shares of."""
+        return {"instances": self.instances, "bytes": self.bytes, "nodes": self.instances}
 
 
 class SetQuota(Command, frozen=True, tag=6):

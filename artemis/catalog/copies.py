@@ -71,6 +71,8 @@ class Copies:
         """Number of imported records that are marked as held, listed or not, by service. Read only."""
         self.failover_counts = Counter[str]()
         """Number of failover records by service. Read only."""
+        self.failover_sizes = Counter[str]()
+        """Size of the failover records by service. Read only."""
         self.failover_count = 0
         self.failover_bytes = 0
         self._stale: frozenset[str] = frozenset()
@@ -271,6 +273,7 @@ class Copies:
         """Count a failover record (``sign`` 1), or stop counting it (-1)."""
         self._held.pop(record.service_id, None)
         add_count(self.failover_counts, record.service_id, sign)
+        add_count(self.failover_sizes, record.service_id, sign * record.size)
         self.failover_count += sign
         self.failover_bytes += sign * record.size
 

@@ -7,6 +7,7 @@ it, such as Consul or Eureka. A record's *epoch* is its lease id.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -18,7 +19,17 @@ from msgspec.structs import replace
 from artemis import formats
 from artemis.catalog import section
 from artemis.catalog.alarms import Alarms
-from artemis.catalog.commands import Condition, InstanceIs, Quota, Register, Renew, RenewGroups, SetQuota, Unregister
+from artemis.catalog.commands import (
+    Condition,
+    InstanceIs,
+    Quota,
+    Register,
+    Registration,
+    Renew,
+    RenewGroups,
+    SetQuota,
+    Unregister,
+)
 from artemis.catalog.copies import Copies, add_count
 from artemis.catalog.roles import Roles
 from artemis.catalog.services import ServiceIndex
@@ -43,9 +54,20 @@ from artemis.model import (
     is_available,
     key_of,
 )
-from artemis.outcomes import Configured, Conflict, Outcome, RefusalReason, Refused, Registered, Renewed, Unregistered
+from artemis.outcomes import (
+    Configured,
+    Conflict,
+    FullShare,
+    Outcome,
+    RefusalReason,
+    Refused,
+    Registered,
+    Renewed,
+    Unregistered,
+)
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.region_ids import suffix_of
+from artemis.teams.accounts import Accounts, Growth
 
 T = TypeVar("T")
 
@@ -61,6 +83,8 @@ def machine_bucket(ip: str | None) -> int:
 
 class InstanceLedger(Ledger):
     """The instances that a transaction writes."""
+
+    is_shared = True
 
     def __init__(self) -> None:
         self.sizes: dict[InstanceKey, int | None] = {}
@@ -84,6 +108,12 @@ class InstanceLedger(Ledger):
         too_large = growth > 0 and catalog.own_bytes + growth > quota.bytes
         return "quota" if too_many or too_large else None
 
+    def has_room(self, accounts: Accounts) -> bool:
+        return accounts.have_room_for_instances(self.sizes, len(self.sizes), sum(filter(None, self.sizes.values())))
+
+    def charge(self, growth: Growth, plan: Plan, state: State) -> None:
+        state.part(Catalog).charge(growth, self.sizes.items())
+
 
 class Catalog(Part):
     """The part that holds the instances. Other parts change them with ``put``, ``refresh`` and ``remove``."""
@@ -106,6 +136,8 @@ class Catalog(Part):
         self.alarms = Alarms()
         self.other_bytes = 0
         """Size of Consul's nodes, which share the quota of the instances."""
+        self.node_count = 0
+        """Number of Consul's nodes, without those that are still instances."""
         self.copies = Copies(self.index, self.roles, state)
         self._reserved = state.reserved
         self._suffixes = Counter[str]()
@@ -120,6 +152,16 @@ class Catalog(Part):
     def own_bytes(self) -> int:
         """Size of the instances that are registered in this cluster, as it counts towards the quota."""
         return self.index.size_bytes - self.copies.failover_bytes + self.other_bytes
+
+    def own_usage_by_range(self, bounds: Sequence[str]) -> tuple[list[int], list[int]]:
+        """``ServiceIndex.usage_by_range`` of the instances that are registered in this cluster."""
+        counts, sizes = self.index.usage_by_range(bounds)
+        for service_id, count in self.copies.failover_counts.items():
+            number, is_inside = divmod(bisect_right(bounds, service_id), 2)
+            if is_inside:
+                counts[number] -= count
+                sizes[number] -= self.copies.failover_sizes[service_id]
+        return counts, sizes
 
     def find_own(self, key: InstanceKey) -> Record | None:
         """The record with this key, if it is registered in this cluster."""
@@ -234,7 +276,12 @@ class Catalog(Part):
             state.observer.registered(record)
         table.add(record)
         self._index_machine(instance, lease_id)
-        self.index.put(key, record, instance.service_id, replaced, hidden=hidden)
+        growth = self.index.put(key, record, instance.service_id, replaced, hidden=hidden)
+        if state.accounts is not None and growth:
+            used = state.accounts.of_service[place.service_id].used
+            used["bytes"] += growth
+            if replaced is None:
+                used["instances"] += 1
         for part in state.indexing_parts:
             part.on_stored(replaced, record, instance, state)
         return record
@@ -293,6 +340,7 @@ class Catalog(Part):
         if record.source == "own":
             history.instance_changed("change", record.key, encoded, cause, hidden, state, record.native, record.health)
             self.leases.table.replace(updated)
+            _count_edit(record, updated, state)
         else:
             history.copy_changed("change", updated, cause, hidden, state)
             self.copies.count_failover(record, -1)
@@ -316,6 +364,7 @@ class Catalog(Part):
         if health is not None and not health.checks and health.node is None:
             amended.health = None
         self.leases.table.replace(amended)
+        _count_edit(record, amended, state)
         self.index.replace(record, amended, revision, hidden=hidden)
         for part in state.indexing_parts:
             part.on_stored(record, amended, None, state)
@@ -342,6 +391,10 @@ class Catalog(Part):
         publish = state.part(ChangeHistory).instance_changed
         revision = publish("delete", key, record.encoded, cause, hidden, state, record.native, record.health)
         self.index.remove(key, record, revision)
+        if state.accounts is not None:
+            used = state.accounts.of_service[key.service_id].used
+            used["instances"] -= 1
+            used["bytes"] -= record.size
         if self.roles.registered:
             self.roles.registered.pop(key, None)
 
@@ -359,6 +412,8 @@ class Catalog(Part):
                 return self._unregister(command, state)
             case SetQuota():
                 self.quota = command.quota
+                if state.accounts is not None:
+                    state.accounts.set_quotas(self.quota.shared())
                 return Configured(state.revision)
 
     def advance(self, state: State) -> None:
@@ -366,22 +421,26 @@ class Catalog(Part):
             self.remove(record, "expired", state)
 
     def _register(self, command: Register, state: State) -> Registered | Refused:
-        if self._reserved.regions and self.any_reserved(key_of(item.instance) for item in command.items):
+        keys, encodings = keys_and_encodings(command.items)
+        if self._reserved.regions and self.any_reserved(keys):
             return Refused(state.revision, "reserved")
-        encodings = [encode_instance(item.instance) for item in command.items]
         if state.log_format >= formats.QUOTA:
-            reason = self.over_quota(command, list(map(len, encodings)), state)
+            sizes = list(map(len, encodings))
+            reason = self.over_quota(command, sizes, state)
+            accounts = state.accounts
+            if accounts is not None and not accounts.have_room_for_instances(keys, len(keys), sum(sizes)):
+                reason = reason or self.over_share(command, keys, sizes, accounts, state)
             if reason:
                 return Refused(state.revision, reason)
-        return self._store(command, encodings, state)
+        return self._store(command, keys, encodings, state)
 
-    def _store(self, command: Register, encodings: list[bytes], state: State) -> Registered:
+    def _store(self, command: Register, keys: list[InstanceKey], encodings: list[bytes], state: State) -> Registered:
         lease_ids: list[int] = []
         created: list[bool] = []
         conflicts: list[Conflict] = []
         conditions = {condition.position: condition for condition in command.conditions} if command.conditions else {}
-        for position, (item, encoded) in enumerate(zip(command.items, encodings, strict=True)):
-            key = key_of(item.instance)
+        for position, item in enumerate(command.items):
+            key, encoded = keys[position], encodings[position]
             replaced = self.index.find(key)
             if conditions and not _holds(conditions.get(position), replaced):
                 conflicts.append(_conflict(position, replaced))
@@ -477,7 +536,7 @@ class Catalog(Part):
     def perform(self, step: Register | Renew | Unregister, state: State) -> Registered | Renewed | Unregistered:
         match step:
             case Register():
-                return self._store(step, [encode_instance(item.instance) for item in step.items], state)
+                return self._store(step, *keys_and_encodings(step.items), state)
             case Renew():
                 return self._renew(step, state)
             case Unregister():
@@ -526,6 +585,21 @@ class Catalog(Part):
         too_many = added > 0 and self.own_count + added > quota.instances
         too_large = growth > 0 and self.own_bytes + growth > quota.bytes
         return "quota" if too_many or too_large else None
+
+    def over_share(
+        self, command: Register, keys: list[InstanceKey], sizes: list[int], accounts: Accounts, state: State
+    ) -> FullShare | None:
+        """The share of a team that the command would exceed, or None. ``keys`` and ``sizes``: those of its items."""
+        growth = Growth(accounts)
+        self.charge(growth, self.surviving(command, list(zip(keys, sizes, strict=True)), state.revision))
+        return growth.refusal()
+
+    def charge(self, growth: Growth, sizes: Iterable[tuple[InstanceKey, int | None]]) -> None:
+        """Add to ``growth`` what it takes to give distinct instances these sizes. The size None removes one."""
+        for key, size in sizes:
+            account, stored = growth.accounts.of_service[key.service_id], self.find_own(key)
+            growth.add(account, "instances", (size is not None) - (stored is not None))
+            growth.add(account, "bytes", (size or 0) - (0 if stored is None else stored.size))
 
     def surviving(
         self, command: Register, values: list[tuple[InstanceKey, T]], revision: int
@@ -580,6 +654,21 @@ class Catalog(Part):
             raise DataDamaged("snapshot: two records share a lease")
         if len(index) != count:
             raise DataDamaged("snapshot: holds a service twice")
+
+
+def keys_and_encodings(items: Iterable[Registration]) -> tuple[list[InstanceKey], list[bytes]]:
+    """The key and the encoded instance of each registration."""
+    keys, encodings = [], []
+    for item in items:
+        keys.append(key_of(item.instance))
+        encodings.append(encode_instance(item.instance))
+    return keys, encodings
+
+
+def _count_edit(former: Record, edited: Record, state: State) -> None:
+    """Update the account of an own record that keeps its lease."""
+    if state.accounts is not None:
+        state.accounts.of_service[former.service_id].used["bytes"] += edited.size - former.size
 
 
 def _cause_of(record: Record, health: InstanceHealth) -> Cause:

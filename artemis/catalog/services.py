@@ -8,9 +8,10 @@ A *held* lease or check has timed out, but self-preservation (*protection*) or a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Set
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence, Set
 from heapq import nlargest
-from itertools import chain
+from itertools import chain, repeat
 from operator import attrgetter
 from zlib import crc32
 
@@ -27,7 +28,7 @@ Version = tuple[int, frozenset[int]]
 class ServiceView:
     """A service with instances or routes. Valid until the next ``apply``, or forever if it is frozen."""
 
-    __slots__ = ("_by_name", "_hidden", "_owner", "_place", "_revision", "_routes", "_service_id", "held")
+    __slots__ = ("_by_name", "_hidden", "_owner", "_place", "_revision", "_routes", "_service_id", "_size", "held")
 
     def __init__(
         self,
@@ -48,6 +49,8 @@ class ServiceView:
         self._by_name: dict[str | InstanceKey, Record] = {} if by_name is None else by_name
         """The records, keyed by instance id if they are in the region of ``_place``, otherwise by their full key. This
         saves a key object for most records."""
+        self._size = 0
+        """Sum of ``Record.size``. Only the views in an index have it."""
         self._hidden = hidden
         self._routes = routes
         self._owner = owner
@@ -221,6 +224,20 @@ class ServiceIndex:
         """The canonical ids of all services."""
         return list(self._services)
 
+    def usage_by_range(self, bounds: Sequence[str]) -> tuple[list[int], list[int]]:
+        """The numbers and the sizes of the records in ranges of canonical service ids.
+
+        ``bounds`` has the start and the end of each range, in order. This is one pass in the order of insertion, which
+        is three times as fast as looking up the services, and visits no record.
+        """
+        counts, sizes = [0] * (len(bounds) + 1), [0] * (len(bounds) + 1)
+        positions = map(bisect_right, repeat(bounds), self._services)
+        for position, service in zip(positions, self._services.values(), strict=True):
+            if position % 2:  # after a start, and before its end
+                counts[position] += len(service._by_name)
+                sizes[position] += service._size
+        return counts[1::2], sizes[1::2]
+
     def largest(self, count: int) -> list[tuple[str, int]]:
         """The ids and sizes of the services with the most instances."""
         return [(view.service_id, len(view)) for view in nlargest(count, self._services.values(), key=len)]
@@ -260,13 +277,15 @@ class ServiceIndex:
         service = self._services.pop(service_id)
         target._services[service_id] = service.frozen()
 
-    def put(self, key: InstanceKey, record: Record, service_id: str, replaced: Record | None, *, hidden: bool) -> None:
-        """Store ``record`` under ``key``, instead of ``replaced``. ``service_id``: as the instance spells it."""
+    def put(self, key: InstanceKey, record: Record, service_id: str, replaced: Record | None, *, hidden: bool) -> int:
+        """Store ``record`` under ``key``, instead of ``replaced``, and return the bytes that this adds.
+
+        ``service_id``: as the instance spells it.
+        """
         service = self._services.get(key.service_id)
         if service is None:
-            view = ServiceView(service_id, record.revision, owner=self._owner)
-            view.add(record)
-            self._services[key.service_id] = view
+            service = self._services[key.service_id] = ServiceView(service_id, record.revision, owner=self._owner)
+            service.add(record)
         else:
             if service._owner is not self._owner:
                 service = self._owned(key.service_id)
@@ -277,25 +296,31 @@ class ServiceIndex:
                 service._by_name[record.instance_id] = record
             else:
                 service.add(record)
-        if replaced is not None and service is not None and service._hidden:
+        if replaced is not None and service._hidden:
             self.hide(replaced, record.revision, hidden=False)
         if hidden:
             self.hide(record, record.revision, hidden=True)
         if replaced is None:
             self._digest += _checksum(record)
-            self.size_bytes += len(record.encoded) if record.native is None else record.size
+            growth = len(record.encoded) if record.native is None else record.size
             self.instance_count += 1
         else:
             self._digest += _checksum(record) - _checksum(replaced)
             plain = record.native is None and replaced.native is None  # saves two calls
-            self.size_bytes += len(record.encoded) - len(replaced.encoded) if plain else record.size - replaced.size
+            growth = len(record.encoded) - len(replaced.encoded) if plain else record.size - replaced.size
+        if growth:
+            self.size_bytes += growth
+            service._size += growth
+        return growth
 
     def replace(self, old: Record, new: Record, revision: int, *, hidden: bool) -> None:
         """Store ``new`` instead of ``old``, which has the same key and lease."""
-        self._owned(new.place.service_id).add(new)
+        service, growth = self._owned(new.place.service_id), new.size - old.size
+        service.add(new)
         self.hide(new, revision, hidden=hidden)
         self._digest += _checksum(new) - _checksum(old)
-        self.size_bytes += new.size - old.size
+        self.size_bytes += growth
+        service._size += growth
 
     def remove(self, key: InstanceKey, record: Record, revision: int) -> None:
         """Remove ``record``, which is stored under ``key``. A service without routes disappears with its last
@@ -308,7 +333,9 @@ class ServiceIndex:
         if not service._by_name and service._routes is None:
             del self._services[key.service_id]
         self.instance_count -= 1
-        self.size_bytes -= record.size
+        size = record.size
+        self.size_bytes -= size
+        service._size -= size
         self._digest -= _checksum(record)
 
     def rebase(self, revision: int) -> None:
@@ -334,13 +361,15 @@ class ServiceIndex:
         self._services[canonical(service._service_id)] = service
         self._digest += digest_of(records)
         self.instance_count += len(records)
-        self.size_bytes += sum([record.size for record in records])
+        service._size = sum([record.size for record in records])
+        self.size_bytes += service._size
         self.hidden_count += len(service._hidden)
 
     def _owned(self, service_id: str) -> ServiceView:
         """Return a writable view of a service, copying the stored view first if it is frozen."""
         service = self._services[service_id]
         if service._owner is not self._owner:
+            size = service._size
             service = ServiceView(
                 service._service_id,
                 service._revision,
@@ -350,6 +379,7 @@ class ServiceIndex:
                 hidden=set(service._hidden) or _NOTHING,
                 routes=service._routes,
             )
+            service._size = size
             self._services[service_id] = service
         return service
 

@@ -16,6 +16,7 @@ from msgspec import Meta
 from artemis.attribution import actor_size
 from artemis.auth.actor import Actor
 from artemis.model import InstanceKey
+from artemis.teams.accounts import Amounts
 
 WAITERS_MAX = 1_000
 """Maximum number of waiters per lock. Part of the log format, like ``SESSION_CLAIMS_MAX``."""
@@ -54,6 +55,10 @@ class CoordinationQuota(
     sessions: Annotated[
         int, Meta(ge=1, le=1_000_000), "Maximum number of sessions, and also of holders and waiters of all locks."
     ] = 100_000
+
+    def shared(self) -> Amounts:
+        """The quotas that teams have shares of."""
+        return {"keys": self.keys, "key_bytes": self.key_bytes}
 
 
 class CheckTie(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

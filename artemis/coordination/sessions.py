@@ -89,6 +89,8 @@ class Sessions(Part):
         match command:
             case SetCoordinationQuota():
                 self.quota = command.quota
+                if state.accounts is not None:
+                    state.accounts.set_quotas(self.quota.shared())
                 return Configured(state.revision)
             case OpenSession():
                 return self._open(command, state)

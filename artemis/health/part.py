@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis.catalog.commands import Register
-from artemis.catalog.part import Catalog, InstanceLedger, unmet
+from artemis.catalog.part import Catalog, InstanceLedger, keys_and_encodings, unmet
 from artemis.errors import DataDamaged
 from artemis.health.commands import CheckedRegistration, RegisterChecked, Report, ReportTtl, SetChecks, TtlResult
 from artemis.health.definitions import (
@@ -25,12 +25,13 @@ from artemis.health.definitions import (
     address_fields,
 )
 from artemis.health.node_checks import NodeChecks
-from artemis.health.table import RATE_UNIT, Check, probe_rate
+from artemis.health.table import NODES, RATE_UNIT, Check, probe_rate, probe_rate_of
 from artemis.health.verdicts import Verdicts
 from artemis.leases.protection import Protection, ProtectionState
 from artemis.model import Cause, CheckStatus, InstanceKey, NodeVerdict, Record, encode_instance, key_of
 from artemis.outcomes import Conflict, Outcome, RefusalReason, Refused, Registered, Reported
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
+from artemis.teams.accounts import Accounts, Amounts, Growth
 
 PROBER_TTL_MS = 6_000
 """Lease time for which a member counts as a prober after its last ``Report``."""
@@ -49,13 +50,45 @@ class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 class CheckLedger(Ledger):
     """The checks that the instances of a transaction end up with."""
 
+    is_shared = True
+
     def __init__(self) -> None:
         self.definitions: dict[InstanceKey, Sequence[CheckDefinition]] = {}
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
+        return "check-quota" if state.part(Health).over_bounds(self._final(plan).items()) else None
+
+    def has_room(self, accounts: Accounts) -> bool:
+        count = rate = 0
+        for definitions in self.definitions.values():
+            for definition in definitions:
+                count += 1
+                rate += probe_rate_of(definition)
+        return not count or accounts.have_room_for_checks(self.definitions, count, rate)
+
+    def charge(self, growth: Growth, plan: Plan, state: State) -> None:
+        # This ledger has only the new checks of nodes. Their own ledger knows the net result.
+        final = [each for each in self._final(plan).items() if each[0].service_id != NODES]
+        state.part(Health).charge(growth, final)
+
+    def _final(self, plan: Plan) -> dict[InstanceKey, Sequence[CheckDefinition]]:
         # Instances that other steps remove or replace lose their checks, which makes room.
-        final = {**dict.fromkeys(plan.ledger(InstanceLedger).sizes, ()), **self.definitions}
-        return "check-quota" if state.part(Health).over_bounds(final.items()) else None
+        return {**dict.fromkeys(plan.ledger(InstanceLedger).sizes, ()), **self.definitions}
+
+
+def check_quotas() -> Amounts:
+    """The bounds of checks that teams have shares of."""
+    return {"checks": CLUSTER_CHECKS_MAX, "probes": CLUSTER_PROBES_PER_SECOND_MAX * RATE_UNIT}
+
+
+def charge_checks(
+    growth: Growth, service_id: str, former: Sequence[CheckDefinition], new: Sequence[CheckDefinition]
+) -> None:
+    """Add to ``growth`` what it takes to replace the checks of one instance or node."""
+    if new != former:
+        account = growth.accounts.of_service[service_id]
+        growth.add(account, "checks", len(new) - len(former))
+        growth.add(account, "probes", probe_rate(new) - probe_rate(former))
 
 
 class Health(Part):
@@ -188,30 +221,48 @@ class Health(Part):
 
     def _register(self, command: RegisterChecked, state: State) -> Registered | Refused:
         catalog, items = self._catalog, command.items
-        if catalog.any_reserved(key_of(item.instance) for item in items):
+        keys, encodings = keys_and_encodings(items)
+        if catalog.any_reserved(keys):
             return Refused(state.revision, "reserved")
         plain = Register(items, command.conditions)
-        encodings = [encode_instance(item.instance) for item in items]
         native_sizes = [0 if item.native is None else item.native.size for item in items]
         sizes = [len(encoded) + size for encoded, size in zip(encodings, native_sizes, strict=True)]
         if reason := catalog.over_quota(plain, sizes, state, native_sizes):
             return Refused(state.revision, reason)
         # Fast path: if the checks fit even as pure additions, skip looking up the checks that they replace.
         definitions = [definition for item in items for definition in item.checks]
-        if self._exceeds_bounds(len(definitions), probe_rate(definitions)):
-            replacements = [(key_of(item.instance), item.checks) for item in items]
-            if self.over_bounds(catalog.surviving(plain, replacements, state.revision)):
-                return Refused(state.revision, "check-quota")
-        return self._store(command, encodings, state)
+        count, rate = len(definitions), probe_rate(definitions)
+        if self._exceeds_bounds(count, rate) and self.over_bounds(self._surviving_checks(command, keys, state)):
+            return Refused(state.revision, "check-quota")
+        if (accounts := state.accounts) is not None:
+            full = None
+            if not accounts.have_room_for_instances(keys, len(keys), sum(sizes)):
+                full = catalog.over_share(plain, keys, sizes, accounts, state)
+            if full is None and count and not accounts.have_room_for_checks(keys, count, rate):
+                growth = Growth(accounts)
+                self.charge(growth, self._surviving_checks(command, keys, state))
+                full = growth.refusal()
+            if full is not None:
+                return Refused(state.revision, full)
+        return self._store(command, keys, encodings, state)
 
-    def _store(self, command: RegisterChecked, encodings: list[bytes], state: State) -> Registered:
+    def _surviving_checks(
+        self, command: RegisterChecked, keys: list[InstanceKey], state: State
+    ) -> list[tuple[InstanceKey, tuple[CheckDefinition, ...]]]:
+        """The checks that the instances of a command end up with."""
+        checks = [(key, item.checks) for key, item in zip(keys, command.items, strict=True)]
+        return self._catalog.surviving(Register(command.items, command.conditions), checks, state.revision)
+
+    def _store(
+        self, command: RegisterChecked, keys: list[InstanceKey], encodings: list[bytes], state: State
+    ) -> Registered:
         catalog, items = self._catalog, command.items
         lease_ids: list[int] = []
         created: list[bool] = []
         conflicts: list[Conflict] = []
         conditions = {condition.position: condition for condition in command.conditions}
-        for position, (item, encoded) in enumerate(zip(items, encodings, strict=True)):
-            key = key_of(item.instance)
+        for position, item in enumerate(items):
+            key, encoded = keys[position], encodings[position]
             replaced = catalog.index.find(key)
             conflict = unmet(conditions[position], replaced) if position in conditions else None
             if conflict is not None:
@@ -257,6 +308,12 @@ class Health(Part):
             return Refused(state.revision, "quota")
         if self.over_bounds([(command.key, command.checks)]):
             return Refused(state.revision, "check-quota")
+        if state.accounts is not None:
+            growth = Growth(state.accounts)
+            catalog.charge(growth, [(command.key, size)])
+            self.charge(growth, [(command.key, command.checks)])
+            if full := growth.refusal():
+                return Refused(state.revision, full)
         return self._edit(record, command, state)
 
     def _edit(self, record: Record, command: SetChecks, state: State) -> Registered:
@@ -306,6 +363,11 @@ class Health(Part):
             added_rate += probe_rate(definitions) - probe_rate(former)
         return self._exceeds_bounds(added, added_rate)
 
+    def charge(self, growth: Growth, replacements: Iterable[tuple[InstanceKey, Sequence[CheckDefinition]]]) -> None:
+        """Add to ``growth`` what it takes to give distinct instances these checks."""
+        for key, definitions in replacements:
+            charge_checks(growth, key.service_id, self.definitions_of(self._catalog.find_own(key)), definitions)
+
     def _exceeds_bounds(self, added: int, added_rate: int) -> bool:
         too_many = added > 0 and len(self.table.by_id) + added > CLUSTER_CHECKS_MAX
         too_often = added_rate > 0 and self.table.probe_rate + added_rate > CLUSTER_PROBES_PER_SECOND_MAX * RATE_UNIT
@@ -337,7 +399,7 @@ class Health(Part):
     def perform(self, step: RegisterChecked | SetChecks | ReportTtl, state: State) -> Registered | Reported:
         match step:
             case RegisterChecked():
-                return self._store(step, [encode_instance(item.instance) for item in step.items], state)
+                return self._store(step, *keys_and_encodings(step.items), state)
             case ReportTtl():
                 return self._report_ttl(step, state)
             case SetChecks():

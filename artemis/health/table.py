@@ -12,6 +12,7 @@ import msgspec
 from artemis.health.definitions import CheckDefinition
 from artemis.leases.queues import LeaseQueue
 from artemis.model import CheckStatus, InstanceKey, Verdict
+from artemis.teams.accounts import Accounts
 
 JOURNAL_MAX = 10_000
 """Number of changes that ``CheckTable.changed_since`` remembers."""
@@ -67,10 +68,11 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 def probe_rate(definitions: Iterable[CheckDefinition]) -> int:
     """The probes that these checks need while they pass, in ``RATE_UNIT`` per second."""
-    return sum(map(_probe_rate_of, definitions))
+    return sum(map(probe_rate_of, definitions))
 
 
-def _probe_rate_of(definition: CheckDefinition) -> int:
+def probe_rate_of(definition: CheckDefinition) -> int:
+    """``probe_rate`` of one check."""
     if definition.type == "ttl":
         return 0
     interval_ms = definition.interval_ms
@@ -95,6 +97,8 @@ class CheckTable:
         self.definitions_digest = 0
         self.version = 0
         """Number of changes of this object. Not replicated: a node that loads a snapshot has a new table."""
+        self.accounts: Accounts | None = None
+        """``State.accounts``. The part ``Teams`` sets both."""
         self._journal = deque[int](maxlen=JOURNAL_MAX)
 
     def changed_since(self, version: int) -> set[int] | None:
@@ -125,9 +129,15 @@ class CheckTable:
 
     def _count_definition(self, check: Check, sign: int) -> None:
         definition = check.definition
+        rate = 0
         if definition.type != "ttl":
+            rate = sign * probe_rate_of(definition)
             self.probed_count += sign
-            self.probe_rate += sign * _probe_rate_of(definition)
+            self.probe_rate += rate
+        if self.accounts is not None:
+            used = self.accounts.of_service[check.key.service_id].used
+            used["checks"] += sign
+            used["probes"] += rate
         self.definitions_digest += sign * crc32(_encoder.encode((check.key, definition)))
 
     def _count_state(self, check: Check, sign: int) -> None:

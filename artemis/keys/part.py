@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 
@@ -37,6 +37,7 @@ from artemis.outcomes import KeysWritten, RefusalReason, VerbsApplied
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.ring import Compacted, Ring
 from artemis.sorted_names import SortedNames, common_prefix
+from artemis.teams.accounts import Accounts, Growth
 
 _OWN_TOMBSTONES_MAX = 128
 """An undo or restore that deletes more keys than this records one tombstone for their common prefix, instead of one per
@@ -190,17 +191,17 @@ class Keys(Part):
                 if former is None:
                     self.names.add(operation.key)
                 replaced.append(former)
-                writes.append(self._put(operation, former, revision))
+                writes.append(self._put(operation, former, revision, state.accounts))
                 continue
             match operation:
                 case DeleteKey(key) if key in self.by_name:
                     self.names.remove(key)
-                    replaced += self._remove([key])
+                    replaced += self._remove([key], state.accounts)
                     self.tombstones.add(key, revision)
                     writes.append(key)
                     deleted += 1
                 case DeletePrefix(prefix) if names := self.names.remove_prefix(prefix):
-                    replaced += self._remove(names)
+                    replaced += self._remove(names, state.accounts)
                     self.tombstones.add(common_prefix(names[0], names[-1]), revision, is_prefix=True)
                     writes += names
                     deleted += len(names)
@@ -212,8 +213,8 @@ class Keys(Part):
         revision = state.revision + 1
         self.names.update([put.key for put in puts if put.key not in self.by_name], deletions)
         replaced = [self.by_name.get(put.key) for put in puts]
-        entries = [self._put(put, former, revision) for put, former in zip(puts, replaced, strict=True)]
-        replaced += self._remove(deletions)
+        entries = [self._put(put, former, revision, state.accounts) for put, former in zip(puts, replaced, strict=True)]
+        replaced += self._remove(deletions, state.accounts)
         if len(deletions) > _OWN_TOMBSTONES_MAX:
             self.tombstones.add(common_prefix(deletions[0], deletions[-1]), revision, is_prefix=True)
         else:
@@ -237,7 +238,7 @@ class Keys(Part):
         self.changes.replace(purged)
         return erased
 
-    def _put(self, put: PutKey, replaced: KeyEntry | None, revision: int) -> KeyEntry:
+    def _put(self, put: PutKey, replaced: KeyEntry | None, revision: int, accounts: Accounts | None) -> KeyEntry:
         """Store a key in place of its entry ``replaced``. The caller updates ``names``."""
         session_id, lock = put.session_id, (0, False)
         if replaced is None:
@@ -253,6 +254,13 @@ class Keys(Part):
         checksum = entry_checksum(put.value, (key, put.flags, session_id, create_revision, revision, lock))
         entry = KeyEntry(key, put.value, put.flags, session_id, create_revision, revision, put.size, checksum, *lock)
         self._store(entry)
+        if accounts is not None:
+            if replaced is None:
+                used = accounts.of_key(key).used
+                used["keys"] += 1
+                used["key_bytes"] += entry.size
+            elif entry.size != replaced.size:
+                accounts.of_key(key).used["key_bytes"] += entry.size - replaced.size
         return entry
 
     def _store(self, entry: KeyEntry) -> None:
@@ -264,10 +272,14 @@ class Keys(Part):
         if entry.session_id is not None:
             self.of_session.setdefault(entry.session_id, set()).add(entry.key)
 
-    def _remove(self, keys: list[str]) -> list[KeyEntry]:
-        """Remove keys, and return their entries. The caller updates ``names``."""
+    def _remove(self, keys: list[str], accounts: Accounts | None) -> list[KeyEntry]:
+        """Remove sorted keys, and return their entries. The caller updates ``names``."""
         entries = list(map(self.by_name.pop, keys))
         self._discount(entries)
+        if accounts is not None:
+            for account, run in accounts.split_keys(keys):
+                account.used["keys"] -= run.stop - run.start
+                account.used["key_bytes"] -= sum(map(_size_of, entries[run]))
         return entries
 
     def _discount_one(self, entry: KeyEntry) -> None:
@@ -342,6 +354,8 @@ class Keys(Part):
 class KeyLedger(Ledger):
     """The net result of a transaction's operations on keys."""
 
+    is_shared = True
+
     def __init__(self) -> None:
         self._puts: dict[str, PutKey] = {}
         self._deleted: set[str] = set()
@@ -370,9 +384,21 @@ class KeyLedger(Ledger):
         # Fast path: if the puts fit even as pure additions, skip looking up the keys that they replace.
         if self.fits(list(puts), [], state):
             return None
-        names = {*self._puts, *self._deleted}.union(*map(keys.names.with_prefix, self._prefixes))
-        removed = list(filter(None, map(keys.by_name.get, names)))
-        return None if self.fits(list(puts), removed, state) else "key-quota"
+        return None if self.fits(list(puts), self._removed(keys), state) else "key-quota"
+
+    def _removed(self, keys: Keys) -> list[KeyEntry]:
+        """The stored keys that are replaced or deleted. Those below a prefix are in order, which is cheap to sort."""
+        names = dict.fromkeys(chain(*map(keys.names.with_prefix, self._prefixes), self._puts, self._deleted))
+        return list(filter(None, map(keys.by_name.get, names)))
+
+    def has_room(self, accounts: Accounts) -> bool:
+        size = 0
+        for put in self._puts.values():
+            size += put.size
+        return accounts.have_room_for_keys(self._puts, len(self._puts), size)
+
+    def charge(self, growth: Growth, plan: Plan, state: State) -> None:
+        charge_keys(growth, self._puts.values(), self._removed(state.part(Keys)))
 
     @staticmethod
     def fits(added: list[PutKey], removed: list[KeyEntry], state: State) -> bool:
@@ -380,10 +406,30 @@ class KeyLedger(Ledger):
         keys, quota = state.part(Keys), state.part(Sessions).quota
         more_keys = len(added) - len(removed)
         more_bytes = sum(map(_size_of, added)) - sum(map(_size_of, removed))
-        if more_keys > max(0, quota.keys - len(keys.by_name)) or more_bytes > max(0, quota.key_bytes - keys.size_bytes):
+        too_many = more_keys > 0 and len(keys.by_name) + more_keys > quota.keys
+        too_large = more_bytes > 0 and keys.size_bytes + more_bytes > quota.key_bytes
+        if too_many or too_large:
             return False
         if not any(map(_session_of, added)):
             return True
         owned = Counter(filter(None, map(_session_of, added)))
         owned.subtract(filter(None, map(_session_of, removed)))
         return all(len(keys.of_session.get(owner, ())) + more <= SESSION_KEYS_MAX for owner, more in owned.items())
+
+
+def charge_keys(growth: Growth, added: Iterable[PutKey], removed: Iterable[KeyEntry]) -> None:
+    """Add to ``growth`` what it takes to store ``added`` instead of ``removed``.
+
+    The bridge writes a receipt with the keys of every team, so receipts must not depend on the share of one.
+    """
+    accounts = growth.accounts
+    for put in added:
+        if not put.key.startswith(RECEIPTS):
+            account = accounts.of_key(put.key)
+            growth.add(account, "keys", 1)
+            growth.add(account, "key_bytes", put.size)
+    sizes = {entry.key: entry.size for entry in removed if not entry.key.startswith(RECEIPTS)}
+    names = sorted(sizes)
+    for account, run in accounts.split_keys(names):
+        growth.add(account, "keys", run.start - run.stop)
+        growth.add(account, "key_bytes", -sum(map(sizes.__getitem__, names[run])))

@@ -14,10 +14,12 @@ from typing import Literal
 
 from artemis.keys.gaps import BEGINNING, GapIndex, Moment
 from artemis.keys.model import RECEIPTS, KeyEntry, StoreKey
-from artemis.keys.part import KeyLedger, Keys
+from artemis.keys.part import KeyLedger, Keys, charge_keys
 from artemis.keys.past import PastKeys, Unknown, same_content
 from artemis.keys.version_table import Version, VersionTable, Write
+from artemis.outcomes import RefusalReason
 from artemis.part import State
+from artemis.teams.accounts import Growth
 
 # Part of the log format.
 RESTORE_VISITS_MAX = 80_000
@@ -58,9 +60,16 @@ class Reversal:
     def changed_keys(self) -> list[str]:
         return [*(put.key for put in self.puts), *self.deletions]
 
-    def exceeds_quota(self, state: State) -> bool:
+    def refusal(self, state: State) -> RefusalReason | None:
+        """Why the quota or the share of a team refuses the operations, or None."""
         replaced = list(filter(None, map(self._keys.by_name.get, self.changed_keys())))
-        return not KeyLedger.fits([*self.puts], replaced, state)
+        if not KeyLedger.fits([*self.puts], replaced, state):
+            return "key-quota"
+        if state.accounts is None:
+            return None
+        growth = Growth(state.accounts)
+        charge_keys(growth, self.puts, replaced)
+        return growth.refusal()
 
     def _add(self, key: str, target: KeyEntry | Obstacle | None, source: Version | None = None) -> None:
         if isinstance(target, str):

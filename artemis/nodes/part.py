@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from operator import attrgetter
 from typing import Literal
 from zlib import crc32
@@ -16,11 +17,11 @@ from artemis.catalog.alarms import Alarms, node_name_of
 from artemis.catalog.part import Catalog, InstanceLedger, machine_bucket
 from artemis.errors import DataDamaged
 from artemis.health.commands import TtlResult
-from artemis.health.definitions import INSTANCE_CHECKS_MAX
-from artemis.health.part import CheckLedger, Health
-from artemis.health.table import node_key
+from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
+from artemis.health.part import CheckLedger, Health, charge_checks
+from artemis.health.table import NODES, node_key
 from artemis.management.model import Target
-from artemis.model import Cause, Instance, InstanceKey, Record, Verdict, canonical
+from artemis.model import Cause, Instance, InstanceKey, Record, Verdict, canonical, encode_instance
 from artemis.nodes import migration
 from artemis.nodes.index import NameIndex, names_of
 from artemis.nodes.migration import NODES_SERVICE
@@ -41,13 +42,17 @@ from artemis.nodes.model import (
     edited,
 )
 from artemis.nodes.registrations import LEASED_BYTES, decode, is_leased
-from artemis.nodes.sweep import CHANGE_WEIGHT, NodeSweep, SweepState
+from artemis.nodes.sweep import CHANGE_WEIGHT, NodeSweep, SweepState, moved_service
 from artemis.outcomes import Configured, RefusalReason, Reported
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
+from artemis.teams.accounts import Accounts, Growth
 
 WORK_PER_ENTRY = 2_000
 """Work budget per log entry for the migration and for ``NodeSweep``. Changing one record costs ``CHANGE_WEIGHT``. Part
 of the log format."""
+
+EXACT_MOVES_MAX = 1_000
+"""On a node with more services, the bytes that a longer address adds to each are estimated. Part of the log format."""
 
 _INITIAL: dict[str, Verdict] = {"passing": "passing", "warning": "warning", "critical": "starting"}
 _encoder = msgspec.msgpack.Encoder()
@@ -74,8 +79,12 @@ class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 class _NodeLedger(Ledger):
     """The nodes that a transaction writes. Their bytes count in the ``InstanceLedger``."""
 
+    is_shared = True
+
     def __init__(self) -> None:
         self.entries: dict[str, NodeEntry] = {}
+        self.longer_addresses: dict[str, int] = {}
+        """By node, an upper bound of the bytes that its new address adds to each service without its own address."""
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         nodes, quota, added = state.part(Nodes), state.part(Catalog).quota, 0
@@ -83,10 +92,32 @@ class _NodeLedger(Ledger):
             stored = nodes.get(name) or NodeEntry(name)
             if entry.size > max(quota.instance_bytes, stored.size):
                 return "instance-size"
-            if _run_count(entry) > max(INSTANCE_CHECKS_MAX, _run_count(stored)):
+            if len(_run_checks(entry)) > max(INSTANCE_CHECKS_MAX, len(_run_checks(stored))):
                 return "check-quota"
             added += stored.is_empty - entry.is_empty
         return "quota" if added > 0 and nodes.count + added > quota.instances else None
+
+    def has_room(self, accounts: Accounts) -> bool:
+        return False
+
+    def charge(self, growth: Growth, plan: Plan, state: State) -> None:
+        """Nodes have no team. But a service that takes over a longer address is paid for by the service's team."""
+        nodes, unowned = state.part(Nodes), growth.accounts.unowned
+        for name, entry in self.entries.items():
+            stored = nodes.get(name) or NodeEntry(name)
+            growth.add(unowned, "nodes", stored.is_empty - entry.is_empty)
+            growth.add(unowned, "bytes", entry.size - stored.size)
+            charge_checks(growth, NODES, _run_checks(stored), _run_checks(entry))
+        written = plan.ledger(InstanceLedger).sizes
+        for name, most in self.longer_addresses.items():
+            keys = list(nodes.index.find(("node", name)))
+            added = Counter[str]()
+            for key in filterfalse(written.__contains__, keys):
+                is_exact = len(keys) <= EXACT_MOVES_MAX
+                added[key.service_id] += _moved_bytes(key, self.entries[name], state) if is_exact else most
+            # Sorted, because the index has a different order on each member, and a refusal names the first team.
+            for service_id in sorted(added):
+                growth.add(growth.accounts.of_service[service_id], "bytes", added[service_id])
 
 
 class Nodes(Part):
@@ -279,6 +310,9 @@ class Nodes(Part):
             shortest = min([len(each.node.address.encode()) for each in before.descriptions], default=0)
             longer_by = max(len(step.description.node.address.encode()) - shortest, 0)
             growth += 3 * longer_by * self.index.count(("node", name))
+            if longer_by:
+                longer = plan.ledger(_NodeLedger).longer_addresses
+                longer[name] = longer.get(name, 0) + 3 * longer_by
         plan.ledger(InstanceLedger).other_growth += growth
         started = [each.definition for each in after.checks if each.definition is not None and each.status is None]
         plan.ledger(CheckLedger).definitions[node_key(name)] = started
@@ -316,7 +350,7 @@ class Nodes(Part):
                     self._health.node_checks.drop(each.status.id)
         if state.log_format >= formats.FAILURE_ORDER:
             self._note_failures(entry)
-        self._store(entry)
+        self._store(entry, state)
         self.revision = state.next_revision()
         self.sweep.add(entry.name, state)
         for part in state.node_parts:
@@ -332,12 +366,17 @@ class Nodes(Part):
         if known:
             self.first_hidden_lease_ids[entry.name] = known
 
-    def _store(self, entry: NodeEntry) -> None:
+    def _store(self, entry: NodeEntry, state: State) -> None:
         name, catalog = entry.name, self._catalog
         for counted, sign in ((self._entries.get(name), -1), (entry, 1)):
             if counted is not None and not counted.is_empty:
                 self.entries_digest += sign * crc32(_encoder.encode(counted))
-                catalog.other_bytes += sign * counted.size
+                growth = sign * counted.size
+                catalog.other_bytes += growth
+                catalog.node_count += sign
+                if state.accounts is not None:
+                    state.accounts.unowned.used["bytes"] += growth
+                    state.accounts.unowned.used["nodes"] += sign
         if entry.is_empty:
             self._entries.pop(name, None)
         else:
@@ -449,7 +488,7 @@ class Nodes(Part):
         self._pull_outs, self._converted_checks = head.pull_outs, head.converted_checks
         self.member_meta = head.member_meta
         for _ in range(head.node_count):
-            self._store(reader.row(NodeEntry))
+            self._store(reader.row(NodeEntry), state)
         if self.entries_digest != head.digest:
             raise DataDamaged("snapshot: the digest of its nodes does not match")
         for _ in range(head.departure_count):
@@ -480,6 +519,15 @@ class Nodes(Part):
         self.revision = state.revision  # so that X-Consul-Index does not decrease for clients after a restore
 
 
-def _run_count(entry: NodeEntry) -> int:
-    """The number of checks of a node that members run."""
-    return sum(each.definition is not None for each in entry.checks)
+def _run_checks(entry: NodeEntry) -> list[CheckDefinition]:
+    """The checks of a node that members run."""
+    return [each.definition for each in entry.checks if each.definition is not None]
+
+
+def _moved_bytes(key: InstanceKey, entry: NodeEntry, state: State) -> int:
+    """The bytes that a stored Consul service gains when it takes over the address of its node."""
+    record, description = state.part(Catalog).find_own(key), entry.description_for(key.service_id)
+    if record is None or description is None or (moved := moved_service(record, description, state)) is None:
+        return 0
+    native_size = 0 if moved.native is None else moved.native.size
+    return max(0, len(encode_instance(moved.instance)) + native_size - record.size)

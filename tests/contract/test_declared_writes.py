@@ -35,7 +35,7 @@ SUBJECTS = {
     "rules/|api/release": "{rule}",
     "tokens/|members/|sessions/close": "{id}",
     "regions/import": "{region}",
-    "regions/|locks/|issuers/": "{name}",
+    "regions/|locks/|issuers/|teams/": "{name}",
     "failover|primaries/": "{service_id}",
     "lost-services/": "{service_ids[0]}",
     "reload": "allowed_hosts",

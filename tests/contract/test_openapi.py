@@ -249,6 +249,9 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         "addIssuer",
         "listIssuers",
         "removeIssuer",
+        "setTeam",
+        "listTeams",
+        "deleteTeam",
         "changeMembers",
         "listListeners",
     ):
@@ -260,6 +263,8 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         ]
         if name == "explain":
             queries = ["service=orders", "instance=orders-1"]
+        if name == "listTeams":
+            queries = ["name=shop"]
         if name == "release":
             staged = {"groups": [{"group_id": "default", "weight": 20}], "stage": True}
             api.post("/api/rules/set", {"service_id": "orders", "rule": "canary", "by": "a", "reason": "b", **staged})

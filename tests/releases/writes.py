@@ -103,6 +103,8 @@ class Writer:
         self.tokens(service)
         if self.node.installation.has_command("issuer add"):
             self.identities(service)
+        if self.node.installation.has_command("team set"):
+            self.teams(service)
         self.members(number)
         if self.node.installation.has_command("checks"):
             self.checks(service)
@@ -480,6 +482,12 @@ class Writer:
         self.send("POST", "/api/issuers/remove", {"name": f"{service}-gone"})
         people = {"id": f"{service}-people", "issuer": service, "claims": [{"name": "groups", "value": service}]}
         self.send("POST", "/api/tokens/create", people | {"right": "read"}, variant="jwt")
+
+    def teams(self, service):
+        for name, share in (service, "50%"), (f"{service}-gone", None):
+            team = {"name": name, "services": [f"{name}-c"], "exact_services": [name], "keys": [f"{name}/"]}
+            self.send("POST", "/api/teams/set", team | {"share": share})
+        self.send("POST", "/api/teams/delete", {"name": f"{service}-gone"})
 
     def members(self, number):
         (port,) = free_ports(1)  # the learner never starts

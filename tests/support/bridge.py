@@ -49,7 +49,10 @@ def in_memory(test):
 
 
 def set_session_quota(memory, count):
-    command = SetCoordinationQuota(CoordinationQuota(sessions=count))
+    propose(memory, SetCoordinationQuota(CoordinationQuota(sessions=count)))
+
+
+def propose(memory, command):
     asyncio.run_coroutine_threadsafe(memory._node.propose(command, timeout_ms=60_000), memory._loop).result()
 
 

@@ -31,6 +31,7 @@ from artemis.api.mirror.registry import Registry
 from artemis.api.mirror.status import BaseStatus, Problem
 from artemis.client import ArtemisError, InvalidInput, LockLost, Refused
 from artemis.keys.model import RECEIPTS
+from artemis.teams.model import Owners, Team
 
 LOST_SUFFIX = ".lost"
 DIRECTION = "in"
@@ -84,6 +85,8 @@ class _Change(NamedTuple):
     """The revision of the copy in Artemis, or 0 if there is none."""
     original: _ConsulKey | None
     """None if the copy is to be deleted."""
+    stored_bytes: int = -1
+    """The size of the copy's value, or -1 if there is no copy."""
 
     @property
     def verb(self) -> str:
@@ -116,6 +119,8 @@ class _Plan:
     """The entries of ``_Receipts.lost`` that have to be written."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
     """Keys by the reason why they are not current."""
+    owners: Owners | None = None
+    """The teams of the keys. They are read only after a refusal."""
 
     def leave_out(self, key: str, why: str) -> None:
         self.left_out.setdefault(why, []).append(key)
@@ -220,12 +225,12 @@ class KeyCopier:
                 plan.changes.append(_Change(key, 0, original))
             elif (found.value, found.flags) != (original.value or b"", original.flags):
                 if key in copies:
-                    plan.changes.append(_Change(key, found.revision, original))
+                    plan.changes.append(_Change(key, found.revision, original, len(found.value)))
                 else:
                     plan.leave_out(key, _WHY["conflict"])
             elif key in copies and receipts.is_lost(key, found.revision):
                 # The lost original is back. Rewrite the copy, to get a receipt that does not list it as lost.
-                plan.changes.append(_Change(key, found.revision, original))
+                plan.changes.append(_Change(key, found.revision, original, len(found.value)))
 
         missing = {key: revision for key, revision in copies.items() if key not in originals}
         await self._plan_missing(plan, listing, missing, receipts)
@@ -317,12 +322,29 @@ class KeyCopier:
                 # Bisect the batch to find the key that was refused.
                 half = len(batch) // 2
                 return await self._write(plan, batch[:half]) & await self._write(plan, batch[half:])
+            if isinstance(exc, Refused) and exc.code == "quota" and len(parts := await self._split(plan, batch)) > 1:
+                return all([await self._write(plan, part) for part in parts])
             for change in batch:
                 plan.leave_out(change.key, f"Artemis refused it: {exc}")
             return True
         if is_written:
             self._status.writes.labels(DIRECTION, f"{batch[0].verb}-key").inc(len(batch))
         return is_written
+
+    async def _split(self, plan: _Plan, batch: Sequence[_Change]) -> list[list[_Change]]:
+        """Split a batch by team, and into the changes that need room and the others. A full share then refuses only
+        the former of one team."""
+        if plan.owners is None:
+            teams = []
+            with suppress(Refused):  # nodes before version 0.8.0 have no teams
+                async for row in self._registry.rows("teams"):
+                    teams.append(Team(row["name"], keys=tuple(row["keys"])))
+            plan.owners = Owners(teams, "key")
+        parts: dict[tuple[str, bool], list[_Change]] = {}
+        for change in batch:
+            needs_room = len(change.value) > change.stored_bytes
+            parts.setdefault((plan.owners.team_of(change.key), needs_room), []).append(change)
+        return list(parts.values())
 
     async def _transact(
         self, conditions: list[Mapping[str, object]], operations: Sequence[Mapping[str, object]]

@@ -70,7 +70,7 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
     "--schema", is_flag=True, is_eager=True, expose_value=False, callback=_print_schema, help="Print the JSON Schema."
 )
 def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: bool, **flags: Any) -> int:
-    """Create and update the permanent instances, route rules, primaries, failover policies and keys that files define.
+    """Create and update the permanent instances, rules, primaries, failover policies, keys and teams in files.
 
     All files are validated first: if one has an error, nothing changes. The files of one apply form a set, and the
     cluster records which objects each set has created.
@@ -144,7 +144,7 @@ def export(
     set_name: str | None,
     with_values: bool,
 ) -> None:
-    """Write the permanent instances, route rules, primaries, failover policies and keys as files for artemis apply.
+    """Write the permanent instances, rules, primaries, failover policies, keys and teams as files for artemis apply.
 
     DIRECTORY gets a file for each kind. Without it, one file goes to stdout. With --service or --keys, only what they
     name is exported. The headers and queries of checks, and what came from environment variables, become references
@@ -169,6 +169,8 @@ def export(
     unverified: list[str] = []
     hidden: list[dict[str, Any]] = []
     for section in SECTIONS:
+        if section == "teams" and (services or key_prefixes):
+            continue
         prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
         for page in _read_section(section, list(prefixes) if services or key_prefixes else [""]):
             # Version 0.4.0 sends neither "unverified" nor "hidden", and does not hide values from variables.
@@ -217,6 +219,8 @@ def _read_section(section: str, prefixes: list[str]) -> Iterator[dict[str, Any]]
             except InvalidInput:  # nodes before version 0.6.0 do not know the parameter
                 page = api_client.read("apply/definitions", section=section, prefix=prefix)
         except ArtemisError as exc:
+            if section == "teams" and isinstance(exc, InvalidInput):
+                return  # nodes before version 0.8.0 do not know the section
             raise cluster_error(exc) from exc
         yield page
 

@@ -15,14 +15,15 @@ BATCH_SIZE = 100
 
 @click.command(cls=CliCommand, short_help="List the services that lost all instances.")
 @click.argument("text", default="")
-def lost(text: str) -> None:
+@single_option("--team", metavar="TEAM", help="Only the services of this team, or with - those without one.")
+def lost(text: str, team: str | None) -> None:
     """List the services that lost all their instances within the last hour, or those whose name contains TEXT.
 
     LIVED is the time for which the service was alive, the longest first. PEAK is the most instances that it had.
 
     Example: artemis lost pay
     """
-    result = read("lost-services", text=text, limit=1000)
+    result = read("lost-services", text=text, team=team, limit=1000)
     rows = [
         (
             row["service_id"],

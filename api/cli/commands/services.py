@@ -19,6 +19,7 @@ EVENTS_SHOWN = 10
 Row = Mapping[str, Any]
 
 
+_SERVICE_COLUMNS = ("SERVICE", "UP", "REGISTERED", "ZONES")
 _HEALTH = ("healthy", "unhealthy", "unavailable", "up", "down", "pulled-out", "starting", "failing", "warning", "held")
 
 _filter_options = combine(
@@ -32,6 +33,7 @@ _filter_options = combine(
         type=click.Choice(_HEALTH, case_sensitive=False),
         help=f"Only instances in this state: {', '.join(_HEALTH)}. unhealthy is unavailable, but not pulled out.",
     ),
+    single_option("--team", metavar="TEAM", help="Only the services of this team, or with - those without one."),
     single_option("--from", metavar="REGION", help="The imports from this region, instead of the local services."),
 )
 """Options that are query parameters of the same name. An instance must meet all of them."""
@@ -53,7 +55,11 @@ def services(text: str, **filters: Any) -> None:
         raise CommandError("no service matches the filters", code="not-found")
     if text and not rows:
         raise CommandError(f"no service has {text!r} in its name", code="not-found")
-    show(result, table(("SERVICE", "UP", "REGISTERED", "ZONES"), *rows))
+    teams = [each.get("team") for each in result["services"]]
+    if any(teams):
+        show(result, table((*_SERVICE_COLUMNS, "TEAM"), *((*row, team) for row, team in zip(rows, teams, strict=True))))
+    else:
+        show(result, table(_SERVICE_COLUMNS, *rows))
 
 
 @click.command(cls=CliCommand, short_help="List the instances of a service.")
@@ -136,6 +142,8 @@ def describe(service: str, instance: str) -> None:
         zones = sorted({row["zone_id"] for row in rows if row.get("zone_id")})
         up = sum(_state(row) == "up" or row.get("routing_state") == "warning" for row in rows)
         title = f"{rows[0]['service_id']}: {up} of {len(rows)} instances are up; zones: {', '.join(zones) or '-'}"
+        if "team" in rows[0]:
+            title += f"; team: {rows[0]['team']}"
         lines = [printable(title), "", *_table(rows)]
     show(result, [*lines, "", *event_table(history["events"])])
     if has_more_reasons:

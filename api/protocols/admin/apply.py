@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import orjson
 
+from artemis.api.http.auth import credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
@@ -24,7 +25,8 @@ async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     call = call_context(request, options)
     body = decode_body((await request.read_json(deps.settings.body_bytes_max, OBJECTS_MAX)).content, ApplyRequest)
     by = deps.layer.traffic.author(call, body.by, body.reason or f"apply of the set {body.set}", "apply")
-    result = await deps.layer.apply.apply(call, body, by)
+    is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
+    result = await deps.layer.apply.apply(call, body, by, is_admin=is_admin)
     encoded = request.dialect.encode_success({"result": _verbatim(result)})
     headers = () if result.succeeded else NOT_APPLIED
     return ApiResponse(encoded, "success", deps.node.status(), deps.layer.catalog.revision, "linearizable", headers)

@@ -30,14 +30,14 @@ class Dismissal(Struct, frozen=True, forbid_unknown_fields=True):
 
 async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the lost services whose id contains ``text`` or is ``service``, the longest-lived first."""
-    given = read_parameters(request.query, ("text", "service", "after", "limit", *READ_PARAMETERS))
+    given = read_parameters(request.query, ("text", "service", "team", "after", "limit", *READ_PARAMETERS))
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
     after = decode_cursor(given.get("after", "[]"))
     scope = deps.layer.discovery.read_scope(request.principal, given.get("service"))
     text, service_id = canonical(given.get("text")), canonical(given.get("service"))
 
     async def query() -> Fields:
-        page, cursor = await deps.layer.losses.page(text, service_id, after, limit, scope)
+        page, cursor = await deps.layer.losses.page(text, service_id, after, limit, scope, canonical(given.get("team")))
         return {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)}
 
     return await report(deps, request, query)

@@ -22,7 +22,7 @@ from artemis.api.protocols.common.bodies import Fields, report, to_fields
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.reports.diagnosis import FINDINGS_MAX
+from artemis.api.service.reports.diagnosis import FINDINGS_MAX, Finding
 from artemis.api.service.reports.inventory import (
     INSTANCE_COLUMNS,
     ROWS_MAX,
@@ -40,7 +40,7 @@ from artemis.machines import canonical_address, machine_of
 from artemis.model import Instance, canonical
 
 DEFAULT_LIMIT = 100
-FILTERS = ("region", "zone", "group", "machine", "tag", "metadata", "health")
+FILTERS = ("region", "zone", "group", "machine", "tag", "metadata", "health", "team")
 REPEATED = ("tag", "metadata")
 REPEATS_MAX = 20
 
@@ -107,6 +107,8 @@ async def why(deps: Dependencies, deployment: Deployment, request: DialectReques
         findings = await deps.layer.outages.complete(findings, service, instance, may_list_tokens=is_admin)
         if service is not None:
             findings = [*deps.layer.reports.region_findings(service), *findings]
+            if warning := deps.layer.teams.warning_about(service, request.principal):
+                findings.append(Finding("team-share", f"{warning[0].upper()}{warning[1:]}."))
         reasons = [
             {"code": code, "text": text, **(to_fields(key) if key else {})}
             for code, text, key in findings[:FINDINGS_MAX]
@@ -132,7 +134,10 @@ def inventory_query(
     sort, region = _sort(given.get("sort", ""), columns), canonical(given.get("from"))
     trouble, warnings = read_flag(given, "trouble"), read_flag(given, "warnings")
     scope = deps.layer.discovery.read_scope(request.principal, service_id)
-    return InventoryQuery(limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings, scope)
+    team = canonical(given.get("team"))
+    return InventoryQuery(
+        limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings, scope, team
+    )
 
 
 def _sort(text: str, columns: Sequence[str]) -> Sort | None:

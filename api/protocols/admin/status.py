@@ -67,7 +67,7 @@ class NodeRoutes:
             findings = await layer.reports.quota_users.explain(self._deployment.findings(self._deps), key_prefixes)
             state = layer.reports.status_summary()
         else:
-            state, findings = await layer.reports.status_within(scope)
+            state, findings = await layer.reports.status_within(scope, layer.teams.visibility(request.principal))
         status, children = self._deps.node.status(), self._deployment.children
         warnings = warning_texts(findings, status.node_id)
         findings += [HealthFinding("not-ready", "critical", text, status.node_id) for text in child_reasons(children)]

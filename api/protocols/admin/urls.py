@@ -8,7 +8,7 @@ from functools import partial
 from starlette.routing import BaseRoute
 
 from artemis.api.http.routing import GET, POST
-from artemis.api.protocols.admin import apply, history, issuers, losses, mirror, reports, rules
+from artemis.api.protocols.admin import apply, history, issuers, losses, mirror, reports, rules, teams
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.export import get_export
@@ -71,6 +71,9 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/issuers", partial(issuers.list_issuers, deps), operations.LIST_ISSUERS),
         route(POST, "/issuers/add", partial(issuers.add_issuer, deps), operations.ADD_ISSUER),
         route(POST, "/issuers/remove", partial(issuers.remove_issuer, deps), operations.REMOVE_ISSUER),
+        route(GET, "/teams", partial(teams.list_teams, deps), operations.LIST_TEAMS),
+        route(POST, "/teams/set", partial(teams.set_team, deps), operations.SET_TEAM),
+        route(POST, "/teams/delete", partial(teams.delete_team, deps), operations.DELETE_TEAM),
         route(GET, "/export", partial(get_export, deps), operations.READ_EXPORT),
         route(GET, "/regions", regions.regions, operations.LIST_REGIONS),
         route(POST, "/regions/export", regions.export, operations.EXPORT_REGION),

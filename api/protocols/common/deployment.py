@@ -64,7 +64,7 @@ class Deployment:
     def findings(self, deps: Dependencies, *, services: bool = True) -> list[HealthFinding]:
         """Return all problems known to this node that need an operator's attention.
 
-        ``services``: also report services that have lost all their instances.
+        ``services``: also report services that have lost all their instances, and teams that near their share.
         """
         node_id = deps.node.status().node_id
         found = list(deps.layer.reports.findings(services=services))

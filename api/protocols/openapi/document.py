@@ -86,6 +86,8 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "machine": ("Only instances at this address.", _TEXT),
     "tag": ("Only instances with this tag. May be repeated.", _TEXT),
     "metadata": ("Only instances with this metadata: `key=value`, or `key` for any value. May be repeated.", _TEXT),
+    "team": ("Only the services of this team, or with `-` those without one.", _TEXT),
+    "teams:name": ("Only this team.", _TEXT),
     "members": ("Ask all members, not only the responding node.", {**_TEXT, "enum": ["all"]}),
     "readers:service": ("Only the readers of this service. May be repeated.", _TEXT),
     "readers:wait": (

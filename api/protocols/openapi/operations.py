@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from artemis.api.protocols.admin import failover, issuers, regions, tokens
+from artemis.api.protocols.admin import failover, issuers, regions, teams, tokens
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.losses import Dismissal
@@ -22,6 +22,7 @@ from artemis.api.protocols.openapi.schemas import described, response, response_
 from artemis.api.service.reports.inventory import ServiceCounts
 from artemis.api.service.reports.lost_services import LostService
 from artemis.api.service.reports.machines import MachineCounts
+from artemis.api.service.teams.service import ListedTeam
 from artemis.api.service.traffic.effects import Effect
 from artemis.api.service.traffic.rules import RuleEffect
 from artemis.api.service.traffic.shares import RuleShares
@@ -80,6 +81,10 @@ _TOKEN = {
     "created_by": {"token": "tests"},
     "created_at": 1_700_000_000_000,
 }
+_TEAM = {"name": "shop", "services": ["shop-"], "exact_services": ["cart"], "keys": ["config/shop/"], "share": "10%"}
+_QUOTAS = {"instances": 500_000, "bytes": 2**28, "checks": 50_000, "probes": 3_000, "keys": 200_000, "key_bytes": 2**26}
+_USAGE = [{"quota": name, "used": 0, "cluster_limit": most, "limit": most // 10} for name, most in _QUOTAS.items()]
+_LISTED_TEAM = {**_TEAM, "usage": _USAGE}
 _ISSUER = {"name": "corp", "url": "https://login.example", "audiences": ["artemis"], "name_claim": "email"}
 _LISTED_ISSUER = {**_ISSUER, "fixed_keys": True, "key_ids": ["1"]}
 _PUBLIC_KEY = {"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": "lniiSVNXa0tqNjcU2L7j5FUSfAZwAD6zPZxYNuT9T_Q"}
@@ -96,7 +101,7 @@ _OLDEST = described(int, "The oldest revision that can still be watched.", extra
 _RENEWED = response("Renewed", failed_instance_keys=list[schemas.FailedKey])
 _OPERATED = schemas.refusable("Operated", Effect)
 _RULE_CHANGED = schemas.refusable("RuleChanged", RuleEffect)
-_FILTERS = ("filter:region", "filter:zone", "group", "machine", "tag", "metadata", "health")
+_FILTERS = ("filter:region", "filter:zone", "group", "machine", "tag", "metadata", "health", "team")
 _RULE_CHANGE = {"service_id": "orders", "rule": "canary", "reason": "no errors", "by": "ann"}
 
 
@@ -435,7 +440,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "Those of the last hour whose id contains `text`, the longest-lived first, in pages.",
             response("LostServiceList", services=list[LostService], next=schemas.Next),
             {"services": []},
-            ("text", "service", "after", "limit", *_READ),
+            ("text", "service", "team", "after", "limit", *_READ),
         ),
         DocumentedOperation(
             "dismissLosses",
@@ -779,6 +784,36 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             ("x-artemis-timeout-ms",),
             tokens.TokenName,
             {"id": "ci"},
+        ),
+    ),
+    "teams": (
+        DocumentedOperation(
+            "setTeam",
+            "Create or replace a team",
+            "Refused if another team owns one of its names (409). Nothing is removed if it is above its share.",
+            response_of(teams.ChangedTeam),
+            {"existed": False, "team": _LISTED_TEAM},
+            _WRITE,
+            teams.NewTeam,
+            _TEAM,
+        ),
+        DocumentedOperation(
+            "listTeams",
+            "List teams with their usage",
+            "In pages, by name. The last, `-`, has the services and keys without a team.",
+            response("TeamList", teams=list[ListedTeam], next=schemas.Next),
+            {"teams": [_LISTED_TEAM]},
+            ("teams:name", "after", "limit", *_READ),
+        ),
+        DocumentedOperation(
+            "deleteTeam",
+            "Delete a team",
+            "Its instances and keys stay. It is not an error if there is none.",
+            response_of(teams.ChangedTeam),
+            {"existed": True},
+            _WRITE,
+            teams.TeamName,
+            {"name": "shop"},
         ),
     ),
 }

@@ -173,7 +173,9 @@ RegisteredInstance = derive(
     "An instance as it was registered, whether clients see it, and its lease.",
     model.Instance,
     InstanceState,
-    required=" ".join(("service_id instance_id port", *(set(InstanceState._fields) - {"permanent", "imported_from"}))),
+    required=" ".join(
+        ("service_id instance_id port", *(set(InstanceState._fields) - {"permanent", "imported_from", "team"}))
+    ),
     omit="health",
     port=Port,
     in_traffic=described(bool, "No operator has pulled it out, and no check hides it."),
@@ -189,6 +191,7 @@ RegisteredInstance = derive(
         str, "Its state in the routing table: `pulled-out`, `failing`, `starting`, `down`, `held`, `warning` or `up`."
     ),
     imported_from=described(str, "The region of an imported or failover instance, whose lease times are all 0."),
+    team=described(str, "The team that owns its service."),
     machine=described(str, "Its `ip`, or else the host of its `url`."),
     tags=described(list[str], "The comma-separated `tags` in its metadata."),
     held=Held,

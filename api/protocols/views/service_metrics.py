@@ -6,9 +6,11 @@ cost of a scrape.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import chain
+from math import inf
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request, unknown_parameter
@@ -21,10 +23,11 @@ from artemis.api.protocols.common.responses import body_response
 from artemis.api.protocols.common.selection import view_options, wait_for_read
 from artemis.api.service.discovery.routing import State
 from artemis.api.service.reports.service_health import SERVICES_MAX, HealthPage
-from artemis.api.service.slicing import LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE
 from artemis.api.service.text import shown
 from artemis.consensus.status import UNKNOWN_MS
 from artemis.model import canonical
+from artemis.outcomes import QuotaName
 
 MEDIA_TYPE = b"text/plain; version=0.0.4; charset=utf-8"
 REQUIRED_MAX = 1_000
@@ -38,6 +41,8 @@ _HELP = {
     "artemis_service_failover_instances": "Serving instances that a failover adds from other regions.",
     "artemis_service_lost": "1 while the service is reported as lost.",
     "artemis_service_required": "1 if the parameter required of the scrape names the service.",
+    "artemis_service_owner": "1, with the team that owns the service. Absent for a service without a team.",
+    "artemis_team_share_used": "The part of its share of a quota that a team uses. The team - has all other names.",
 }
 
 
@@ -47,7 +52,11 @@ async def serve_service_metrics(deps: Dependencies, request: ApiRequest) -> ApiR
     scope = deps.layer.discovery.read_scope(request.principal, *required)
     read = await wait_for_read(deps, view_options(deps, request))
     page = await deps.layer.service_health.page(scope, required)
-    return body_response(read, await uncached(paced(_encode(page, read.status.apply_lag_ms))), MEDIA_TYPE)
+    pieces = _encode(page, read.status.apply_lag_ms)
+    if deps.layer.teams.any_exist:
+        ratios = await deps.layer.teams.ratios(request.principal)
+        pieces = chain(pieces, _encode_teams(page, deps.layer.teams.owner_of, ratios))
+    return body_response(read, await uncached(paced(pieces)), MEDIA_TYPE)
 
 
 def _parse_required(deps: Dependencies, query: Sequence[tuple[str, str]]) -> dict[str, None]:
@@ -98,6 +107,28 @@ def _encode(page: HealthPage, age_ms: int) -> Iterator[bytes]:
     lines = failovers + losses + required
     for start in range(0, len(lines), LIGHT_BATCH_SIZE):
         yield "".join(lines[start : start + LIGHT_BATCH_SIZE]).encode()
+
+
+def _encode_teams(
+    page: HealthPage, owner_of: Callable[[str], str | None], ratios: Mapping[str, Mapping[QuotaName, float]]
+) -> Iterator[bytes]:
+    """Yield the series of the owners and of their shares. The name of a team needs no escaping."""
+    yield _header("artemis_service_owner").encode()
+    for start in range(0, len(page.services), MEDIUM_BATCH_SIZE):
+        lines = []
+        for service in page.services[start : start + MEDIUM_BATCH_SIZE]:
+            if team := owner_of(service.service_id):
+                lines.append(f'artemis_service_owner{{{_label(service.service_id)},team="{team}"}} 1\n')
+        yield "".join(lines).encode()
+    yield _header("artemis_team_share_used").encode()
+    teams = list(ratios)
+    for start in range(0, len(teams), HEAVY_BATCH_SIZE):
+        lines = []
+        for team in teams[start : start + HEAVY_BATCH_SIZE]:
+            for quota, ratio in ratios[team].items():
+                value = "+Inf" if ratio == inf else ratio
+                lines.append(f'artemis_team_share_used{{team="{team}",quota="{quota}"}} {value}\n')
+        yield "".join(lines).encode()
 
 
 @lru_cache(maxsize=1_024)  # most services have the same few counts

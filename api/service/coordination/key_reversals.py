@@ -279,8 +279,8 @@ class KeyReversalService:
 
     def _require_quota(self, command: UndoKeys | RestoreKeys, plan: Reversal) -> None:
         registry = self._node.registry
-        if plan.exceeds_quota(registry):
-            raise error_for(Refused(registry.revision, "key-quota"), command, registry)
+        if reason := plan.refusal(registry):
+            raise error_for(Refused(registry.revision, reason), command, registry)
 
     def _size_limits(self) -> str:
         budget = self._node.registry.key_versions.settings.key_versions_bytes

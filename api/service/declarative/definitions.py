@@ -18,11 +18,13 @@ from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.service.checks.specs import CheckSpec
 from artemis.api.service.coordination import limits
 from artemis.api.service.endpoints import PORT_MAX, address_of, parse_host
+from artemis.api.service.teams.validation import FIELD_NAMES_MAX, validated_team
 from artemis.errors import InvalidInput
 from artemis.health import definitions as health
 from artemis.model import Instance, canonical
 from artemis.ownership import Kind, ObjectRef
 from artemis.regions.commands import POLICY_REGIONS_MAX
+from artemis.teams import model as teams
 from artemis.weights import CANARY, WEIGHT_MAX
 
 OBJECTS_MAX = 5_000
@@ -235,7 +237,34 @@ class Key(_Definition, frozen=True, kw_only=True):
             yield exc
 
 
-Definition = PermanentInstance | Rule | Primary | FailoverPolicy | Key
+_Names = Annotated[list[str], Meta(max_length=FIELD_NAMES_MAX)]
+
+
+class Team(_Definition, frozen=True, kw_only=True):
+    """A team, which owns services and keys. Changing one requires the `admin` permission."""
+
+    name: Annotated[str, _about("Its name, or `-` for the services and keys without a team.")]
+    services: Annotated[_Names, _about("Prefixes of the ids of its services.")] = []
+    exact_services: Annotated[_Names, _about("Whole ids of its services.")] = []
+    keys: Annotated[_Names, _about("Prefixes of its keys.")] = []
+    share: Annotated[str | None, _about("How much of each quota it may use, such as `10%`. Default: no limit.")] = None
+
+    def ref(self) -> ObjectRef:
+        return ObjectRef("team", name=canonical(self.name))
+
+    def to_team(self) -> teams.Team:
+        """The team to store. Raises ``InvalidInput``."""
+        return validated_team(self.name, self.services, self.exact_services, self.keys, self.share)
+
+    def errors(self) -> Iterator[InvalidInput]:
+        try:
+            if self.to_team() == teams.Team(teams.NO_TEAM):
+                yield InvalidInput("share", f"is required for the team {teams.NO_TEAM}")
+        except InvalidInput as exc:
+            yield exc
+
+
+Definition = PermanentInstance | Rule | Primary | FailoverPolicy | Key | Team
 """Each has ``ref``, its identity, and ``errors``, the violations of rules that its type cannot express."""
 
 
@@ -247,6 +276,7 @@ class Objects(_Definition, frozen=True, kw_only=True):
     primaries: Annotated[list[Primary], _about("Services whose primary the cluster chooses.")] = []
     failover: Annotated[list[FailoverPolicy], _about("Failover policies.")] = []
     keys: Annotated[list[Key], _about("Keys.")] = []
+    teams: Annotated[list[Team], _about("Teams.")] = []
 
 
 class File(Objects, frozen=True, kw_only=True, rename={"schema": "$schema"}):
@@ -269,6 +299,7 @@ SECTIONS = {
     "primaries": Section("primary", Primary),
     "failover": Section("failover", FailoverPolicy),
     "keys": Section("key", Key),
+    "teams": Section("team", Team),
 }
 
 

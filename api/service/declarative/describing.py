@@ -21,18 +21,21 @@ from artemis.api.service.declarative.definitions import (
     Primary,
     Rule,
     Secret,
+    Team,
     address_in,
     has_valid_address,
 )
 from artemis.api.service.declarative.excerpts import excerpts
 from artemis.api.service.declarative.variables import StoredSecrets
 from artemis.api.service.registration import input_warnings
+from artemis.api.service.text import share_text
 from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.keys.model import KeyEntry
 from artemis.management.model import GroupKey, RouteRule
 from artemis.management.routes import fixed_weight
 from artemis.model import Instance, Record, canonical
 from artemis.regions.failover import Policy
+from artemis.teams import model as teams
 from artemis.weights import CANARY, WEIGHT_MAX, WeightedGroup, weights_by_name
 
 SHOWN_CHARACTERS_MAX = 2_000
@@ -47,7 +50,7 @@ _DEFAULTS: dict[type, dict[str, object]] = {
         field.name: field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
         for field in msgspec.structs.fields(kind)
     }
-    for kind in (PermanentInstance, Check, Secret, Rule, Group, Primary, FailoverPolicy, Key)
+    for kind in (PermanentInstance, Check, Secret, Rule, Group, Primary, FailoverPolicy, Key, Team)
 }
 
 
@@ -192,6 +195,16 @@ def describe_policy(policy: Policy) -> FailoverPolicy:
         regions=list(policy.regions),
         min_up=policy.min_up or 1,
         always=policy.min_up is None,
+    )
+
+
+def describe_team(team: teams.Team) -> Team:
+    return Team(
+        name=team.name,
+        services=list(team.services),
+        exact_services=list(team.exact_services),
+        keys=list(team.keys),
+        share=None if team.share is None else share_text(team.share),
     )
 
 

@@ -24,6 +24,7 @@ from artemis.api.service.declarative.describing import (
     describe_instance,
     describe_policy,
     describe_rule,
+    describe_team,
     foreign_protocol,
     key_reference,
     key_without_secret,
@@ -33,6 +34,7 @@ from artemis.api.service.declarative.describing import (
 from artemis.api.service.declarative.variables import secret_capable_fields, stored_secrets
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer, slices
+from artemis.api.service.teams.visibility import TeamVisibility
 from artemis.api.service.traffic.rules import WEIGHTED
 from artemis.auth.scopes import ServiceScope
 from artemis.keys.model import RECEIPTS
@@ -83,7 +85,7 @@ class DefinitionReads:
         self._home_region = home_region
 
     async def page(self, principal: Principal | None, kind: Kind, prefix: str, after: ObjectRef) -> ExportPage:
-        """The objects of one kind after ``after``, whose service id or key starts with ``prefix``.
+        """The objects of one kind after ``after``, whose service id or name starts with ``prefix``.
 
         A token gets only the services to which it is limited, and the keys that it may read.
         """
@@ -94,9 +96,11 @@ class DefinitionReads:
             if not after.name and not prefix.startswith(readable):
                 page.skipped.append("any keys that this token may not read")
             rows = self._keys(registry, prefix, readable, after)
+        elif kind == "team":
+            rows = _teams(registry, canonical(prefix), TeamVisibility(self._authorizer, principal), after)
         else:
             rows = self._of_services(registry, kind, canonical(prefix), self._authorizer.scope_of(principal), after)
-        read_scope = None if kind == "key" else self._authorizer.read_scope(principal)
+        read_scope = None if kind in ("key", "team") else self._authorizer.read_scope(principal)
         try:
             async for ref, found in rows:
                 if not may_read(read_scope, ref.service_id):
@@ -199,6 +203,17 @@ class DefinitionReads:
             return f"it was registered through the API of {protocol}"
         instance, checks = registry.primaries.as_registered(record), registry.health.definitions_of(record)
         return without_secrets(describe_instance(instance, checks, self._home_region), stored_secrets(ref, registry))
+
+
+async def _teams(
+    registry: Registry, prefix: str, visibility: TeamVisibility, after: ObjectRef
+) -> AsyncGenerator[Row, None]:
+    async for teams in slices(list(registry.teams.by_name.values()), HEAVY_BATCH_SIZE):
+        for team in teams:
+            visible = visibility.of(team) if team.name > after.name and team.name.startswith(prefix) else None
+            if visible is not None:
+                found = describe_team(team) if visible == team else "it has names that this token may not read"
+                yield ObjectRef("team", name=team.name), found
 
 
 def _service_ids(registry: Registry, kind: Kind) -> Sequence[str]:

@@ -20,6 +20,7 @@ from artemis.api.service.declarative.definitions import (
     Primary,
     Rule,
     Secret,
+    Team,
 )
 from artemis.api.service.declarative.describing import (
     FieldChange,
@@ -28,6 +29,7 @@ from artemis.api.service.declarative.describing import (
     describe_key,
     describe_policy,
     describe_rule,
+    describe_team,
     difference,
     foreign_protocol,
 )
@@ -45,6 +47,7 @@ from artemis.api.service.registration.input_warnings import value_warnings
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.reports.hiding_nodes import HidingNodes
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
+from artemis.api.service.teams.service import TeamService
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost
 from artemis.api.service.traffic.rules import RuleService
@@ -65,6 +68,7 @@ from artemis.ownership import ObjectRef
 from artemis.part import Command
 from artemis.regions.commands import ALL_SERVICES, SetFailover
 from artemis.registry import Registry
+from artemis.teams.part import EditTeams
 from artemis.weights import CANARY, group_name
 
 _POLICY = WritePolicy()
@@ -80,6 +84,7 @@ class Services(NamedTuple):
     failover: FailoverService
     keys: KeyService
     hiding_nodes: HidingNodes
+    teams: TeamService
 
 
 class Comparison(NamedTuple):
@@ -96,7 +101,12 @@ class Comparison(NamedTuple):
 class ObjectPlanner:
     """Plans the objects of one apply. The methods raise ``ArtemisError`` for an object that cannot be applied."""
 
-    def __init__(self, services: Services, registry: Registry, principal: Principal | None, by: Author) -> None:
+    def __init__(
+        self, services: Services, registry: Registry, principal: Principal | None, by: Author, *, is_admin: bool
+    ) -> None:
+        """``is_admin`` is known in every access mode, unlike ``principal``."""
+        self._is_admin = is_admin
+        self._teams = services.teams.visibility(principal)
         self._services = services
         self._registry = registry
         self._principal = principal
@@ -123,6 +133,9 @@ class ObjectPlanner:
         authorizer, principal = self._services.authorizer, self._principal
         if ref.kind == "key":
             self._services.keys.authorize(principal, "write-keys", ref.name)
+        elif ref.kind == "team":
+            if not self._is_admin:
+                raise PermissionDenied(f"changing the team {shown(ref.name)} requires the admin permission")
         elif denial := authorizer.permission_denial(principal, "operate", "apply anything but keys", None):
             raise PermissionDenied(denial)
         elif ref.kind == "failover" and ref.service_id == ALL_SERVICES:
@@ -135,8 +148,22 @@ class ObjectPlanner:
         authorizer = self._services.authorizer
         if ref.kind == "key":
             return ref.name.startswith(authorizer.visible_prefixes(self._principal, "read-keys"))
-        scope = authorizer.read_scope(self._principal)
-        return authorizer.may_read_services(self._principal) and may_read(scope, ref.service_id)
+        if not authorizer.may_read_services(self._principal):
+            return False
+        if ref.kind == "team":
+            team = self._registry.teams.by_name.get(ref.name)
+            return team is not None and self._teams.of(team) is not None
+        return may_read(authorizer.read_scope(self._principal), ref.service_id)
+
+    def is_only_verified(self, definition: Definition, ref: ObjectRef) -> bool:
+        """Whether this is an unchanged team that the caller may read completely, but not change.
+
+        A pipeline without the admin permission can then apply files that also define teams.
+        """
+        if not isinstance(definition, Team) or self._is_admin or not self.is_visible(ref):
+            return False
+        stored = self._registry.teams.by_name[ref.name]
+        return definition.to_team() == stored == self._teams.of(stored)
 
     async def compare(self, definition: Definition, ref: ObjectRef) -> Comparison:
         """Compare an object with its definition. Instances must come before rules, which depend on their zones."""
@@ -151,6 +178,8 @@ class ObjectPlanner:
                 return self._failover(definition, ref)
             case Key():
                 return self._key(definition, ref)
+            case Team():
+                return self._team(definition)
 
     def removal(self, ref: ObjectRef) -> Command:
         """The step that deletes an object."""
@@ -165,6 +194,8 @@ class ObjectPlanner:
                 return SetFailover(ref.service_id, (), None, self._by)
             case "key":
                 return WriteKeys((DeleteKey(ref.name),))
+            case "team":
+                return EditTeams(deletions=(ref.name,))
 
     def _instance(self, definition: PermanentInstance, ref: ObjectRef) -> Comparison:
         registry, validator = self._registry, self._services.validator
@@ -283,6 +314,15 @@ class ObjectPlanner:
         min_up = None if wanted.always else wanted.min_up
         step = SetFailover(ref.service_id, tuple(wanted.regions), min_up, self._by)
         return Comparison(step, difference(old, wanted))
+
+    def _team(self, definition: Team) -> Comparison:
+        self._services.teams.require_format()
+        team = definition.to_team()
+        stored = self._registry.teams.by_name.get(team.name)
+        if stored == team:
+            return Comparison()
+        old = None if stored is None else describe_team(stored)
+        return Comparison(EditTeams((team,)), difference(old, describe_team(team)))
 
     def _key(self, definition: Key, ref: ObjectRef) -> Comparison:
         entry, value, warnings = self._registry.keys.by_name.get(definition.key), definition.data(), list[str]()

@@ -54,6 +54,7 @@ from artemis.ownership import (
 )
 from artemis.part import Command, Plan, Precondition
 from artemis.registry import Registry
+from artemis.teams.part import EditTeams
 from artemis.transactions import WORK_MAX, Transaction
 
 _OVERHEAD_BYTES = 1_024
@@ -146,11 +147,11 @@ class _Operation(Struct):
 class _Plan:
     """The operations that make the state of one moment match a request."""
 
-    def __init__(self, services: Services, registry: Registry, call: CallContext, request: ApplyRequest, by: Author):
+    def __init__(self, planner: ObjectPlanner, registry: Registry, request: ApplyRequest) -> None:
         self._registry = registry
         self._request = request
         self._ownership = registry.part(Ownership)
-        self._planner = ObjectPlanner(services, registry, call.principal, by)
+        self._planner = planner
         self._slicer = Slicer(HEAVY_BATCH_SIZE // 4)
         self._defined: dict[ObjectRef, str] = {}
         self._generation = self._ownership.generation
@@ -176,8 +177,7 @@ class _Plan:
             await self._end_undefined_shares()
         if not self.result.problems:
             await self._remove_obsolete_origins()
-            # Put real changes before ownership bookkeeping, so that they fit into as few transactions as possible.
-            self.operations.sort(key=lambda each: each.change is None)
+            self.operations.sort(key=_order)
             await self._check_quotas()
         self.result.succeeded = not self.result.problems
         if self.result.succeeded:
@@ -188,6 +188,9 @@ class _Plan:
         if ref in self._defined:
             raise Rejected(f"{label_of(ref)} is defined twice")
         self._defined[ref] = path
+        if self._planner.is_only_verified(definition, ref):
+            self.result.unchanged += 1
+            return
         self._planner.authorize(ref)
         conditions = self._conditions(ref)  # before the comparison, during which the state may change
         version = version_of(ref, self._registry)
@@ -271,7 +274,7 @@ class _Plan:
         return conditions
 
     def _check_size(self, comparison: Comparison) -> None:
-        if comparison.step is None:
+        if comparison.step is None or isinstance(comparison.step, EditTeams):  # validation bounds the size of a team
             return
         transaction = Transaction((), (comparison.step,))
         if self._registry.refusal(transaction) == "instance-size":
@@ -377,8 +380,11 @@ class _Plan:
         This is only a precheck: the state machine checks each batch again when it is applied.
         """
         plan, slicer = Plan(), Slicer(MEDIUM_BATCH_SIZE)
-        for each in self.operations:
-            for step in self.transaction([each]).steps:
+        # The teams are planned together, because a name may move from one to another.
+        of_teams = [each for each in self.operations if isinstance(each.step, EditTeams)]
+        others = [[each] for each in self.operations if not isinstance(each.step, EditTeams)]
+        for operations in (of_teams, *others):
+            for step in self.transaction(operations).steps:
                 if reason := self._registry.plan(step, plan):
                     return reason
                 await slicer.spend(1 + step.work())
@@ -421,7 +427,7 @@ class ApplyService:
         self._node = node
         self._services = services
 
-    async def apply(self, call: CallContext, request: ApplyRequest, by: Author) -> ApplyResult:
+    async def apply(self, call: CallContext, request: ApplyRequest, by: Author, *, is_admin: bool) -> ApplyResult:
         """Validate, compare and commit. Problems with the definitions are returned; all other errors are raised."""
         node = self._node
         call.describe = lambda: {"set": request.set, "by": request.by, "dry_run": request.dry_run}
@@ -437,14 +443,15 @@ class ApplyService:
                 "apply requires version 0.4.0 on every member; finish the upgrade first", reason_code="older-member"
             )
         key = None if request.dry_run else idempotency_key(call.request_id, ("apply", msgspec.json.encode(request)))
-        return await update(node, call, lambda: self._attempt(call, request, by, key))
+        return await update(node, call, lambda: self._attempt(call, request, by, key, is_admin=is_admin))
 
     async def _attempt(
-        self, call: CallContext, request: ApplyRequest, by: Author, key: RequestId | None
+        self, call: CallContext, request: ApplyRequest, by: Author, key: RequestId | None, *, is_admin: bool
     ) -> ApplyResult:
         registry = self._node.registry
         is_replay = earlier_result(self._node, key) is not None
-        plan = _Plan(self._services, registry, call, request, by)
+        planner = ObjectPlanner(self._services, registry, call.principal, by, is_admin=is_admin)
+        plan = _Plan(planner, registry, request)
         await plan.compute()
         # Planning yields, so a concurrent apply of this set may have made the plan inconsistent. A dry run tolerates
         # that, because it only reports on each object separately.
@@ -488,14 +495,32 @@ class ApplyService:
         raise Outdated
 
 
+def _order(operation: _Operation) -> int:
+    """The sort key of an operation, which matters if the operations take several transactions.
+
+    Teams come first, because their shares apply to the rest, and give up names before others take them. Ownership
+    bookkeeping comes last, so that the real changes fit into as few transactions as possible.
+    """
+    if operation.change is None:
+        return 4
+    if not isinstance(operation.step, EditTeams):
+        return 3
+    return ("delete", "update", "create").index(operation.change.action)
+
+
 def _merged(steps: Sequence[Command]) -> Iterator[Command]:
-    """The steps, with all key writes merged into one, so that watchers see them at a single revision."""
-    yield from (step for step in steps if not isinstance(step, WriteKeys))
+    """The steps, with one for all teams, and one for all keys, so that watchers see those at a single revision."""
+    if edits := [step for step in steps if isinstance(step, EditTeams)]:
+        puts = tuple([team for step in edits for team in step.puts])
+        yield EditTeams(puts, tuple([name for step in edits for name in step.deletions]))
+    yield from (step for step in steps if not isinstance(step, WriteKeys | EditTeams))
     if writes := [write for step in steps if isinstance(step, WriteKeys) for write in step.operations]:
         yield WriteKeys(tuple(writes))
 
 
 def _topic(ref: ObjectRef) -> tuple[str, str]:
+    if ref.kind == "team":
+        return "team", ref.name
     return ("key", ref.name.rpartition("/")[0]) if ref.kind == "key" else ("service", ref.service_id)
 
 

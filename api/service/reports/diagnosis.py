@@ -69,6 +69,7 @@ FindingCode = Literal[
     "failover",
     "link",
     "registration-warning",
+    "team-share",
 ]
 
 

@@ -30,6 +30,7 @@ from artemis.api.service.slicing import (
     total_weight,
     weight,
 )
+from artemis.api.service.teams.usage import owner_of
 from artemis.api.service.text import shown
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
@@ -37,6 +38,7 @@ from artemis.errors import InvalidInput
 from artemis.machines import machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, InstanceHealth, Record, canonical, is_available
+from artemis.teams.model import NO_TEAM
 
 ROWS_MAX = 1_000
 
@@ -115,6 +117,8 @@ class InventoryQuery(NamedTuple):
     """``unhealthy_only`` also selects what has only a warning."""
     scope: ServiceScope | None = None
     """The services that the caller may read. Access to ``service_id`` has already been checked."""
+    team: str = ""
+    """Only the services of this team, or with ``NO_TEAM`` those without one."""
 
 
 class ServiceCounts(Struct, frozen=True):
@@ -135,6 +139,7 @@ class ServiceCounts(Struct, frozen=True):
     primary: Annotated[str, Meta(description="Its primary's id. Empty while the election has none.")] | UnsetType = (
         UNSET
     )
+    team: Annotated[str, Meta(description="The team that owns it.")] | UnsetType = UNSET
 
     @property
     def is_healthy(self) -> bool:
@@ -165,6 +170,8 @@ class InstanceState(NamedTuple):
     """
     imported_from: str | UnsetType = UNSET
     """The region of an imported or failover instance. It has no lease here, so all its times are 0."""
+    team: str | UnsetType = UNSET
+    """The team that owns its service."""
 
 
 class InventoryService:
@@ -186,7 +193,7 @@ class InventoryService:
             row = _row_of(counts)
             return not row.is_healthy or (query.with_warnings and bool(row.warning))
 
-        views = await self._candidates(query, has_problem)
+        views = await self._of_team(await self._candidates(query, has_problem), query.team)
         # The counts have already decided a filter that consists of such a state alone.
         is_decided = query.wanted.health in _STATES_OF_FILTER and query.wanted._replace(health=None) == NO_FILTER
         if query.wanted != NO_FILTER and not is_decided:
@@ -203,14 +210,29 @@ class InventoryService:
         return list(map(self._with_roles, rows)), following
 
     def _with_roles(self, row: ServiceCounts) -> ServiceCounts:
-        """Add the failover and the primary. They are not cached, because they can change while no instance does."""
+        """Add the failover, primary and team. They are not cached, because they can change while no instance does."""
         registry, service_id = self._node.registry, canonical(row.service_id)
         if uses := registry.failover.in_use.get(service_id):
             row = replace(row, failover=[use.region for use in uses])
         if (election := registry.primaries.elections.get(service_id)) is not None:
             record = None if election.primary is None else registry.find(election.primary)
             row = replace(row, primary="" if record is None else record.instance.instance_id)
-        return row
+        return row if registry.accounts is None else replace(row, team=self._team(service_id))
+
+    def _team(self, service_id: str) -> str | UnsetType:
+        name = owner_of(self._node.registry, service_id)
+        return UNSET if name == NO_TEAM else name
+
+    async def _of_team(self, views: list[ServiceView], team: str) -> list[ServiceView]:
+        if not team:
+            return views
+        registry = self._node.registry
+        return [
+            view
+            async for some in slices(views)
+            for view in some
+            if owner_of(registry, canonical(view.service_id)) == team
+        ]
 
     async def instances(self, query: InventoryQuery) -> tuple[list[tuple[Instance, InstanceState]], Cursor | None]:
         """The instances whose id, address, machine name or URL contains ``query.text``."""
@@ -240,6 +262,7 @@ class InventoryService:
             views = [] if named is None else [named]
         else:
             views = await self._candidates(query, has_problem)
+        views = await self._of_team(views, query.team)
         if query.sort is None:
             ordered = await _sorted_by_id(views, "".join(query.after[:1]))
             return await _page((view.all_records for view in ordered), cursor_of, query)
@@ -355,6 +378,7 @@ class InventoryService:
             state=_state_word(view, record, instance),
             routing_state=state.value,
             imported_from=record.imported_from or UNSET,
+            team=self._team(record.service_id),
         )
 
     def _is_unhealthy(self, record: Record, *, with_warnings: bool = False) -> bool:

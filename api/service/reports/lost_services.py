@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from heapq import nsmallest
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.read_limits import may_read
@@ -19,6 +19,7 @@ from artemis.api.service.context import CallContext
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.reports.sorting import Cursor, first_rows
+from artemis.api.service.teams.usage import owner_of
 from artemis.api.service.text import counted, shown
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
@@ -27,6 +28,7 @@ from artemis.losses import DismissLosses, LossCause, ServiceLoss
 from artemis.model import DEADLINE_MS_MAX, canonical
 from artemis.outcomes import Reported
 from artemis.registry import Registry
+from artemis.teams.model import NO_TEAM
 
 LOST_SERVICES_MAX = 50
 """The status report shows this many of the longest-lived lost services, plus as many of the most recently lost."""
@@ -49,6 +51,7 @@ class LostService(Struct):
     at: Annotated[int, Meta(description="Milliseconds since 1970.")]
     lifetime_ms: Annotated[int, Meta(description="From its first registration to its last sign of life.")]
     peak_instances: int
+    team: Annotated[str, Meta(description="The team that owns it.")] | UnsetType = UNSET
 
 
 def featured(losses: Sequence[ServiceLoss]) -> list[ServiceLoss]:
@@ -94,23 +97,26 @@ class LossService:
         return registry.losses.current(self._clock.now_ms(), registry)
 
     async def page(
-        self, text: str, service_id: str, after: Cursor, limit: int, scope: ServiceScope | None
+        self, text: str, service_id: str, after: Cursor, limit: int, scope: ServiceScope | None, team: str = ""
     ) -> tuple[list[LostService], Cursor | None]:
         """One page of the lost services whose id contains ``text``, longest-lived first, and the next cursor.
 
-        ``service_id``: if it is not empty, only this service. Both strings are canonical.
+        ``service_id``, ``team``: if not empty, only this service, or those of this team. All strings are canonical.
         """
+        registry = self._node.registry
 
         def cursor_of(loss: ServiceLoss) -> Cursor | None:
             name = loss.key.service_id
             if text not in name or service_id not in ("", name) or not may_read(scope, name):
+                return None
+            if team and owner_of(registry, name) != team:
                 return None
             # Cursors compare as text, so the numbers must be positive and equally long.
             return *[f"{number + DEADLINE_MS_MAX:020}" for number in loss.rank()], name
 
         found = await first_rows([self.current()], cursor_of, after, limit + 1, descending=False)
         following = found[limit - 1][0] if len(found) > limit else None
-        return [_row(loss) for _, loss in found[:limit]], following
+        return [_row(loss, owner_of(registry, loss.key.service_id)) for _, loss in found[:limit]], following
 
     async def dismiss(self, call: CallContext, service_ids: Sequence[str]) -> list[str]:
         """Dismiss the losses of services, and return the ids of those that were lost. Raises ``ArtemisError``."""
@@ -123,7 +129,7 @@ class LossService:
         return [service_id for position, service_id in enumerate(command.service_ids) if position not in skipped]
 
 
-def _row(loss: ServiceLoss) -> LostService:
+def _row(loss: ServiceLoss, team: str) -> LostService:
     return LostService(
         region_id=loss.key.region_id,
         service_id=loss.key.service_id,
@@ -132,4 +138,5 @@ def _row(loss: ServiceLoss) -> LostService:
         at=loss.at_ms,
         lifetime_ms=loss.lifetime_s * 1000,
         peak_instances=loss.peak_instances,
+        team=UNSET if team == NO_TEAM else team,
     )

@@ -21,6 +21,8 @@ from artemis.api.service.reports.quotas import QuotaUsers, quota_warnings
 from artemis.api.service.reports.region_findings import region_findings
 from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
+from artemis.api.service.teams.usage import share_warnings
+from artemis.api.service.teams.visibility import TeamVisibility
 from artemis.api.service.text import region_warnings
 from artemis.api.service.validation import is_legacy
 from artemis.auth.scopes import ServiceScope
@@ -85,12 +87,14 @@ class ReportService:
         return state._replace(service_count=state.service_count - self._node.registry.remnant_count)
 
     def findings(self, *, services: bool) -> Iterator[HealthFinding]:
-        """Yield the findings that follow from the node's status and state. ``services``: include lost services."""
+        """Yield the findings that follow from the node's status and state. ``services``: also of services and teams."""
         status = self._node.status()
         state = self.summary()
         yield from member_findings(status, self._node.members())
         if services:
             yield from service_findings(self._node.registry, self._clock.now_ms())
+            for text in share_warnings(self._node.registry):
+                yield HealthFinding("team-share", "warning", text)
         for text in state.quota_warnings:
             yield HealthFinding("quota", "warning", text, status.node_id)
         if state.protection is not None:
@@ -99,11 +103,13 @@ class ReportService:
         for code, text in region_warnings(state.stale_imports or (), state.failover_count, state.failover_services):
             yield HealthFinding(code, "warning", text)
 
-    async def status_within(self, scope: ServiceScope) -> tuple[StateSummary, list[HealthFinding]]:
+    async def status_within(
+        self, scope: ServiceScope, teams: TeamVisibility
+    ) -> tuple[StateSummary, list[HealthFinding]]:
         """The summary and the findings for a caller that may read only some services.
 
-        The caller gets only the findings about members, regions and the services in ``scope``. Other findings are left
-        out, because their text may name any service.
+        The caller gets only the findings about members, regions, its teams and the services in ``scope``. Other
+        findings are left out, because their text may name any service.
         """
         registry = self._node.registry
         service_count = instance_count = 0
@@ -122,6 +128,7 @@ class ReportService:
         )
         findings = list(member_findings(self._node.status(), self._node.members()))
         findings += service_findings(registry, self._clock.now_ms(), scope)
+        findings += [HealthFinding("team-share", "warning", text) for text in share_warnings(registry, teams.of)]
         for code, text in region_warnings(state.stale_imports or (), state.failover_count, state.failover_services):
             findings.append(HealthFinding(code, "warning", text))
         return state, findings

@@ -91,7 +91,7 @@ def optimistic(steps: Iterable[Command], conditions: Iterable[Precondition] = ()
 
 
 def existed(outcome: Transacted) -> bool:
-    """Whether the token, import or failover policy that a transaction has put or deleted was there before."""
+    """Whether the token, import, failover policy or team that a transaction has put or deleted was there before."""
     (stored,) = outcome.outcomes
     assert isinstance(stored, Stored)
     return stored.existed

@@ -11,7 +11,7 @@ from artemis.api.service.errors import (
     StaleAttempt,
     StateConflict,
 )
-from artemis.api.service.text import counted, shown
+from artemis.api.service.text import QUOTA_NOUNS, counted, share_text, shown, team_text
 from artemis.auth.issuers import ISSUERS_MAX, PutIssuer
 from artemis.auth.tokens import TOKENS_MAX, PutToken
 from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, SetElection
@@ -19,16 +19,18 @@ from artemis.coordination.model import SESSION_CLAIMS_MAX, WAITERS_MAX, elected_
 from artemis.coordination.primaries import ELECTIONS_MAX
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
 from artemis.health.definitions import CLUSTER_CHECKS_MAX, CLUSTER_PROBES_PER_SECOND_MAX
+from artemis.health.table import RATE_UNIT
 from artemis.key_versions import PURGE_VERSIONS_MAX, PurgeKey
 from artemis.keys.model import SESSION_KEYS_MAX
 from artemis.management.edits import Manage, ManageWithMinimum
 from artemis.management.minimum import WORK_MAX
 from artemis.management.part import SIZE_BYTES_MAX
-from artemis.outcomes import Refused, Shortfall
+from artemis.outcomes import FullShare, Overlap, Refused, Shortfall
 from artemis.ownership import NOTES_BYTES_MAX, OWNERSHIP_BYTES_MAX, SET_OBJECTS_MAX
 from artemis.part import Command
 from artemis.regions.commands import IMPORTS_MAX, POLICIES_MAX, DeleteImport, PutImport, SetFailover
 from artemis.registry import Registry
+from artemis.teams.model import NAMES_MAX, TEAMS_MAX
 from artemis.transactions import Transaction
 
 SERVICES_SHOWN = 20
@@ -43,7 +45,7 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
         return RequestIdReused("x-artemis-request-id: belongs to a different request")
     if isinstance(command, Transaction) and len(command.steps) == 1:
         command = command.steps[0]
-    if error := _coordination_error(outcome, command, registry):
+    if error := _team_error(outcome) or _coordination_error(outcome, command, registry):
         return error
     quota = registry.quota
     match outcome.reason, command:
@@ -97,6 +99,34 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
             return StateConflict(f"a step of the write was refused ({outcome.reason}); nothing was written")
         case _:
             return Unavailable("this node restarted after it accepted the write", definite=True)
+
+
+def share_error(full: FullShare) -> ArtemisError:
+    """The error for a full share. It has the class and the field of the error for the cluster's quota."""
+    limit = f"{full.limit / RATE_UNIT:g}" if full.quota == "probes" else full.limit
+    text = (
+        f"the share of {team_text(full.team)} is full: the write would exceed {limit} {QUOTA_NOUNS[full.quota]},"
+        f" which is {share_text(full.share)} of the quota"
+    )
+    if full.quota in ("keys", "key_bytes"):
+        return QuotaExceeded(text)
+    return InvalidInput("checks" if full.quota in ("checks", "probes") else "instances", text)
+
+
+def _team_error(outcome: Refused) -> ArtemisError | None:
+    """The error for a refusal that concerns a team. None for any other."""
+    match outcome.reason:
+        case FullShare() as full:
+            return share_error(full)
+        case Overlap(namespace, outer_team, outer, inner_team, inner):
+            return StateConflict(
+                f"a {namespace} can have only one team, but {shown(outer)} of {team_text(outer_team)} overlaps"
+                f" {shown(inner)} of {team_text(inner_team)}"
+            )
+        case "team-quota":
+            return StateConflict(f"there may be {TEAMS_MAX} teams with {NAMES_MAX} names in total; delete some first")
+        case _:
+            return None
 
 
 def _below_minimum(shortfall: Shortfall, minimum: int) -> BelowMinimum:

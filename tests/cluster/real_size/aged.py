@@ -27,9 +27,13 @@ class Scale(NamedTuple):
     rules: int
     tokens: int
     rows: int = 1_050
-    """Of each other kind: pull-outs, checks, locks, primaries, failover policies and lost services."""
+    """Of each other kind: pull-outs, checks, locks, primaries, failover policies, teams and lost services."""
     tail: int = 4_300
     """Log entries after the last snapshot."""
+
+    @property
+    def team_names(self):
+        return 3 * self.rows
 
     @property
     def key_bytes(self):
@@ -62,6 +66,8 @@ class Record:
     keys: dict = field(default_factory=dict)
     key_writes: int = 0
     tokens: set = field(default_factory=set)
+    teams: dict = field(default_factory=dict)
+    """The one service that each team owns."""
     pulled_out: set = field(default_factory=set)
     """Addresses of machines."""
     ruled: set = field(default_factory=set)
@@ -188,6 +194,13 @@ class Builder:
         self.record.tokens = {f"t{n}" for n in range(self._scale.tokens)}
         self.post_all("tokens/create", [{"id": name, "right": "read"} for name in self.record.tokens])
         self.post("issuers/add", **issuer("corp"))
+        self.record.teams = {f"team{n}": f"s{n}" for n in range(self._scale.rows)}
+        teams = [
+            {"name": name, "services": [f"{name}-"], "exact_services": [service], "keys": [f"{name}/"], "share": "50%"}
+            for name, service in self.record.teams.items()
+        ]
+        while self.post("apply", set="teams", objects={"teams": teams}, by="ann")["result"]["more"]:
+            pass
 
     def _losses(self):
         self.record.lost = {f"gone{n}" for n in range(self._scale.rows)}

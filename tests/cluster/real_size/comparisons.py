@@ -257,6 +257,7 @@ def export(run, record):
     found = json.loads(run("export --json").out)
     assert_same(ids_of(found["instances"]), record.permanent)
     assert_same((row["key"] for row in found["keys"]), record.keys)
+    assert_same((row["name"] for row in found["teams"]), record.teams)
     for section, expected in ("rules", record.ruled), ("primaries", record.primaries), ("failover", record.policies):
         assert_same((row["service_id"] for row in found[section]), expected)
 
@@ -273,6 +274,13 @@ def apply(run, record):
 @compares("token list", is_durable=True)
 def tokens(run, record):
     assert_same((row["id"] for row in rows_of(run, "token list", "tokens")), record.tokens)
+
+
+@compares("team list", is_durable=True)
+def teams(run, record):
+    owners, found = {service: name for name, service in record.teams.items()}, rows_of(run, "team list", "teams")
+    counts = Counter(owners.get(service, "-") for service, _ in record.instances)
+    assert_same(((row["name"], row["usage"][0]["used"]) for row in found), counts.items())
 
 
 @compares("issuer list", is_durable=True)

@@ -20,6 +20,7 @@ INDEPENDENT_OF_SIZE = {
     "lock, primary enable, primary disable, primary move, kv get, kv put": "uses one lock, election or key",
     "member add, member promote, member remove, member replace, member move, leader move": "changes one member",
     "token create, token update, token rotate, token delete, issuer add, issuer remove, whoami": "uses one credential",
+    "team set, team show, team delete": "uses one team",
     "region export, region unexport, region import, region remove": "changes one link",
     "failover set, failover unset": "changes one policy",
     "tls init, tls issue, tls revoke, config check, config print, config reload": "uses no data of the registry",
@@ -39,6 +40,7 @@ EXCEEDED_BY = {
         api.service.reports.checks.ROWS_MAX api.service.reports.diagnosis.FINDINGS_MAX
         api.service.reports.inventory.ROWS_MAX api.service.slicing.HEAVY_BATCH_SIZE keys.reversals._BATCH_SIZE
     """,
+    "team_names": "api.service.teams.service.PAGE_NAMES_MAX",
     "tokens": "api.service.slicing.MEDIUM_BATCH_SIZE",
     "services": "api.service.slicing.LIGHT_BATCH_SIZE",
     "instances": "consensus.digests.SCRUB_BATCH_SIZE api.service.discovery.feed.BATCH_CHANGES_MAX",

@@ -41,6 +41,7 @@ from tests.simulation.mutants import (
     of_requests,
     of_slowness,
     of_stalls,
+    of_teams,
     of_upgrades,
 )
 from tests.simulation.mutants.mutant import MUTANTS, Named, Seeds, Verdict, judge
@@ -70,6 +71,7 @@ __all__ = [
     "of_requests",
     "of_slowness",
     "of_stalls",
+    "of_teams",
     "of_upgrades",
     "run",
 ]

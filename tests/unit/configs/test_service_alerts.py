@@ -26,6 +26,8 @@ def member(name, services, age=CURRENT, job="artemis-services", up="1x60", **lab
                 "lost": "artemis_service_lost",
                 "required": "artemis_service_required",
                 "failover": 'artemis_service_failover_instances{always="false"}',
+                "shop": 'artemis_service_owner{team="shop"}',
+                "pay": 'artemis_service_owner{team="pay"}',
                 "always": 'artemis_service_failover_instances{always="true"}',
             }.get(what, f'artemis_service_instances{{state="{what}"}}')
             samples[series(metric, service_id=service_id, **target)] = (
@@ -150,3 +152,37 @@ def test_a_service_in_one_cluster_does_not_hide_its_outage_in_another(tmp_path, 
 )
 def test_services_that_are_not_monitored_warn(tmp_path, samples, expected):
     check(tmp_path, samples, {285: [], 330: expected}, ["job"])
+
+
+def test_every_alert_about_a_service_has_its_team(tmp_path):
+    states = {
+        DOWN: {"failing": 1},
+        "ArtemisServiceDegraded": {"up": 1, "failing": 2},
+        "ArtemisServicePulledOut": {"pulled-out": 1},
+        "ArtemisServiceStarting": {"starting": 1},
+        "ArtemisServiceFailedOver": {"failover": 1},
+    }
+    services = states | {f"{alert}-owned": {**counts, "shop": 1} for alert, counts in states.items()}
+    alerts = [(alert, alert, "") for alert in states] + [(alert, f"{alert}-owned", "shop") for alert in states]
+    check(tmp_path, cluster(services), {300: alerts}, by=("service_id", "team"))
+
+
+@pytest.mark.slow
+def test_a_page_keeps_its_team_without_current_members_and_survives_members_that_disagree(tmp_path):
+    samples = cluster({"a": {"failing": 1, "shop": 1}}, age="0.1x12 99x40")
+    check(tmp_path, samples, {120: [(DOWN, "shop")], 400: [(DOWN, "shop")]}, by=("team",))
+    samples = member("n1", {"a": {"failing": 1, "shop": 1}}) | member(
+        "n2", {"a": {"failing": 1, "shop": 1, "pay": "1 stale"}}
+    )
+    check(tmp_path, samples, {150: [(DOWN, "shop")]}, by=("team",))
+
+
+def test_a_share_warns_from_80_percent(tmp_path):
+    samples = cluster({})
+    for team, ratio in ("shop", "0.8x9"), ("pay", "0.79x9"), ("-", "Inf Inf Inf"):
+        for name in ("n1", "n2"):
+            samples[
+                series("artemis_team_share_used", job="artemis-services", instance=name, team=team, quota="keys")
+            ] = ratio
+    alerts = [("ArtemisTeamShareNearlyUsed", team, "keys") for team in ("shop", "-")]
+    check(tmp_path, samples, {30: alerts}, by=("team", "quota"))

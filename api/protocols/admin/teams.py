@@ -1,0 +1,103 @@
+"""``…/api/teams``: list, set and delete the teams that own services and keys."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.reports.inventory import ROWS_MAX
+from artemis.api.service.teams.service import ListedTeam
+from artemis.api.service.teams.validation import parse_share, team_name, validated_team
+from artemis.api.service.text import share_text
+from artemis.errors import ArtemisError
+from artemis.model import canonical
+from artemis.teams.model import NO_TEAM, Team
+
+
+class TeamName(Struct, frozen=True, forbid_unknown_fields=True):
+    name: Annotated[str, Meta(description="`-` stands for the services and keys without a team.")]
+
+
+class NewTeam(TeamName, frozen=True, forbid_unknown_fields=True):
+    """The whole definition of a team. With only `name` and `share`, the team keeps its names."""
+
+    services: Annotated[tuple[str, ...], Meta(description="Prefixes of service ids.")] = ()
+    exact_services: Annotated[tuple[str, ...], Meta(description="Whole service ids.")] = ()
+    keys: Annotated[tuple[str, ...], Meta(description="Prefixes of keys.")] = ()
+    share: Annotated[str | None, Meta(description="Such as `10%`. Null: the team is only an owner.")] | UnsetType = (
+        UNSET
+    )
+
+
+class FormerTeam(Struct):
+    """The definition that a request has replaced."""
+
+    services: list[str]
+    exact_services: list[str]
+    keys: list[str]
+    share: str | None = None
+
+
+class ChangedTeam(Struct):
+    existed: Annotated[bool, Meta(description="Whether there was a team with this name before the request.")]
+    team: ListedTeam | UnsetType = UNSET
+    former: FormerTeam | UnsetType = UNSET
+    warning: Annotated[str, Meta(description="After a deletion: the share of `-` is nearly used up.")] | UnsetType = (
+        UNSET
+    )
+
+
+async def list_teams(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List the teams, or the one with ``name``, with what they use of each quota."""
+    given = read_parameters(request.query, ("name", "after", "limit", *READ_PARAMETERS))
+    limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
+
+    async def query() -> Fields:
+        name, after = canonical(given.get("name")), given.get("after", "")
+        page, cursor = await deps.layer.teams.page(request.principal, name, after, limit)
+        return {"teams": list(map(to_fields, page)), "next": cursor}
+
+    return await report(deps, request, query)
+
+
+async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Create a team, or replace the one with the same name. Raises ``HTTPException``."""
+    body = await parse_body(request, deps.settings, NewTeam)
+    has_names = bool(body.services or body.exact_services or body.keys)
+    if not has_names and body.share is UNSET:
+        raise bad_request("body: must have services, exact_services, keys or share")
+    share = None if body.share is UNSET else body.share
+    call = call_context(request, deps.options.write(request))
+    try:
+        if has_names:
+            team = validated_team(body.name, body.services, body.exact_services, body.keys, share)
+        else:
+            team = Team(team_name(body.name), share=parse_share(share))
+        change = await deps.layer.teams.set(call, team, keeps_names=not has_names and team.name != NO_TEAM)
+    except ArtemisError as exc:
+        raise http_error(exc) from exc
+    result = ChangedTeam(change.existed, deps.layer.teams.describe(change.team))
+    if change.existed and (former := change.former) is not None:
+        former_share = None if former.share is None else share_text(former.share)
+        result.former = FormerTeam(list(former.services), list(former.exact_services), list(former.keys), former_share)
+    return respond(deps.node, request, to_fields(result))
+
+
+async def delete_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Delete a team, but none of its instances or keys. It is not an error if there is none."""
+    body = await parse_body(request, deps.settings, TeamName)
+    call = call_context(request, deps.options.write(request))
+    try:
+        existed = await deps.layer.teams.delete(call, team_name(body.name))
+    except ArtemisError as exc:
+        raise http_error(exc) from exc
+    warning = deps.layer.teams.describe(Team(NO_TEAM)).warning
+    return respond(deps.node, request, to_fields(ChangedTeam(existed, warning=warning)))
