@@ -5,8 +5,6 @@ handshakes cheap, probes use pyOpenSSL, which runs on the recent OpenSSL bundled
 module uses the system's OpenSSL, often version 3.0, which takes about twice as long. That module also cannot set the
 order of the key exchange groups.
 
-To afford that, probes use pyOpenSSL, and so the current OpenSSL that comes with ``cryptography``. The ``ssl`` module
-uses the system's, which is often 3.0 and takes about twice as long, and it cannot rank the key exchange groups.
 pyOpenSSL has no methods for groups and host names, so those calls go to its bindings, as in mitmproxy. Reads use the
 bindings too, because pyOpenSSL would allocate a buffer and raise an exception for each read.
 """

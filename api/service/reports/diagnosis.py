@@ -313,29 +313,28 @@ class Diagnosis:
 
     def _pull_outs(self, instance: Instance, key: InstanceKey) -> Iterator[tuple[FindingCode, str]]:
         for stored in self._registry.management.hiding(instance, key):
+            target = stored.target
+            if target.kind != "instance":
+                subject = f"Its {_target_text(target)}"
+            elif canonical(target.name) == key.instance_id:
+                subject = "The instance"
+            else:
+                subject = f"It is a worker of {shown(target.name)}, which"
             for operation in stored.operations:
-                text = self._operation(stored.target, operation)
-                if stored.target.kind == "instance" and canonical(stored.target.name) != key.instance_id:
-                    text = text.replace("The instance", f"It is a worker of {shown(stored.target.name)}, which", 1)
-                yield "pulled-out", text
+                yield "pulled-out", self._operation(subject, operation)
 
     def _pending_pull_outs(self, wanted: Callable[[Target], bool]) -> Iterator[Finding]:
         """The pull-outs that will apply to an instance when it registers. ``wanted`` gets canonical targets."""
         for target, stored in self._registry.management.operations.items():
             if wanted(target):
                 for operation in stored.operations:
-                    yield Finding("pulled-out", self._operation(stored.target, operation).replace("Its", "The", 1))
+                    yield Finding("pulled-out", self._operation(f"The {_target_text(stored.target)}", operation))
 
-    def _operation(self, target: Target, operation: TrafficOperation) -> str:
+    def _operation(self, subject: str, operation: TrafficOperation) -> str:
+        """The sentence that says who has pulled out ``subject``, and why."""
         by = operation.by
-        what = {
-            "instance": "The instance",
-            "server": f"Its machine {target.name}",
-            "zone": f"Its zone {target.zone_id!r}" + (", for all services," if target.is_whole_zone else ""),
-            "group": f"Its group {target.name!r}",
-        }[target.kind]
         who = (by.operator_id or "somebody") + actor_suffix(by.actor)
-        text = f"{what} was pulled out by {who} at {format_time(by.at_ms)}"
+        text = f"{subject} was pulled out by {who} at {format_time(by.at_ms)}"
         if operation.name != PULL_OUT:
             text += f" for {operation.name!r}"
         if operation.until_ms is not None:
@@ -468,3 +467,13 @@ def _address(instance: Instance) -> str:
 def format_time(at_ms: int) -> str:
     """Format a time as ``2026-12-21 05:10:03 UTC``. 0 means that it is unknown."""
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC" if at_ms else "an unknown time"
+
+
+def _target_text(target: Target) -> str:
+    """Name the target of a pull-out, without an article."""
+    return {
+        "instance": "instance",
+        "server": f"machine {target.name}",
+        "zone": f"zone {target.zone_id!r}" + (", for all services," if target.is_whole_zone else ""),
+        "group": f"group {target.name!r}",
+    }[target.kind]
