@@ -68,6 +68,7 @@ from artemis.outcomes import (
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.region_ids import suffix_of
 from artemis.teams.accounts import Accounts, Growth
+from artemis.teams.model import STATUS_REPORT_BYTES_MAX
 
 T = TypeVar("T")
 
@@ -91,6 +92,10 @@ class InstanceLedger(Ledger):
         """The size that each instance ends up with, or None if it is removed."""
         self.native_sizes: dict[InstanceKey, int] = {}
         """For each instance, the bytes of its ``sizes`` entry that belong to its native registration."""
+        self.instances: dict[InstanceKey, Instance] = {}
+        """The instances that are registered."""
+        self.checked: set[InstanceKey] = set()
+        """The instances whose last step may give them checks. A later plain registration or removal drops those."""
         self.other_growth = 0
         """Bytes that the transaction adds to ``Catalog.other_bytes``."""
 
@@ -112,7 +117,7 @@ class InstanceLedger(Ledger):
         return accounts.have_room_for_instances(self.sizes, len(self.sizes), sum(filter(None, self.sizes.values())))
 
     def charge(self, growth: Growth, plan: Plan, state: State) -> None:
-        state.part(Catalog).charge(growth, self.sizes.items())
+        state.part(Catalog).charge(growth, [(key, size, self.instances.get(key)) for key, size in self.sizes.items()])
 
 
 class Catalog(Part):
@@ -524,13 +529,17 @@ class Catalog(Part):
     def plan(self, step: Register | Renew | Unregister, plan: Plan, state: State) -> RefusalReason | None:
         if step.conditions:
             return "invalid"
+        ledger = plan.ledger(InstanceLedger)
         sizes: dict[InstanceKey, int | None] = {}
         if isinstance(step, Register):
-            sizes = {key_of(item.instance): len(encode_instance(item.instance)) for item in step.items}
+            for item in step.items:
+                key = key_of(item.instance)
+                sizes[key], ledger.instances[key] = len(encode_instance(item.instance)), item.instance
         elif isinstance(step, Unregister):
             sizes = dict.fromkeys(step.keys)
-        plan.ledger(InstanceLedger).sizes.update(sizes)
-        plan.ledger(InstanceLedger).native_sizes.update(dict.fromkeys(sizes, 0))
+        ledger.sizes.update(sizes)
+        ledger.checked.difference_update(sizes)
+        ledger.native_sizes.update(dict.fromkeys(sizes, 0))
         return "reserved" if self.any_reserved(sizes) else None
 
     def perform(self, step: Register | Renew | Unregister, state: State) -> Registered | Renewed | Unregistered:
@@ -591,15 +600,28 @@ class Catalog(Part):
     ) -> FullShare | None:
         """The share of a team that the command would exceed, or None. ``keys`` and ``sizes``: those of its items."""
         growth = Growth(accounts)
-        self.charge(growth, self.surviving(command, list(zip(keys, sizes, strict=True)), state.revision))
+        positions = self.surviving(command, [(key, position) for position, key in enumerate(keys)], state.revision)
+        self.charge(growth, [(key, sizes[position], command.items[position].instance) for key, position in positions])
         return growth.refusal()
 
-    def charge(self, growth: Growth, sizes: Iterable[tuple[InstanceKey, int | None]]) -> None:
-        """Add to ``growth`` what it takes to give distinct instances these sizes. The size None removes one."""
-        for key, size in sizes:
+    def charge(self, growth: Growth, writes: Iterable[tuple[InstanceKey, int | None, Instance | None]]) -> None:
+        """Add to ``growth`` what it takes to write distinct instances.
+
+        Each has its new size, which is None for a removal, and the instance if it is registered.
+        """
+        for key, size, instance in writes:
             account, stored = growth.accounts.of_service[key.service_id], self.find_own(key)
+            added = (size or 0) - (0 if stored is None else stored.size)
             growth.add(account, "instances", (size is not None) - (stored is not None))
-            growth.add(account, "bytes", (size or 0) - (0 if stored is None else stored.size))
+            if not (0 < added <= STATUS_REPORT_BYTES_MAX and self._is_status_report(stored, instance)):
+                growth.add(account, "bytes", added)
+
+    def _is_status_report(self, stored: Record | None, instance: Instance | None) -> bool:
+        """Whether ``instance`` differs from the stored one in its status, and in no other field."""
+        if stored is None or instance is None:
+            return False
+        former = self.roles.as_registered(stored)
+        return former.status != instance.status and former.replace(status=instance.status) == instance
 
     def surviving(
         self, command: Register, values: list[tuple[InstanceKey, T]], revision: int

@@ -25,7 +25,7 @@ from artemis.health.definitions import (
     address_fields,
 )
 from artemis.health.node_checks import NodeChecks
-from artemis.health.table import NODES, RATE_UNIT, Check, probe_rate, probe_rate_of
+from artemis.health.table import RATE_UNIT, Check, probe_rate, probe_rate_of
 from artemis.health.verdicts import Verdicts
 from artemis.leases.protection import Protection, ProtectionState
 from artemis.model import Cause, CheckStatus, InstanceKey, NodeVerdict, Record, encode_instance, key_of
@@ -56,7 +56,9 @@ class CheckLedger(Ledger):
         self.definitions: dict[InstanceKey, Sequence[CheckDefinition]] = {}
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
-        return "check-quota" if state.part(Health).over_bounds(self._final(plan).items()) else None
+        # Instances that other steps remove or replace lose their checks, which makes room.
+        final = {**dict.fromkeys(plan.ledger(InstanceLedger).sizes, ()), **self.definitions}
+        return "check-quota" if state.part(Health).over_bounds(final.items()) else None
 
     def has_room(self, accounts: Accounts) -> bool:
         count = rate = 0
@@ -67,13 +69,10 @@ class CheckLedger(Ledger):
         return not count or accounts.have_room_for_checks(self.definitions, count, rate)
 
     def charge(self, growth: Growth, plan: Plan, state: State) -> None:
-        # This ledger has only the new checks of nodes. Their own ledger knows the net result.
-        final = [each for each in self._final(plan).items() if each[0].service_id != NODES]
+        # Only instances: this ledger has just the new checks of nodes, and their own ledger knows the net result.
+        instances = plan.ledger(InstanceLedger)
+        final = [(key, self.definitions[key] if key in instances.checked else ()) for key in instances.sizes]
         state.part(Health).charge(growth, final)
-
-    def _final(self, plan: Plan) -> dict[InstanceKey, Sequence[CheckDefinition]]:
-        # Instances that other steps remove or replace lose their checks, which makes room.
-        return {**dict.fromkeys(plan.ledger(InstanceLedger).sizes, ()), **self.definitions}
 
 
 def check_quotas() -> Amounts:
@@ -310,7 +309,7 @@ class Health(Part):
             return Refused(state.revision, "check-quota")
         if state.accounts is not None:
             growth = Growth(state.accounts)
-            catalog.charge(growth, [(command.key, size)])
+            catalog.charge(growth, [(command.key, size, None)])
             self.charge(growth, [(command.key, command.checks)])
             if full := growth.refusal():
                 return Refused(state.revision, full)
@@ -376,8 +375,8 @@ class Health(Part):
     # Transactions
 
     def plan(self, step: RegisterChecked | SetChecks | ReportTtl, plan: Plan, state: State) -> RefusalReason | None:
-        sizes, definitions = plan.ledger(InstanceLedger).sizes, plan.ledger(CheckLedger).definitions
-        native_sizes = plan.ledger(InstanceLedger).native_sizes
+        ledger, definitions = plan.ledger(InstanceLedger), plan.ledger(CheckLedger).definitions
+        sizes, native_sizes = ledger.sizes, ledger.native_sizes
         if isinstance(step, RegisterChecked):
             if step.conditions:
                 return "invalid"
@@ -388,12 +387,15 @@ class Health(Part):
                 native_sizes[key] = 0 if item.native is None else item.native.size
                 sizes[key] = len(encode_instance(item.instance)) + native_sizes[key]
                 definitions[key] = item.checks
+                ledger.instances[key] = item.instance
+                ledger.checked.add(key)
         elif isinstance(step, SetChecks):
             record = self._catalog.find_own(step.key)
             if record is None or record.revision != step.revision or step.key in sizes:
                 return "conflict"
             sizes[step.key], definitions[step.key] = replace(record, native=step.native).size, step.checks
             native_sizes[step.key] = 0 if step.native is None else step.native.size
+            ledger.checked.add(step.key)
         return None
 
     def perform(self, step: RegisterChecked | SetChecks | ReportTtl, state: State) -> Registered | Reported:

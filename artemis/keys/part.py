@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 
@@ -417,18 +417,21 @@ class KeyLedger(Ledger):
         return all(len(keys.of_session.get(owner, ())) + more <= SESSION_KEYS_MAX for owner, more in owned.items())
 
 
-def charge_keys(growth: Growth, added: Iterable[PutKey], removed: Iterable[KeyEntry]) -> None:
+def charge_keys(growth: Growth, added: Collection[PutKey], removed: Iterable[KeyEntry]) -> None:
     """Add to ``growth`` what it takes to store ``added`` instead of ``removed``.
 
-    The bridge writes a receipt with the keys of every team, so receipts must not depend on the share of one.
+    The bridge writes one receipt with each batch of copies. That receipt is not charged, because the copies of every
+    team would otherwise depend on the share of one.
     """
     accounts = growth.accounts
+    copies = [put for put in added if not put.key.startswith(RECEIPTS)]
+    if copies and len(copies) == len(added) - 1:
+        added = copies
     for put in added:
-        if not put.key.startswith(RECEIPTS):
-            account = accounts.of_key(put.key)
-            growth.add(account, "keys", 1)
-            growth.add(account, "key_bytes", put.size)
-    sizes = {entry.key: entry.size for entry in removed if not entry.key.startswith(RECEIPTS)}
+        account = accounts.of_key(put.key)
+        growth.add(account, "keys", 1)
+        growth.add(account, "key_bytes", put.size)
+    sizes = {entry.key: entry.size for entry in removed}
     names = sorted(sizes)
     for account, run in accounts.split_keys(names):
         growth.add(account, "keys", run.start - run.stop)

@@ -46,6 +46,7 @@ from artemis.nodes.sweep import CHANGE_WEIGHT, NodeSweep, SweepState, moved_serv
 from artemis.outcomes import Configured, RefusalReason, Reported
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.teams.accounts import Accounts, Growth
+from artemis.teams.model import STATUS_REPORT_BYTES_MAX
 
 WORK_PER_ENTRY = 2_000
 """Work budget per log entry for the migration and for ``NodeSweep``. Changing one record costs ``CHANGE_WEIGHT``. Part
@@ -106,7 +107,8 @@ class _NodeLedger(Ledger):
         for name, entry in self.entries.items():
             stored = nodes.get(name) or NodeEntry(name)
             growth.add(unowned, "nodes", stored.is_empty - entry.is_empty)
-            growth.add(unowned, "bytes", entry.size - stored.size)
+            if not _is_status_report(stored, entry):
+                growth.add(unowned, "bytes", entry.size - stored.size)
             charge_checks(growth, NODES, _run_checks(stored), _run_checks(entry))
         written = plan.ledger(InstanceLedger).sizes
         for name, most in self.longer_addresses.items():
@@ -522,6 +524,14 @@ class Nodes(Part):
 def _run_checks(entry: NodeEntry) -> list[CheckDefinition]:
     """The checks of a node that members run."""
     return [each.definition for each in entry.checks if each.definition is not None]
+
+
+def _is_status_report(stored: NodeEntry, entry: NodeEntry) -> bool:
+    """Whether a node grows only because a client has set the status of its checks, with their output."""
+    before, after = ({each.check.id: each.check.status for each in node.checks} for node in (stored, entry))
+    if before == after or before.keys() != after.keys() or not 0 < entry.size - stored.size <= STATUS_REPORT_BYTES_MAX:
+        return False
+    return replace(entry, checks=stored.checks).size <= stored.size
 
 
 def _moved_bytes(key: InstanceKey, entry: NodeEntry, state: State) -> int:

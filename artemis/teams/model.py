@@ -17,6 +17,9 @@ WHOLE: Final = 1_000_000
 TEAMS_MAX = 2_000
 NAMES_MAX = 10_000
 """Maximum number of prefixes and exact ids of all teams together."""
+STATUS_REPORT_BYTES_MAX = 4_096
+"""A write that only reports a new status passes a full share, if it adds no more than this. Otherwise a failed instance
+would stay in traffic, and Eureka would let an instance expire whose new status was refused."""
 
 Namespace = Literal["service", "key"]
 

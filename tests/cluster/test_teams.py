@@ -89,7 +89,7 @@ def test_runaway_teams_do_not_disturb_a_deploy(tmp_path):
         until(lambda: set(refusals), equals=set(RUNAWAYS), seconds=SETTLE_S)
         for team, noun in RUNAWAYS.items():
             assert f"the share of team '{team}' is full" in refusals[team]
-            assert f" {noun}, which is" in refusals[team]
+            assert f"its limit of {noun}, which is" in refusals[team]
 
         def passing(service):
             return sorted(each["Service"]["ID"] for each in http.get(f"/v1/health/service/{service}?passing").json())

@@ -169,6 +169,54 @@ def test_above_a_lowered_share_all_that_does_not_grow_passes_and_nothing_is_evic
     assert site.node.registry.accounts is None
 
 
+@pytest.mark.parametrize("before", ["STARTING", "UP", "DOWN"])
+def test_a_new_status_passes_a_full_share_in_every_protocol(site, before):
+    def report(status, number, **changed):
+        sent = {**eureka("e")["instance"], "app": "CART", "status": status, "lastDirtyTimestamp": NOW_MS + number}
+        check = {"CheckID": "c", "Status": "passing" if status == "UP" else "critical", "Output": status * number}
+        on_node = {"Node": "n", "Address": "127.0.0.1"}
+        service = {"Service": "shop-db", "ID": "db", "Meta": changed.get("metadata", {})}
+        return [
+            is_applied(response)
+            for response in (
+                register(site, "shop-a", "a", status=status, **changed),
+                send(site, "POST", "/eureka/apps/CART", {"instance": sent | changed}),
+                send(
+                    site,
+                    "PUT",
+                    "/v1/catalog/register",
+                    {**on_node, "Service": service, "Check": {**check, "ServiceID": "db"}},
+                ),
+                send(
+                    site,
+                    "PUT",
+                    "/v1/catalog/register",
+                    {**on_node, "Check": {**check, "CheckID": "node", "Notes": "x" * 5_000 * bool(changed)}},
+                ),
+            )
+        ]
+
+    site.run("team set shop --share none")
+    assert report(before, 1) == [True] * 4
+    site.run("team set shop --share 0%"), site.run("team set - --share 0%")
+    after = "DOWN" if before == "UP" else "UP"
+    assert report(after, 20) == [True] * 4
+    assert report(before, 30, metadata={"more": "data" * 100}) == [False] * 4
+    assert is_applied(send(site, "PUT", f"/eureka/apps/CART/e?lastDirtyTimestamp={NOW_MS + 20}"))
+    assert is_applied(send(site, "PUT", "/eureka/apps/CART/e/status?value=OUT_OF_SERVICE"))
+
+
+def test_only_the_one_receipt_of_a_batch_of_copies_passes_a_full_share(site):
+    def write_keys(*names):
+        operations = [{"op": "put", "key": name, "value": ""} for name in names]
+        return is_applied(send(site, "POST", "/api/keys/transaction", {"operations": operations}))
+
+    site.run("team set - --share 0%")
+    assert not write_keys("_bridge/a")
+    assert not write_keys("config/shop/a", "_bridge/a", "_bridge/b")
+    assert write_keys("config/shop/a", "_bridge/a")
+
+
 def test_an_undo_and_a_restore_of_keys_need_room(site):
     put_key(site, "config/shop/a"), put_key(site, "config/shop/b")
     before = site.revision
@@ -190,7 +238,7 @@ def test_names_without_a_team_can_have_a_share_which_covers_consuls_nodes_but_no
     assert "the share of the names without a team is full" in register(site, "sohp-typo", "c").text
     created = [send(site, "PUT", "/v1/catalog/register", {"Node": name, "Address": "127.0.0.1"}) for name in "abc"]
     assert list(map(is_applied, created)) == [True, True, False]
-    assert "2 Consul nodes" in created[2].text
+    assert "Consul nodes, which is 2 (10% of the quota)" in created[2].text
     assert is_applied(register(site, "cart", "a", "b"))
     assert [each.get("team") for each in site.get("services?from=eu")["services"]] == [None] * 3
 
@@ -340,6 +388,9 @@ def test_only_an_admin_changes_teams(site):
     site.run(f"{SHOP} --share 100%", 4)
     site.run("team delete shop", 4)
     assert [row[0] for row in table(site, "team list")] == ["TEAM", "shop", "-"]
+    site.credentials = ADMIN
+    use_token(site, "operate", services=["web-"], read_keys=[""])
+    assert "shop" not in site.run("export")
 
 
 @pytest.mark.parametrize(
@@ -422,7 +473,7 @@ def test_the_console_shows_the_owner_and_filters_by_it():
     asyncio.run(console.node.propose(edit, timeout_ms=1_000))
     assert "Owned by team shop" in console.get("service", id="cart").text
     filtered = console.get(console.get("services").link("team=shop"))
-    assert filtered.column("Service") == ["cart"]
+    assert filtered.rows("Service", "Team") == [("cart", "shop")]
     assert assert_command_exists(filtered)["team"] == "shop"
 
 

@@ -65,7 +65,7 @@ def set_team(share: str | None, **body: Any) -> None:
     Example: artemis team set shop --service shop- --exact-service cart --keys config/shop/ --share 10%
     """
     if share is not None:
-        body["share"] = None if share.lower() == "none" else share
+        body["share"] = share
     elif not any(body[field] for field in _NAME_FIELDS):
         raise click.UsageError("give --service, --exact-service, --keys or --share")
     result = write("teams/set", body).content
@@ -149,6 +149,8 @@ def _definition(row: Row) -> Iterator[str]:
 
 
 def _part_of_share(usage: Row) -> str | None:
+    if usage.get("limit") == 0:
+        return "over" if usage["used"] else "full"
     return _percent(usage["used"] / usage["limit"]) if usage.get("limit") else None
 
 

@@ -44,6 +44,7 @@ from artemis.management.routing import Routing
 from artemis.model import canonical
 from artemis.ownership import Kind, ObjectRef
 from artemis.registry import Registry
+from artemis.teams.model import Team
 
 PAGE_ROWS_MAX = 1_000
 PAGE_BYTES_MAX = 1024 * 1024
@@ -97,7 +98,9 @@ class DefinitionReads:
                 page.skipped.append("any keys that this token may not read")
             rows = self._keys(registry, prefix, readable, after)
         elif kind == "team":
-            rows = _teams(registry, canonical(prefix), TeamVisibility(self._authorizer, principal), after)
+            # A token that is limited to some services exports only those, and no team belongs to a service.
+            teams = list(registry.teams.by_name.values()) if self._authorizer.scope_of(principal) is None else []
+            rows = _teams(teams, canonical(prefix), TeamVisibility(self._authorizer, principal), after)
         else:
             rows = self._of_services(registry, kind, canonical(prefix), self._authorizer.scope_of(principal), after)
         read_scope = None if kind in ("key", "team") else self._authorizer.read_scope(principal)
@@ -206,10 +209,10 @@ class DefinitionReads:
 
 
 async def _teams(
-    registry: Registry, prefix: str, visibility: TeamVisibility, after: ObjectRef
+    teams: Sequence[Team], prefix: str, visibility: TeamVisibility, after: ObjectRef
 ) -> AsyncGenerator[Row, None]:
-    async for teams in slices(list(registry.teams.by_name.values()), HEAVY_BATCH_SIZE):
-        for team in teams:
+    async for some in slices(teams, HEAVY_BATCH_SIZE):
+        for team in some:
             visible = visibility.of(team) if team.name > after.name and team.name.startswith(prefix) else None
             if visible is not None:
                 found = describe_team(team) if visible == team else "it has names that this token may not read"

@@ -32,7 +32,7 @@ def team_name(text: str) -> str:
 
 def parse_share(text: str | None) -> int | None:
     """Convert a percentage such as ``12.5%`` to a ``Team.share``. Raises ``InvalidInput``."""
-    if text is None:
+    if text is None or text.lower() == "none":
         return None
     # The sign is required, because 0.1 could mean a tenth or a thousandth.
     match = _SHARE.fullmatch(text.strip())
@@ -66,7 +66,9 @@ def _validated_names(field: str, names: Sequence[str]) -> tuple[str, ...]:
         path = f"{field}[{position}]"
         check_text(path, name, NAME_BYTES_MAX)
         if not name.strip("*\U0010ffff"):
-            raise InvalidInput(path, f"must not be empty; the team {NO_TEAM} stands for all other names")
+            raise InvalidInput(
+                path, f"must not be empty, or match everything; the team {NO_TEAM} stands for all other names"
+            )
         # Each of these would be stored as a name that matches nothing, so the team would silently own nothing.
         if name != name.strip():
             raise InvalidInput(path, f"must not start or end with a space: {shown(name)}")

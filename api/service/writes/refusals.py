@@ -105,8 +105,8 @@ def share_error(full: FullShare) -> ArtemisError:
     """The error for a full share. It has the class and the field of the error for the cluster's quota."""
     limit = f"{full.limit / RATE_UNIT:g}" if full.quota == "probes" else full.limit
     text = (
-        f"the share of {team_text(full.team)} is full: the write would exceed {limit} {QUOTA_NOUNS[full.quota]},"
-        f" which is {share_text(full.share)} of the quota"
+        f"the share of {team_text(full.team)} is full: the write would exceed its limit of {QUOTA_NOUNS[full.quota]},"
+        f" which is {limit} ({share_text(full.share)} of the quota)"
     )
     if full.quota in ("keys", "key_bytes"):
         return QuotaExceeded(text)
