@@ -44,7 +44,7 @@ def registry_reads(service):
     yield f"traffic?service={service}", None
     yield "tokens", None
     yield "issuers", None
-    yield "teams", None
+    yield f"teams?name={service}", None
     yield "failover", None
     yield f"discovery/service?service_id={service}-elected", None
     yield f"checks?service={service}-checked", None
