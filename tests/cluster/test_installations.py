@@ -60,11 +60,15 @@ SCRIPT = """
 0 kv restore config/ --to 1h --dry-run
 0 kv purge config/limit
 0 kv import keys.json
+0 team set shop --service orders --keys config/ --share 10%
+0 team list
+0 team show shop
 0 export --format toml > all.toml
 0 export --format yaml > all.yaml
 0 apply -f all.toml
 0 apply -f all.yaml --dry-run
 0 apply --schema
+0 team delete shop
 0 lock nightly -- true
 0 locks
 0 run jobs --port {free} --ip 127.0.0.1 -- true

@@ -379,3 +379,18 @@ def test_a_cached_refusal_survives_a_snapshot():
     outcome = replica.propose(Register((Registration(instance(), 1_000),)), request=request)
     assert outcome.reason == FullShare("a", "instances", 0, 0)
     assert copy_of(replica).registry.outcome_of(request) == outcome
+
+
+@pytest.mark.parametrize("count", range(1, 7))
+@pytest.mark.parametrize("stored", range(5))
+def test_a_batch_of_keys_needs_room_for_all_of_them(stored, count):
+    replica = Replica()
+    replica.together(SetCoordinationQuota(CoordinationQuota(keys=16, key_bytes=10_000)))
+    replica.propose(Transaction((), (EditTeams((Team("a", keys=("a/",), share=WHOLE // 4),)),)))
+    for number in range(stored):
+        replica.propose(Transaction((), (WriteKeys((PutKey(f"a/old{number}", b""),)),)))
+    batch = WriteKeys(tuple(PutKey(f"a/new{number}", b"") for number in range(count)))
+    outcome = replica.propose(Transaction((), (batch,)))
+    fits = stored + count <= 4
+    assert isinstance(outcome, Refused) != fits
+    assert len(replica.registry.keys.by_name) == stored + (count if fits else 0)

@@ -11,6 +11,7 @@ from artemis.teams.accounts import Accounts
 from tests.simulation.mutants.mutant import Named, mutant, rewrite
 
 MODEL = Named("property/test_team_shares.py::test_a_write_is_refused_exactly_if_it_would_exceed_a_share")
+BATCH = Named("property/test_team_shares.py::test_a_batch_of_keys_needs_room_for_all_of_them")
 
 
 @mutant("P2", "teams.accounts.Accounts.have_room_for_instances", MODEL)
@@ -23,7 +24,7 @@ def overlook_the_probes_of_a_share(patch):
     rewrite(patch, Accounts.have_room_for_checks, 'used["probes"] + rate', "0")
 
 
-@mutant("P2", "teams.accounts.Accounts.have_room_for_keys", MODEL)
+@mutant("P2", "teams.accounts.Accounts.have_room_for_keys", BATCH)
 def make_room_for_only_one_key(patch):
     rewrite(patch, Accounts.have_room_for_keys, 'used["keys"] + count', 'used["keys"] + 1')
 
