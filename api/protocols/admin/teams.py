@@ -81,7 +81,7 @@ async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
             team = validated_team(body.name, body.services, body.exact_services, body.keys, share)
         else:
             team = Team(team_name(body.name), share=parse_share(share))
-        change = await deps.layer.teams.set(call, team, keeps_names=not has_names and team.name != NO_TEAM)
+        change = await deps.layer.teams.set(call, team)
     except ArtemisError as exc:
         raise http_error(exc) from exc
     result = ChangedTeam(change.existed, deps.layer.teams.describe(change.team))

@@ -144,8 +144,8 @@ class TeamService:
             raise Rejected("teams are not available under upgrade_hold; remove it from all members first")
         raise Rejected("teams require version 0.8.0 on every member", reason_code="older-member")
 
-    async def set(self, call: CallContext, team: Team, *, keeps_names: bool) -> TeamChange:
-        """Store a team in place of the one with its name. ``keeps_names``: change only the share of that team."""
+    async def set(self, call: CallContext, team: Team) -> TeamChange:
+        """Store a team in place of the one with its name. If it has no names, change only the share of that team."""
         call.describe = lambda: {"team": team.name}
         key = idempotency_key(call.request_id, ("set-team", team))
         ref = ObjectRef("team", name=team.name)
@@ -154,7 +154,7 @@ class TeamService:
             self.require_format()
             registry, stored = self._node.registry, team
             former = registry.teams.by_name.get(team.name)
-            if keeps_names:
+            if not team.name_count and team.name != NO_TEAM:
                 if former is None:
                     raise NotFound(f"there is no team {shown(team.name)}; to create it, name its services or keys")
                 stored = replace(former, share=team.share)
