@@ -141,7 +141,7 @@ def test_spring_registers_its_host_name_with_eureka_unless_it_prefers_the_addres
 
 @pytest.mark.repetition
 def test_a_killed_spring_consul_client_is_removed_although_its_address_is_reused(site):
-    (recipe,) = snippets("Consul clients", GUIDE)
+    (recipe,) = [each for each in snippets("Consul") if "spring:" in each]
     pod = run_spring(site, "consul-client", recipe)
     assert site.instances()[0]["ip"] == pod.ip
     assert [check["type"] for check in site.checks()] == ["ttl"]

@@ -116,6 +116,9 @@ class Scenario:
             "eureka.instance.hostname": HOST,
             "eureka.instance.ip-address": HOST,
             "spring.cloud.consul.discovery.hostname": HOST,
+            "spring.cloud.consul.discovery.ip-address": HOST,
+            # Spring sends no report for the health status that this application makes itself.
+            "spring.cloud.consul.discovery.heartbeat.use-actuator-health": "false",
         }
         if with_recipe:
             (recipe,) = [each for each in place.snippets(registry) if "spring:" in each]
