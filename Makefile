@@ -79,13 +79,12 @@ screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the 
 $(DOCS_VENV)/.installed: $(RUNTIME) requirements/docs.txt tools/manual/package-lock.json
 	@command -v npm >/dev/null || { echo "make docs needs npm, to install Mermaid for the diagrams" >&2; exit 1; }
 	@$(UV) venv --quiet --clear --python $(BIN)/python $(DOCS_VENV)
-	@$(UV) pip install --quiet --python $(DOCS_VENV) --requirement requirements/run.txt --requirement requirements/docs.txt \
-		--build-constraint requirements/dev.txt --editable .
+	@$(UV) pip install --quiet --python $(DOCS_VENV) --requirement requirements/docs.txt
 	@cp $(addprefix tools/manual/,.npmrc package.json package-lock.json) $(DOCS_VENV)
 	@cd $(DOCS_VENV) && npm ci --prefer-offline --loglevel=error
 	@touch $@
 
-docs: $(DOCS_VENV)/.installed  ## the manual as a searchable site in site/, which works offline (needs npm)
+docs: $(DOCS_VENV)/.installed  ## the committed pages as a searchable site in site/, which works offline (needs npm)
 	@$(DOCS_VENV)/bin/python -m tools.manual $(DOCS_VENV)/node_modules/@mermaid-js/tiny
 
 test-docs: docs $(INSTALLED)  ## make docs, and check the site in the Chromium of this machine
@@ -156,7 +155,7 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 
 verify: lint test test-docs test-rest  ## all that CI checks, except upgrade-test and the newest Python
 
-fix: $(INSTALLED)  ## fix format and import order, and regenerate the blocking client's methods and the reference pages
+fix: $(INSTALLED)  ## fix format and import order, and regenerate the blocking client's methods and the generated pages of docs/reference/
 	$(BIN)/python -m tools.blocking_methods
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .

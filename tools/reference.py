@@ -1,4 +1,4 @@
-"""Generates the tables of settings and of differences from Eureka and Consul; ``--write`` changes the pages."""
+"""Checks that the generated parts of ``docs/reference`` are current; ``--write`` updates them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import argparse
 import sys
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 from artemis.api.config.table import Setting, advanced_settings, common_settings
@@ -16,6 +17,8 @@ BEGIN = "<!-- settings: made from api/config/settings.py by `make fix` -->\n"
 END = "<!-- end of settings -->\n"
 SHORT_TYPES = {"HOST:PORT": "address", "PATH": "path", "": "boolean"}
 """Names of frequent types, by their placeholder in ``--help``. Boolean flags have none."""
+GENERATORS = {"commands": "commands", "routes": "routes", "metrics": "metrics", "python-api": "client"}
+"""The module of ``tools.manual`` that generates each of these pages."""
 
 
 def _code(text: str) -> str:
@@ -59,6 +62,14 @@ def with_differences(peer: str, page: str) -> str:
     return between(page, begin, f"<!-- end of differences from {peer} -->\n", differences.render(peer))
 
 
+def with_reference(name: str, page: str) -> str:
+    """Return a page of ``GENERATORS`` with its current content. Raises ``ValueError`` if its markers are missing."""
+    # Imported late: the generators load the whole server, which the benchmarks that import this module do not need.
+    blocks = import_module(f"tools.manual.{GENERATORS[name]}").render()
+    begin = f"<!-- {name}: made from the source by `make fix` -->\n"
+    return between(page, begin, f"<!-- end of {name} -->\n", "\n\n".join(filter(None, blocks)) + "\n")
+
+
 def between(page: str, begin: str, end: str, text: str) -> str:
     """The page with ``text`` between two lines that mark its place. Raises ``ValueError`` if they are not there."""
     before, found_begin, rest = page.partition(begin)
@@ -70,7 +81,7 @@ def between(page: str, begin: str, end: str, text: str) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--write", action="store_true", help="update the page instead of comparing it")
+    parser.add_argument("--write", action="store_true", help="update the pages instead of comparing them")
     arguments = parser.parse_args()
     outdated = False
     updates: dict[Path, Callable[[str], str]] = {PAGE: updated}
@@ -80,6 +91,9 @@ def main() -> int:
     updates[apply_reference.PAGE] = partial(
         between, begin=apply_reference.BEGIN, end=apply_reference.END, text=apply_reference.field_tables()
     )
+    for name in GENERATORS:
+        if name != "metrics" or sys.platform == "linux":  # other systems lack the process_* metrics
+            updates[PAGE.with_name(f"{name}.md")] = partial(with_reference, name)
     for path, update in updates.items():
         page = path.read_text(encoding="utf-8")
         wanted = update(page)

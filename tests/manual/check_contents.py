@@ -101,7 +101,7 @@ def test_every_route_field_and_error_code_is_listed() -> None:
     schemas = document["components"]["schemas"]
     codes = set(get_args(Code))
     for name, schema in schemas.items():
-        assert schema["properties"].keys() <= set(texts[name].split())
+        assert schema["properties"].keys() <= set(texts[f"Schema {name}"].split())
         codes.update(schema["properties"].get("error_code", {}).get("enum", ()))
 
     assert codes == {"success", *REGISTRY_CODES}

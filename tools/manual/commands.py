@@ -10,7 +10,7 @@ import click
 
 from artemis.api.cli import node, tools
 from artemis.api.kubernetes import cli as kubernetes
-from tools.manual.markup import definition, escaped, fenced, indexed
+from tools.manual.markup import definition, escaped, fenced
 
 
 def programs() -> dict[str, click.Command]:
@@ -31,16 +31,17 @@ def _command(context: click.Context, path: str) -> Iterator[str]:
     yield from _paragraphs(command.help)
 
     # The options that all subcommands share are listed once, with the program.
-    for number, option in enumerate(command.params if context.parent else command.get_params(context)):
-        if isinstance(option, click.Option) and (record := option.get_help_record(context)):
-            flags = [flag for flag in option.opts + option.secondary_opts if flag.startswith("--")]
-            yield indexed(*flags, anchor=f"flag-{number}-of-{path.replace(' ', '-sub-')}")  # static/search.js reads it
-            yield definition(f"`{record[0]}`", _prose(record[1]))
+    parameters = command.params if context.parent else command.get_params(context)
+    records = (each.get_help_record(context) for each in parameters if isinstance(each, click.Option))
+    yield "\n".join(definition(f"`{flags}`", _prose(text)) for flags, text in filter(None, records))
     yield from _paragraphs(command.epilog)
 
     if command is tools.command:
-        for title, members in tools.SECTIONS.items():
-            yield definition(title, ", ".join(f"[`{each.name}`](#artemis-{each.name})" for each in members))
+        yield "Commands:"
+        yield "\n".join(
+            definition(f"**{title}**", ", ".join(f"[`{each.name}`](#artemis-{each.name})" for each in members))
+            for title, members in tools.SECTIONS.items()
+        )
     if isinstance(command, click.Group):
         for name, child in sorted(command.commands.items()):
             if not child.hidden:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import gc
-import importlib.metadata
+import tomllib
+from pathlib import Path
 from typing import Any
 
 gc.set_threshold(200_000)  # document trees are many long-lived objects, which the collector would keep scanning
 
 project = "Artemis"
-release = importlib.metadata.version("artemis-registry")
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+release = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+extensions = ["myst_parser"]
 
 myst_heading_anchors = 6
 myst_enable_extensions = ["deflist", "attrs_inline"]
@@ -20,8 +21,6 @@ smartquotes = False  # they would turn the two hyphens of a flag into a dash
 suppress_warnings = ["misc.highlighting_failure"]
 
 add_module_names = False
-autoclass_content = "both"
-autodoc_member_order = "groupwise"
 maximum_signature_line_length = 88
 python_use_unqualified_type_names = True
 toc_object_entries_show_parents = "hide"

@@ -1,4 +1,4 @@
-"""Pieces of MyST Markdown that the generated pages share."""
+"""Pieces of Markdown that the generated pages and the site share."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def indexed(*names: str, anchor: str = "", is_main: bool = True) -> str:
 
 
 def definition(term: str, text: str) -> str:
-    """An item of a definition list, which fits a narrow screen better than a table does."""
-    return f"{term}\n: {' '.join(text.split())}"
+    """A list item, which fits a narrow screen better than a table does. The site shows it in a definition list."""
+    return f"- {term}: {' '.join(text.split())}"
 
 
 def escaped(text: str) -> str:

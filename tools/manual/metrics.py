@@ -11,13 +11,14 @@ import httpx
 
 from jepsen_lite.cluster import free_ports
 from tools.local_cluster import LocalCluster
-from tools.manual.markup import definition, escaped, indexed
+from tools.manual.markup import definition, escaped
 
 FAMILY = re.compile(r"^# HELP (\w+) (.*)\n# TYPE \w+ (\w+)", re.MULTILINE)
+PATHS = {"Node": "/metrics", "Services": "/metrics/services"}
 
 
-def scrape() -> str:
-    """Start a node on loopback with its optional listeners, and return its ``/metrics``."""
+def scrape() -> dict[str, str]:
+    """Start a node on loopback with its optional listeners and a team. Return the response for each of ``PATHS``."""
     dns, xds = free_ports(2)
     with tempfile.TemporaryDirectory() as directory:
         flags = [
@@ -26,12 +27,19 @@ def scrape() -> str:
             "--check-networks=127.0.0.1",
             f"--backup-dir={directory}/backups",
         ]
-        with LocalCluster(Path(directory), size=1, arguments=flags) as cluster:
-            return httpx.get(f"{cluster.urls['n1']}/metrics", timeout=30, trust_env=False).raise_for_status().text
+        with (
+            LocalCluster(Path(directory), size=1, arguments=flags) as cluster,
+            httpx.Client(base_url=cluster.urls["n1"], timeout=30, trust_env=False) as http,
+        ):
+            cluster.manage("/api/teams/set", {"name": "shop", "services": ["shop-"]})
+            return {path: http.get(path).raise_for_status().text for path in PATHS.values()}
 
 
 def render() -> Iterator[str]:
     """Yield the blocks of the page."""
-    for name, text, kind in sorted(FAMILY.findall(scrape())):
-        yield indexed(name)
-        yield definition(f"`{name}` ({kind})", escaped(text))
+    responses = scrape()
+    for title, path in PATHS.items():
+        yield f"## {title}"
+        yield f"`GET {path}` returns:"
+        families = sorted(FAMILY.findall(responses[path]))
+        yield "\n".join(definition(f"`{name}` ({kind})", escaped(text)) for name, text, kind in families)

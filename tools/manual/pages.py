@@ -11,12 +11,17 @@ import re
 import shutil
 from pathlib import Path
 
-from tools.manual import client, commands, metrics, routes
+from tools.manual import directives
 from tools.manual.markup import fenced, indexed
 
 ROOT = Path(__file__).resolve().parents[2]
-GENERATORS = {"client": client.render, "commands": commands.render, "metrics": metrics.render, "routes": routes.render}
-GENERATED = re.compile(r"<!-- `make docs` replaces the rest of this page: (\w+) -->.*", re.DOTALL)
+GENERATED = {
+    "commands.md": directives.for_commands,
+    "metrics.md": directives.for_definitions,
+    "python-api.md": directives.for_python,
+    "routes.md": directives.for_definitions,
+}
+MARKER = re.compile(r"^<!-- .* -->\n", re.MULTILINE)
 LINK = re.compile(r"\]\((?!\w+:)(?P<path>[^)#\s]+)(?P<anchor>#[^)\s]+)?\)")
 CODE_OR_LINK = re.compile(rf"(?P<ticks>`+).+?(?P=ticks)|{LINK.pattern}", re.DOTALL)
 PICTURE = re.compile(
@@ -97,7 +102,7 @@ def _relocate_links(root: Path, page: Path, text: str) -> tuple[str, set[Path]]:
 
 
 def _complete(root: Path, path: Path, text: str) -> str:
-    """Add what only the site has: navigation, generated references and index entries."""
+    """Add what only the site has: navigation and index entries."""
     if path == root / "README.md":
         return text + _navigation(text)
     if path.is_dir() or not path.is_relative_to(root / "docs"):
@@ -105,13 +110,15 @@ def _complete(root: Path, path: Path, text: str) -> str:
         return f"---\norphan: true\nnosearch: true\n---\n{text}"
     if path.name == "README.md":
         return f"{text}\n" + fenced(":hidden:\n:glob:\n\n*", "{toctree}")
+    if path.name in GENERATED:
+        return GENERATED[path.name](MARKER.sub("", text))
     if path.name not in ("performance.md", "sizing.md"):  # their numbers are not HTTP statuses
         text = SECTION.sub(lambda section: _index_statuses(section, path.name == "troubleshooting.md"), text)
     if path.name == "settings.md":
         return SETTING_ROW.sub(lambda found: _index_code(found[0]), text)
     if path.name == "troubleshooting.md":
         return FINDINGS.sub(lambda found: _index_code(found[0]), text)
-    return GENERATED.sub(lambda found: "\n\n".join(GENERATORS[found[1]]()), text)
+    return text
 
 
 def _index_statuses(section: re.Match[str], is_main: bool) -> str:

@@ -10,7 +10,7 @@ import httpx
 
 from artemis.api.protocols.openapi.error_codes import COORDINATION_CODES, PULL_OUT_CODES, REGISTRY_CODES
 from artemis.client.testing import registry
-from tools.manual.markup import definition, escaped, fenced, indexed
+from tools.manual.markup import definition, escaped, fenced
 
 Json = dict[str, Any]
 
@@ -43,9 +43,7 @@ def render() -> Iterator[str]:
         "In `code`, for sessions, locks, primaries and keys:": COORDINATION_CODES,
     }.items():
         yield place
-        for code, meaning in codes.items():
-            yield indexed(code)
-            yield definition(f"`{code}`", meaning)
+        yield "\n".join(definition(f"`{code}`", meaning) for code, meaning in codes.items())
 
     by_tag: dict[str, list[str]] = {}
     for path, methods in content["paths"].items():
@@ -57,7 +55,7 @@ def render() -> Iterator[str]:
 
     yield "## Schemas"
     for name, schema in sorted(content["components"]["schemas"].items()):
-        yield f"(schema-{name.lower()})=\n### {name}"
+        yield f"### Schema {name}"  # without the prefix, some would share an anchor with a tag
         yield escaped(" ".join(schema.get("description", "").split()))
         required = schema.get("required", ())
         yield "\n".join(
@@ -84,7 +82,8 @@ def _operation(title: str, operation: Json) -> Iterator[str]:
 
 def _message(title: str, message: Json) -> Iterator[str]:
     media = message["content"]["application/json"]
-    text = f"**{title}**: {escaped(message.get('description', ''))} The body is {_type(media['schema'])}"
+    text = f"**{title}**: {escaped(message.get('description', ''))}".rstrip()
+    text += f" The body is {_type(media['schema'])}"
     if headers := message.get("headers"):
         text += ", and the headers are " + ", ".join(f"`{name}`" for name in headers)
     yield f"{text}."
@@ -102,7 +101,7 @@ def _field(name: str, schema: Json, description: str, *, required: bool) -> str:
         # The range of a 64-bit integer is not worth a mention.
         if key in schema and not (key == "maximum" and schema[key] > 2**62):
             facts.append(template.format(f"`{json.dumps(schema[key])}`"))
-    return f"- **`{name}`** ({'; '.join(facts)}) {escaped(' '.join(description.split()))}"
+    return f"- **`{name}`** ({'; '.join(facts)}) {escaped(' '.join(description.split()))}".rstrip()
 
 
 def _type(schema: Json) -> str:
