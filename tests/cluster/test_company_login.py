@@ -13,7 +13,7 @@ from playwright.sync_api import expect
 from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.environment import download_environment
-from jepsen_lite.waiting import eventually
+from jepsen_lite.waiting import eventually, until
 from tests.support.environment import require
 from tests.support.paths import ROOT
 from tests.support.programs import running
@@ -137,14 +137,20 @@ def test_a_person_logs_in_drains_an_instance_and_is_named_in_its_history(browser
     assert row.endswith(f"{ANN} (shop-people)")
 
 
-@pytest.mark.parametrize("urls", [8], indirect=True)
-def test_an_open_page_outlasts_a_refresh_without_an_id_token(browser, urls, artemis, tmp_path):
+@pytest.mark.parametrize("urls", [15], indirect=True)
+@pytest.mark.parametrize("stream", ["open", "closed"])
+def test_an_open_page_outlasts_a_refresh_without_an_id_token(browser, urls, artemis, tmp_path, stream):
+    """The ID token expires while the page has its event stream, or before the page asks for one."""
     _, proxy, _ = urls
     link = f"{proxy}/ui/service?id=shop-cart"
     with new_page(browser, refusals=True) as page:
+        if stream == "closed":
+            page.add_init_script("Object.defineProperty(document, 'hidden', {value: true, configurable: true})")
         log_in(page, link, ANN)
-        with page.expect_response(lambda response: "/oauth2/callback" in response.url, timeout=30_000):
-            pass  # the event stream ends with the ID token, and the page loads again
+        if stream == "closed":
+            until(lambda: page.request.get(f"{proxy}/api/whoami").status == 401, "the ID token expires", 60)
+        with page.expect_response(lambda response: "/oauth2/callback" in response.url, timeout=60_000):
+            page.evaluate("delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))")
         page.wait_for_url(link)
         expect(page.locator("header")).to_contain_text(ANN)
         expect(page.locator("main")).to_contain_text("cart-1")

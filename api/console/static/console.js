@@ -60,9 +60,18 @@
       document.body.classList.add("lost");
       if (stream.readyState === EventSource.CLOSED) {
         stream = null;
-        setTimeout(listen, 3000);
+        setTimeout(reconnect, 3000);
       }
     };
+  };
+
+  // A token that expires while no stream is open, as in a hidden tab, causes no "denied" event. The node then refuses
+  // the next stream, and EventSource does not reveal the status.
+  const reconnect = async () => {
+    const response = await fetch("live").catch(() => null);
+    response?.body?.cancel();
+    if (response?.status === 401) location.reload();
+    else listen();
   };
 
   document.addEventListener("visibilitychange", () => {
