@@ -299,6 +299,9 @@ def test_every_metric_that_documents_alerts_and_dashboard_name_is_exported(start
     assert "artemis_node_ready" in named
     node = start(None, *(f"--{name}-listen=127.0.0.1:{free_ports(1)[0]}" for name in ("dns", "xds")))
     assert node.http.post("/api/registry/register.json", json={"instances": [INSTANCE]}).status_code == 200
+    team = {"name": "shop", "exact_services": ["orders"], "share": "10%"}
+    admin = {"authorization": f"Bearer {(tmp_path / '.artemis' / 'n1' / 'admin-token').read_text().strip()}"}
+    assert node.http.post("/api/teams/set", json=team, headers=admin).status_code == 200
     exported = node.http.get("/metrics").text
     of_services = node.http.get("/metrics/services?required=orders").text
     assert {name for name in named if name.rstrip("_") not in exported + of_services} == set()
