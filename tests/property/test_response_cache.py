@@ -222,7 +222,7 @@ OMISSIONS = {
         "()",
         "/v1/health/s",
     ),
-    "Consul: the query": (f"{CONSUL}._about_service", "request.parsed(body_key)", "service_id", "/v1/health/s"),
+    "Consul: the query": (f"{CONSUL}._service_content", "request.parsed(body_key)", "service_id", "/v1/health/s"),
     "Consul's lists: the services": (f"{CONSUL}._of_catalog", "self._catalog.list_version(regions)", "0", "/v1/cat"),
     "Consul's lists: the members": (
         f"{CONSUL}._of_catalog",

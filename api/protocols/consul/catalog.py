@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable
+from functools import partial
 from sys import getsizeof
 from typing import Any
 
@@ -19,7 +20,7 @@ from artemis.api.protocols.consul import selectors
 from artemis.api.protocols.consul.encoding import Entry, Json
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
-from artemis.api.protocols.consul.queries import Describe, Queries, body_key, known_index, path_name
+from artemis.api.protocols.consul.queries import Queries, body_key, known_index, path_name
 from artemis.api.protocols.consul.rows import (
     Lines,
     Rows,
@@ -77,58 +78,51 @@ class CatalogRoutes:
     def _rows_for(self, region: str | None, request: ApiRequest, scope: ServiceScope | None) -> Rows:
         return self._rows.current(region).with_rule(read_rule(request.query)).within(scope)
 
-    async def _serve(
-        self, request: ApiRequest, describe: Describe, service: str | None = None, passing: bool | None = None
-    ) -> ApiResponse:
-        result = await self._queries.blocking(request, service, describe=describe, passing=passing)
-        content = describe(result.region, result.service_id)
-        return result.response(await self._deps.responses.get(content, gzip=request.summary.accepts_gzip))
-
     # One service
 
     async def health_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service with their node and checks."""
         only_passing = boolean_of("passing", request.parameters.get("passing", "false") or "true")
         wanted = await self._filters.of(request, selectors.HEALTH, *request.parsed(_health_conditions))
-        return await self._of_service(request, _passing if only_passing else _health, wanted)
+        return await self._read_service(request, _passing if only_passing else _health, wanted, passing=only_passing)
 
     async def catalog_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service, without checks."""
         wanted = await self._filters.of(request, selectors.CATALOG, *request.parsed(_catalog_conditions))
-        return await self._of_service(request, _catalog, wanted)
-
-    def _of_service(self, request: ApiRequest, shape: Shape, wanted: RowFilter) -> Awaitable[ApiResponse]:
-        return self._about_service(
-            request,
-            lambda rows, service_id: selected(rows.of_instances(shape, service_id), wanted),
-            passing=shape is _passing,
-        )
+        return await self._read_service(request, _catalog, wanted, passing=False)
 
     async def health_checks(self, request: ApiRequest) -> ApiResponse:
         """The checks of a service."""
         wanted = await self._filters.of(request, selectors.CHECK)
-        return await self._about_service(
-            request, lambda rows, service_id: _service_checks(request, rows, service_id, wanted)
-        )
+        return await self._read_service(request, _checks, wanted, passing=None)
 
-    def _about_service(
-        self,
-        request: ApiRequest,
-        lines: Callable[[Rows, str | None], AsyncIterator[Lines]],
-        *,
-        passing: bool | None = None,
-    ) -> Awaitable[ApiResponse]:
-        """Serve the ``lines`` of the service that the path names."""
+    async def _read_service(
+        self, request: ApiRequest, shape: Shape, wanted: RowFilter, *, passing: bool | None
+    ) -> ApiResponse:
+        """Wait until the service in the path may be read, and respond with its rows, from the cache if possible."""
+        describe = partial(self._service_content, request, shape, wanted)
+        read = await self._queries.blocking(request, request.parsed(_service_name), describe=describe, passing=passing)
+        content = self._service_content(request, shape, wanted, read.region, read.service_id)
+        body = await self._deps.responses.get(content, gzip=request.summary.accepts_gzip)
+        return read.response(body)
 
-        def describe(region: str | None, service_id: str | None) -> Content:
-            # The cache key omits the token's read scope, which either allows the whole service or fails the request.
-            return Content(
-                (request.parsed(body_key), region),
-                lambda: self._service_version(region, service_id or ""),
-                lambda: joined(lines(self._rows_for(region, request, None), service_id)),
-            )
+    def _service_content(
+        self, request: ApiRequest, shape: Shape, wanted: RowFilter, region: str | None, service_id: str | None
+    ) -> Content:
+        """Describe the body of a read of one service to the response cache."""
+        # The cache key omits the token's read scope, which either allows the whole service or fails the request.
+        key = request.parsed(body_key), region
+        version = partial(self._service_version, region, service_id or "")
+        build = partial(self._service_body, request, shape, wanted, region, service_id)
+        return Content(key, version, build)
 
-        return self._serve(request, describe, request.parsed(_service_name), passing)
+    def _service_body(
+        self, request: ApiRequest, shape: Shape, wanted: RowFilter, region: str | None, service_id: str | None
+    ) -> AsyncIterator[Piece]:
+        rows = self._rows_for(region, request, None)
+        if shape is _checks:  # a check does not contain its node's metadata, so ``wanted`` cannot apply ``node-meta``
+            return joined(_service_checks(request, rows, service_id, wanted))
+        return joined(selected(rows.of_instances(shape, service_id), wanted))
 
     def _service_version(self, region: str | None, service_id: str) -> Hashable:
         # A change of a node raises the revisions of its services. The service ``consul``, which lists the cluster's
@@ -197,7 +191,9 @@ class CatalogRoutes:
         def describe(region: str | None, _service_id: str | None) -> Content:
             return self._of_catalog(request, region, make, name if is_shared else None)
 
-        return await self._serve(request, describe)
+        read = await self._queries.blocking(request, describe=describe)
+        body = await self._deps.responses.get(describe(read.region, None), gzip=request.summary.accepts_gzip)
+        return read.response(body)
 
     def _of_catalog(
         self, request: ApiRequest, region: str | None, make: Callable[[Rows], AsyncIterator[Piece]], name: Hashable
