@@ -27,9 +27,9 @@ class Applier:
     digests: StateDigests
     before_fan_out: Callable[[], None]
     """Called before applying an entry that is small but may change many records, such as the deletion of a prefix."""
-    on_slow_entry: Callable[[float], None]
+    on_slow_entry: Callable[[float, bool], None]
     """Called with the time taken to apply an entry, if that is between ``STALL_SECONDS`` and
-    ``SLOW_ENTRY_SECONDS_MAX``."""
+    ``SLOW_ENTRY_SECONDS_MAX``, and with whether its size or its fan-out can explain that."""
     listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called with the applied index whenever it grows. Must not raise."""
     copies: list[Callable[[int, bytes | None], None]] = field(default_factory=list)
@@ -37,7 +37,7 @@ class Applier:
 
     def apply(self, index: int, payload: bytes) -> None:
         """Apply the committed entry ``index``. ``payload`` is empty for a leader's no-op. Raises ``EntryFailed``."""
-        now = self.clock()
+        now, fans_out = self.clock(), False
         self.state.free_replaced()
         if payload:
             for copy in self.copies:
@@ -46,6 +46,7 @@ class Applier:
                 entry = decode_entry(payload)
                 for proposal in entry.proposals:
                     if proposal.command.fans_out():
+                        fans_out = True
                         self.before_fan_out()
                         break
                 outcomes = self.state.apply(index, entry, now)
@@ -56,7 +57,7 @@ class Applier:
         self.proposals.batcher.on_applied(index, now)
         self._notify(index)
         if STALL_SECONDS <= (seconds := self.clock() - now) <= SLOW_ENTRY_SECONDS_MAX:
-            self.on_slow_entry(seconds)
+            self.on_slow_entry(seconds, fans_out or len(payload) >= self.proposals.limits.large_bytes)
 
     def replace(self, registry: Registry, index: int) -> None:
         """Replace the state by ``registry``, which a snapshot holds for entry ``index``."""

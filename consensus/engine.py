@@ -643,10 +643,10 @@ class Engine:
             self.leadership.announce()
         self._env.transport.flush()
 
-    def _on_slow_entry(self, seconds: float) -> None:
+    def _on_slow_entry(self, seconds: float, is_large: bool) -> None:
         """Record that an entry took ``seconds`` to apply, so that the delay is not mistaken for a node failure."""
         self.timer.after_stall(seconds)
-        self.pace.on_slow_entry(seconds)
+        self.pace.on_slow_entry(seconds, is_large=is_large)
         self.proposals.large_writes.on_slow_entry(seconds, self._clock())
 
     def _on_role(self, role: Role) -> None:

@@ -136,8 +136,8 @@ class Leadership:
 
         The leader stays in office after a stall that was caused by applying a slow entry or by a shortage of CPU. But
         proposals in its socket buffers may have outlived their deadline (see ``was_stalled``). So a follower's
-        proposals are dropped until it has replied to a message sent after the stall. The follower reports the dropped
-        proposals to its clients as failed.
+        proposals are dropped until it has replied to a message sent after the stall. The follower then resends those
+        whose deadline has not passed.
         """
         self.timer.after_stall()  # the sockets may be read before the timer fires
         if self.was_busy and self.core.replication.staleness.heard_until((peer,)) < self.timer.stalls.busy_until:

@@ -9,8 +9,8 @@
 The state machine deduplicates by remembering the highest sequence number applied for each origin. A proposal that
 arrives after a later one would be taken for a duplicate and lost. Three rules preserve the order:
 
-- A connection delivers in order and without gaps. After a reconnect or a leader change, a node resends from its oldest
-  pending proposal.
+- A connection delivers in order and without gaps. After a reconnect, a leader change or a stall of the leader, a node
+  resends from its oldest pending proposal.
 - A ``Forward`` names its term. Otherwise: proposal 4 is forwarded in term 3, the leader is deposed and drops it, then
   leads again in term 5 and accepts the delayed proposal 5. Proposal 4 could then never be applied.
 - The batcher drops everything when its node stops leading.
@@ -66,6 +66,10 @@ NOT_SENT = "no leader could be reached in time"
 Resolve = Callable[[Outcome | ArtemisError], None]
 """Called once with the outcome or an error. Must not raise."""
 
+Target = tuple[int, str, int, int]
+"""Where proposals are sent: (term, leader, connection generation, ``Follower.leader_gaps``). If any of these changes,
+proposals that were sent before may be lost."""
+
 
 @dataclass(slots=True)
 class PendingProposal:
@@ -94,7 +98,7 @@ class PendingProposals:
         self._pending_bytes = 0
         self.large_bytes = 0
         """The size of the pending proposals that are large."""
-        self._sent_to: tuple[int, str, int] | None = None  # (term, leader, connection generation)
+        self._sent_to: Target | None = None
         self._sent_seq = 0
         self._last_change_seq = 0  # of the newest proposal that is not a renewal
         self._soonest = float("inf")  # no pending proposal expires earlier
@@ -165,11 +169,11 @@ class PendingProposals:
         self._pending_bytes += len(data)
         self._soonest = min(self._soonest, deadline.at)
 
-    def take_unsent(self, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
+    def take_unsent(self, target: Target, now: float) -> list[tuple[int, bytes]]:
         """Return the proposals not yet sent to ``target``, as (sequence number, bytes) in order, and mark them sent.
 
-        ``target`` is (term, leader, connection generation). A new target gets all pending proposals, oldest first. A
-        proposal past its deadline fails instead: after a stall it is still pending, but its caller has given up.
+        A new target gets all pending proposals, oldest first. A proposal past its deadline fails instead: after a stall
+        it is still pending, but its caller has given up.
         """
         if target != self._sent_to:
             self._sent_to = target
@@ -472,9 +476,10 @@ class Proposals:
             return  # the connection may be dead; proposals that stay here can still fail as not applied
         self._has_reached_leader = leader == core.node_id or leader in self.outbox.links_up
         if leader == core.node_id:
-            self.batcher.add(leader, self.pending.incarnation, self.pending.take_unsent((core.term, leader, 0), now))
+            self.batcher.add(leader, self.pending.incarnation, self.pending.take_unsent((core.term, leader, 0, 0), now))
         elif leader in self.outbox.links_up:
-            self._send_forward(leader, self.pending.take_unsent((core.term, leader, self.outbox.links_up[leader]), now))
+            target = core.term, leader, self.outbox.links_up[leader], core.follower.leader_gaps
+            self._send_forward(leader, self.pending.take_unsent(target, now))
 
     def _send_forward(self, leader: str, batch: list[tuple[int, bytes]]) -> None:
         """Send ``batch`` in as many ``Forward`` messages as it takes to stay within the frame size."""

@@ -40,6 +40,8 @@ class Follower:
     staleness: StalenessBound
     is_sync_late: Callable[[], bool]
     """Whether the disk works, but keeps replies waiting."""
+    leader_gaps: int = 0
+    """Counts the gaps in the leader's messages. It may have stalled in each, and dropped the proposals it was sent."""
     _reply: ReplyFields = NO_REPLY  # replaces the library's next reply
     _suppress_reply: bool = False  # the leader asked for no reply
     _leader_stamp: int = 0  # of the latest AppendEntries
@@ -50,6 +52,7 @@ class Follower:
         if self._accept_leader(peer, message.term):
             if message.proof.stamp - self._leader_stamp > STALL_GAP_US:
                 self._echoed_to = None
+                self.leader_gaps += 1
             self._leader_stamp = message.proof.stamp
             decision = append_check.check(message, self.journal, self.raft.commit_index)
             self._suppress_reply = message.quiet and decision.reply.success

@@ -12,6 +12,7 @@ from artemis.errors import Unavailable
 from artemis.health.commands import CheckResult, Report, ReportTtl, TtlResult
 from artemis.keys.model import DeletePrefix, WriteKeys
 from artemis.model import InstanceKey
+from artemis.outcomes import Refused
 from artemis.transactions import Transaction
 from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.directed import (
@@ -53,9 +54,10 @@ def terms(cluster):
     return [(engine.core.term, engine.core.leader_id) for engine in cluster.engines()]
 
 
-def propose(cluster, node, command, timeout_ms=1_800):
+def propose(cluster, node, command, timeout_ms=1_800, extension_ms_max=0):
     outcomes = []
-    engine_of(cluster, node).proposals.propose(command, None, timeout_ms, outcomes.append)
+    proposals = engine_of(cluster, node).proposals
+    proposals.propose(command, None, timeout_ms, outcomes.append, extension_ms_max=extension_ms_max)
     return outcomes
 
 
@@ -123,6 +125,57 @@ def test_a_forward_that_waited_for_a_slow_entry_has_no_effect(monkeypatch):
     assert not outcomes[0].definite, "it was sent"
     assert write(cluster, follower, "next")
     assert (names_on(cluster, follower), terms(cluster)) == ({"next"}, before)
+
+
+def test_a_forward_that_waited_for_a_slow_entry_is_sent_again(monkeypatch):
+    cluster = slow_cluster(monkeypatch, "again", 2.4, 1.1)
+    follower = followers_of(cluster)[0]
+    propose(cluster, leader_of(cluster), LARGE)
+    pass_time(cluster, 1.3)
+    revision = engine_of(cluster, follower).state.registry.revision
+    outcomes = propose(cluster, follower, register(SERVICE, ("patient",), FOREVER_MS), 1_800)
+    pass_time(cluster, 3)
+    assert not isinstance(outcomes[0], Exception)
+    assert names_on(cluster, follower) == {"patient"}
+    assert engine_of(cluster, follower).state.registry.revision == revision + 1, "it was applied once"
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("leader_s", "follower_s"), [(2.5, 2.5), (2.4, 1.3), (1.3, 2.4), (1.1, 1.1), (0.7, 1.3)])
+def test_requests_without_a_timeout_outlast_a_slow_entry(monkeypatch, leader_s, follower_s):
+    cluster = slow_cluster(monkeypatch, "outlast", leader_s, follower_s)
+    for _ in range(3):
+        propose(cluster, followers_of(cluster)[0], LARGE, 30_000)
+    writes, until = [], cluster.world.now + 5 * max(leader_s, follower_s)
+    while cluster.world.now < until:
+        for node in cluster.members:
+            small = register(SERVICE, (f"i{len(writes)}",), FOREVER_MS)
+            writes.append(propose(cluster, node, small, extension_ms_max=28_200))
+        pass_time(cluster, 0.1)
+    pass_time(cluster, 3)
+    assert [outcome for (outcome,) in writes if isinstance(outcome, Exception | Refused)] == []
+    assert all(engine.state.registry.instance_count == 100 + len(writes) for engine in cluster.engines())
+
+
+def test_a_pause_during_a_small_entry_extends_no_timeout(monkeypatch):
+    small = register(SERVICE, ("small",), FOREVER_MS)
+    cluster = slow_cluster(monkeypatch, "paused", 2.5, 2.5, small)
+    outcomes = propose(cluster, leader_of(cluster), small)
+    assert cluster.world.run_until_true(lambda: bool(outcomes), within=3)
+    assert engine_of(cluster, leader_of(cluster)).pace.allowance == 0
+
+
+def test_timeouts_are_soon_normal_if_the_quorum_is_lost_after_a_slow_entry(monkeypatch):
+    cluster = slow_cluster(monkeypatch, "lost", 0.7, 0.7)
+    leader, followers = leader_of(cluster), followers_of(cluster)
+    outcomes = propose(cluster, leader, LARGE)
+    assert cluster.world.run_until_true(lambda: bool(outcomes), within=1)
+    for follower in followers:
+        cluster.kill(follower)
+    pass_time(cluster, 1)
+    outcomes = propose(cluster, leader, register(SERVICE, ("small",), FOREVER_MS), extension_ms_max=28_200)
+    assert cluster.world.run_until_true(lambda: bool(outcomes), within=2.0)
+    assert isinstance(outcomes[0], Unavailable)
 
 
 @pytest.mark.sample(2)

@@ -134,7 +134,7 @@ class WatchfulEngine(ObservedEngine):
             left = before is not None and self.outbox.links_up.get(before[1]) != before[2] and self._proposals_left()
             forward()
             after = self.proposals.pending._sent_to
-            if left and before is not None and after is not None and before[:2] == after[:2] and before != after:
+            if left and before is not None and after is not None and before[:2] == after[:2] and before[2] != after[2]:
                 self._meet("proposal re-sent after a link reset")
 
         def watched_stall() -> bool:

@@ -37,7 +37,22 @@ def delete_a_prefix_before_announcing_its_commit(patch: pytest.MonkeyPatch) -> N
 
 @mutant("G5", "pace.Pace.on_slow_entry", NO_ELECTION)
 def take_members_that_apply_more_slowly_for_dead(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Pace, "on_slow_entry", lambda self, seconds: None)
+    patch.setattr(Pace, "on_slow_entry", lambda self, seconds, is_large: None)
+
+
+@mutant("G5", "pace.Pace.on_slow_entry", Named(SLOW + "requests_without_a_timeout_outlast_a_slow_entry"))
+def keep_the_default_timeout_during_a_slow_entry(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Pace.on_slow_entry, "if is_large:", "if False:")
+
+
+@mutant("P7", "pace.Pace.on_slow_entry", Named(SLOW + "a_pause_during_a_small_entry_extends_no_timeout"))
+def extend_timeouts_for_a_pause_during_any_entry(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Pace.on_slow_entry, "if is_large:", "if True:")
+
+
+@mutant("G5", "proposals.Proposals.forward", Named(SLOW + "a_forward_that_waited_for_a_slow_entry_is_sent_again"))
+def forget_the_forwards_that_a_busy_leader_dropped(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Proposals.forward, "core.follower.leader_gaps", "0")
 
 
 @mutant("G5", "timer.StallDetector.ended", NO_ELECTION)

@@ -27,7 +27,7 @@ def entries(commands_per_node: int, leases_each: int) -> list[bytes]:
             renew = Renew(lease_ids=tuple(range(lease_id, lease_id + leases_each)))
             session.add(renew, None, FOREVER_MS, Deadline(1e9), lambda result: None)
             lease_id += leases_each
-        batcher.add(node, 1, session.take_unsent((1, "n1", 1), 0.0))
+        batcher.add(node, 1, session.take_unsent((1, "n1", 1, 0), 0.0))
     made = []
     while len(batcher):
         made.append(batcher.next_entry(0))

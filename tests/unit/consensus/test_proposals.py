@@ -45,13 +45,14 @@ def test_a_new_target_gets_everything_unfinished_oldest_first() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     for _ in range(3):
         propose(mine, results)
-    assert sequence(mine.take_unsent((1, "n2", 1), 0.5)) == [1, 2, 3]
-    assert mine.take_unsent((1, "n2", 1), 0.5) == []
+    assert sequence(mine.take_unsent((1, "n2", 1, 0), 0.5)) == [1, 2, 3]
+    assert mine.take_unsent((1, "n2", 1, 0), 0.5) == []
     propose(mine, results)
-    assert sequence(mine.take_unsent((1, "n2", 1), 0.5)) == [4]
+    assert sequence(mine.take_unsent((1, "n2", 1, 0), 0.5)) == [4]
     mine.resolve(1, OUTCOME)
-    assert sequence(mine.take_unsent((1, "n2", 2), 0.5)) == [2, 3, 4], "a new link"
-    assert sequence(mine.take_unsent((2, "n2", 2), 0.5)) == [2, 3, 4], "a new term of the same leader"
+    assert sequence(mine.take_unsent((1, "n2", 2, 0), 0.5)) == [2, 3, 4], "a new link"
+    assert sequence(mine.take_unsent((2, "n2", 2, 0), 0.5)) == [2, 3, 4], "a new term of the same leader"
+    assert sequence(mine.take_unsent((2, "n2", 2, 1), 0.5)) == [2, 3, 4], "a stall of the leader"
 
 
 def test_an_outcome_resolves_once_and_lower_open_numbers_are_definitely_void() -> None:
@@ -69,14 +70,14 @@ def test_an_outcome_resolves_once_and_lower_open_numbers_are_definitely_void() -
 def test_what_never_left_is_definite_and_what_left_is_not() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     propose(mine, results, deadline=1.0)
-    mine.take_unsent((1, "n2", 1), 0.5)
+    mine.take_unsent((1, "n2", 1, 0), 0.5)
     propose(mine, results, deadline=1.0)
     propose(mine, results, deadline=2.0)
     mine.expire(0.9)
     assert results == []
     mine.expire(1.0)
     assert [isinstance(r, Unavailable) and r.definite for r in results] == [False, True]
-    assert sequence(mine.take_unsent((1, "n3", 2), 1.0)) == [3], "an abandoned proposal is not sent again"
+    assert sequence(mine.take_unsent((1, "n3", 2, 0), 1.0)) == [3], "an abandoned proposal is not sent again"
     mine.expire(2.0)
     assert isinstance(results[2], Unavailable)
     assert not results[2].definite
@@ -86,7 +87,7 @@ def test_what_is_overdue_after_a_stall_stays_here_and_has_certainly_no_effect() 
     mine, results = session(), list[Outcome | ArtemisError]()
     propose(mine, results, deadline=1.0)
     propose(mine, results, deadline=30.0)
-    assert sequence(mine.take_unsent((1, "n2", 1), 20.0)) == [2]
+    assert sequence(mine.take_unsent((1, "n2", 1, 0), 20.0)) == [2]
     mine.expire(20.0)
     assert [isinstance(r, Unavailable) and r.definite for r in results] == [True]
 
@@ -95,7 +96,7 @@ def test_a_snapshot_past_open_proposals_leaves_their_outcome_unknown() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     for _ in range(3):
         propose(mine, results)
-    mine.take_unsent((1, "n2", 1), 0.5)
+    mine.take_unsent((1, "n2", 1, 0), 0.5)
     mine.resolve_skipped(2)
     assert [isinstance(r, Unavailable) and r.definite for r in results] == [False, False]
     assert len(mine) == 1
@@ -116,7 +117,7 @@ def test_a_command_beyond_the_bound_is_refused_by_name() -> None:
         propose(mine, results)
     propose_next = session()
     propose(propose_next, results)
-    assert propose_next.take_unsent((1, "n1", 0), 0.5)[0][0] == 1
+    assert propose_next.take_unsent((1, "n1", 0, 0), 0.5)[0][0] == 1
 
 
 def test_the_orderer_drops_copies_and_keeps_order_per_origin() -> None:
@@ -124,7 +125,7 @@ def test_the_orderer_drops_copies_and_keeps_order_per_origin() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     for _ in range(3):
         propose(mine, results)
-    batch = mine.take_unsent((1, "n1", 0), 0.5)
+    batch = mine.take_unsent((1, "n1", 0, 0), 0.5)
     batcher.add("n1", 5, batch[:2])
     batcher.add("n1", 5, batch)
     entry = decode_entry(batcher.next_entry(17))
@@ -187,8 +188,8 @@ def test_after_a_large_entry_a_short_queue_waits_a_few_steps_for_its_clients(app
 def test_a_proposal_past_its_deadline_is_not_sent_to_the_next_leader() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     propose(mine, results, deadline=1.0)
-    mine.take_unsent((1, "n2", 1), 0.5)
-    assert mine.take_unsent((2, "n3", 2), 20.0) == []
+    mine.take_unsent((1, "n2", 1, 0), 0.5)
+    assert mine.take_unsent((2, "n3", 2, 0), 20.0) == []
     assert isinstance(results[0], Unavailable)
     assert not results[0].definite
 
@@ -199,5 +200,5 @@ def test_a_proposal_has_only_the_fields_that_all_members_read(log_format: int, f
     registry.log_format = log_format
     pending = PendingProposals("n1", 5, AppliedState(registry, 0.0), Limits())
     pending.add(COMMAND, None, 1000, Deadline(10.0), lambda _: None, "127.0.0.1", actor=Actor("shop"))
-    ((_, data),) = pending.take_unsent((1, "n2", 0), 0.0)
+    ((_, data),) = pending.take_unsent((1, "n2", 0, 0), 0.0)
     assert len(msgspec.msgpack.decode(data)) == field_count
