@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import httpx
@@ -31,6 +31,7 @@ DOWN = {("search", 3), ("search", 8), ("sms", 1), ("sms", 2), ("checkout", 6), (
 CANARIES = {("checkout", 7), ("checkout", 8)}
 EXPORTED = ("orders", "sms", "vault")
 HOUR_MS = 3_600_000
+PAST_MINUTES = 65
 
 
 def instances() -> Iterator[dict[str, Any]]:
@@ -61,6 +62,30 @@ def _instance(region: str, service: str, number: int, copy: int) -> dict[str, An
         "lease_ttl_ms": HOUR_MS,
         **({"checks": checks} if service in ("checkout", "payments") else {}),
     }
+
+
+def play_past(client: httpx.Client, set_minutes_ago: Callable[[int], None]) -> None:
+    """Give ``checkout`` a history: a drained zone, and then an outage of its database."""
+    checkout = [each | {"status": "up"} for each in instances() if each["service_id"] == "checkout"]
+    post(client, "registry/register", {"instances": checkout})
+
+    zone = {"zone": {"service_id": "checkout", "zone_id": "eu-b"}, "by": "ann"}
+    set_minutes_ago(50)
+    post(client, "pull-out", {**zone, "reason": "network maintenance"})
+    set_minutes_ago(44)
+    post(client, "bring-back", {**zone, "reason": "done"})
+
+    for minutes, verdict, affected in (
+        (29, "failing", checkout[:3]),
+        (27, "failing", checkout[3:]),
+        (24, "passing", checkout[:5]),
+        (21, "passing", checkout[5:]),
+    ):
+        set_minutes_ago(minutes)
+        for each in affected:
+            key = {name: each[name] for name in ("region_id", "service_id", "instance_id")}
+            post(client, "checks/report", {**key, "verdict": verdict})
+    set_minutes_ago(7)
 
 
 def fill(client: httpx.Client) -> None:

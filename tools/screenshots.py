@@ -1,4 +1,4 @@
-"""``make screenshots``: pictures of the console for the manual, taken from a temporary cluster.
+"""``make screenshots``: pictures of the console for the manual, taken from a temporary cluster. Needs Linux.
 
 With ``--all DIRECTORY`` it saves every page instead, in both themes and at phone width, for a visual review.
 """
@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
@@ -24,17 +25,21 @@ from jepsen_lite.waiting import WaitTimeout, until
 from tools import sample_data
 from tools.browser import NoBrowser, Theme, chromium, new_page
 from tools.local_cluster import LocalCluster
+from tools.wall_clocks import WallClocks
 
 DIRECTORY = Path("docs") / "images"
 TIMEOUT_MS = 120_000
+SHARED_CLOCK = "all"
+CLOCK_CACHE_S = 2.0
+"""libfaketime notices a new time within this long."""
 IN_MANUAL = {
-    "overview": "",
     "service": "service?id=checkout",
+    "overview": "",
     "instance": "instance?service=checkout&instance=checkout-3",
     "traffic": "traffic",
 }
 """The path below ``/ui/`` of each picture in the manual."""
-HEIGHTS = {"overview": 790, "service": 1280, "instance": 880, "traffic": 640}
+HEIGHTS = {"service": 755, "overview": 790, "instance": 880, "traffic": 640}
 FOR_REVIEW = {
     **{name: name for name in PAGES if name},
     **IN_MANUAL,
@@ -76,13 +81,32 @@ WITH_STALE_LINK = {f"stale-{name}": FOR_REVIEW[name] for name in ("overview", "r
 
 
 @contextlib.contextmanager
-def running_cluster(directory: Path, region: str, size: int) -> Iterator[httpx.Client]:
+def running_cluster(directory: Path, region: str, size: int, environment: dict[str, str]) -> Iterator[httpx.Client]:
     """Start a cluster, and yield a client for its first node with the admin token."""
-    with LocalCluster(directory / region, size=size, arguments=["--region", region]) as cluster:
+    arguments = ["--region", region]
+    with LocalCluster(directory / region, size=size, arguments=arguments, environment=environment) as cluster:
         token = (cluster.data_dir("n1") / "admin-token").read_text("utf-8").strip()
         headers = {"authorization": f"Bearer {token}"}
         with httpx.Client(base_url=cluster.urls["n1"], headers=headers, timeout=30, trust_env=False) as client:
             yield client
+
+
+@contextlib.contextmanager
+def cluster_with_a_past(directory: Path) -> Iterator[httpx.Client]:
+    """Start three nodes with their wall clocks set back, and play an hour of events, so that charts are not empty."""
+    clocks = WallClocks(directory)
+    environment = clocks.environment(SHARED_CLOCK)
+
+    def set_minutes_ago(minutes: int) -> None:
+        clocks.set(SHARED_CLOCK, -60 * minutes)
+        time.sleep(CLOCK_CACHE_S)
+
+    set_minutes_ago(sample_data.PAST_MINUTES)
+    with running_cluster(directory, sample_data.REGION, 3, environment) as client:
+        sample_data.play_past(client, set_minutes_ago)
+        sample_data.fill(client)
+        set_minutes_ago(0)
+        yield client
 
 
 def save_for_manual(browser: Browser, client: httpx.Client) -> None:
@@ -119,10 +143,9 @@ def main() -> int:
         with (
             chromium() as browser,
             tempfile.TemporaryDirectory() as directory,
-            running_cluster(Path(directory), sample_data.REGION, 3) as client,
+            cluster_with_a_past(Path(directory)) as client,
         ):
-            with running_cluster(Path(directory), sample_data.OTHER_REGION, 1) as exporter:
-                sample_data.fill(client)
+            with running_cluster(Path(directory), sample_data.OTHER_REGION, 1, {}) as exporter:
                 sample_data.link(client, exporter)
                 if review is None:
                     save_for_manual(browser, client)

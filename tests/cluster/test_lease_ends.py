@@ -4,11 +4,9 @@ has a say in it (C31)."""
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import orjson
 import pytest
@@ -19,8 +17,9 @@ from jepsen_lite.tails import Outages
 from jepsen_lite.waiting import eventually_async
 from tests.cluster.calls import NODES, Calls, attempt, calls_on, checked, revision, succeeded
 from tests.cluster.living import Living
+from tools.wall_clocks import WallClocks
 
-libfaketime = pytest.importorskip("libfaketime", reason="wall clocks are set with libfaketime")
+pytest.importorskip("libfaketime", reason="wall clocks are set with libfaketime")
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
@@ -31,37 +30,6 @@ LATE_S = 5.0
 """Wide, because slow commits delay expiry without counting as outages. ``tests/simulation/test_lease_tails.py`` checks
 the promised bound in virtual time."""
 HOUR_S = 3600.0
-
-
-class WallClocks:
-    """The wall clocks of nodes, each in a file that libfaketime reads every second. Monotonic clocks are real."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        library = Path(libfaketime.__file__).parent / "vendor/libfaketime/src/libfaketime.so.1"
-        assert library.exists(), f"{library} is not there"
-        self._library = shutil.copy(library, directory)  # LD_PRELOAD would split the path of the checkout at a space
-
-    def environment(self, node: str) -> dict[str, str]:
-        self.set(node, 0)
-        return {
-            "LD_PRELOAD": self._library,
-            "FAKETIME_TIMESTAMP_FILE": str(self._file(node)),
-            "FAKETIME_CACHE_DURATION": "1",  # seconds; a file read at every call slows a node down
-            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-            # Else it takes the deadlines of pthread_cond_timedwait for times of day: whoever waits for the interpreter
-            # lock waits until it is given up, and a commit takes seconds.
-            "FAKETIME_FORCE_MONOTONIC_FIX": "0",
-        }
-
-    def set(self, node: str, offset_s: float) -> None:
-        """Step the clock of a node to this distance from the machine's."""
-        aside = self._file(node).with_suffix(".new")
-        aside.write_text(f"{offset_s:+.0f}")
-        aside.replace(self._file(node))
-
-    def _file(self, node: str) -> Path:
-        return self._directory / f"{node}.clock"
 
 
 @pytest.fixture(scope="module")
