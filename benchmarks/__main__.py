@@ -1,6 +1,9 @@
-"""``python -m benchmarks NAME``: the name is that of a file, with a hyphen for each underscore."""
+"""``python -m benchmarks NAME``: the name is that of a file, with hyphens. ``--help`` explains the method."""
 
+import inspect
 import sys
+
+import click
 
 from benchmarks import (
     bridge,
@@ -81,8 +84,17 @@ NAMED = {
     "xds": xds.main,
 }
 
+
+def method_of(command: click.Command) -> str:
+    """The docstring of a benchmark's module, which describes its method, with click's marks against rewrapping."""
+    docstring = inspect.getdoc(inspect.getmodule(command.callback)) or ""
+    return "\n\n".join(f"\b\n{paragraph}" for paragraph in docstring.split("\n\n"))
+
+
 if sys.argv[1:2] and sys.argv[1] in NAMED:
     isolate()
-    NAMED[sys.argv[1]](sys.argv[2:], prog_name=f"python -m benchmarks {sys.argv[1]}")
+    command = NAMED[sys.argv[1]]
+    command.epilog = method_of(command)
+    command(sys.argv[2:], prog_name=f"python -m benchmarks {sys.argv[1]}")
 else:
     sys.exit(f"python -m benchmarks NAME, one of: {', '.join(NAMED)}")

@@ -6,7 +6,7 @@ and floods of lookups, open watches that they do not read, and ask for amplified
 honest client has its own address, and the hostile ones share one.
 
 Then four clients register 5,000 instances with checks, again and again. Each such write pauses every node, so this part
-does not count towards the latency, but it must cost neither a lease nor the leader.
+does not count towards the latency, but it must cost neither a request, a lease nor the leader.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kept(self) -> bool:
-        """There was no election, no lease was lost, lookups stayed fast, and memory flat."""
-        if self.elections or self.lost or self.missing:
+        """There was no election, no lease was lost, no request failed, lookups stayed fast, and memory flat."""
+        if self.elections or self.lost or self.missing or self.failed:
             return False
         if not self.hostile.get(LARGE_WRITES):
             return False  # no large write succeeded, so that phase tested nothing
@@ -179,6 +179,7 @@ async def _run(cluster: Cluster, about: str, seconds: float) -> Figures:
         await asyncio.sleep(2 * SETTLED_S)
         alone, honest.lookups_s = honest.lookups_s[len(honest.lookups_s) // 2 :], []
         honest.heartbeats_s.clear()
+        honest.failed.clear()  # a node may shed some of the 300 connections that open at once
         memory_mb.append(rss_mb(pid))
         hostile.start()
         for _ in range(10):
@@ -281,7 +282,7 @@ def shown(figures: Figures) -> str:
             f"memory of the node in MB: {start:.0f} at the start, {middle:.0f} in the middle, {end:.0f} at the end",
             f"honest requests that failed: {figures.failed or 0}",
             f"hostile clients: {figures.hostile}",
-            f"no election, no lease lost, lookup p99 below {P99_MS_MAX:g} ms, memory flat: "
+            f"no election, no lease lost, no failure, lookup p99 below {P99_MS_MAX:g} ms, memory flat: "
             + ("yes" if figures.kept else "no"),
         ]
     )

@@ -2,6 +2,11 @@
 
 Each installed system runs on its own, as three nodes on loopback with all requests sent to the leader. The order is
 reversed in every second round, so that drift in the machine's speed affects all systems alike.
+
+The registry holds ten instances per service. Each is about 600 bytes of JSON, with five metadata entries. A
+registration changes the metadata of one instance; etcd stores the same JSON under a key with its own lease. All load
+comes from one address, which Artemis does not throttle while no other client is active. ``etcd`` and ``consul`` come
+from ``PATH``, and etcd's gRPC API needs ``h2load``.
 """
 
 from __future__ import annotations

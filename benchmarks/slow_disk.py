@@ -2,7 +2,8 @@
 
     python -m benchmarks slow-disk --fsync-ms 600
 
-strace delays the system calls, so it must be installed and allowed to attach to the nodes.
+strace delays the system calls, so it must be installed and allowed to attach to the nodes. Requests of each kind are
+sent when the delay begins, and again afterwards, when the members have adapted their timeouts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""``python -m benchmarks fleet``: runs each scenario on each system in turn, and prints Markdown tables."""
+"""``python -m benchmarks fleet``: runs each scenario on each system in turn, and prints Markdown tables.
+
+Each application has its own loopback address, and sends what a default Python client sends; a test compares the two
+byte for byte. It registers one instance with a TTL of 20 s, renews it after about a third of that, and follows five
+services of ten instances over a streamed watch. It changes its metadata every five minutes on average. With etcd, it
+uses one gRPC connection with a lease, a keep-alive stream and five watches.
+
+``--cap`` limits each member for 60 s, as a container's quota would, by stopping its processes whenever they have used
+their share. ``--jwt`` gives each application a JWT of 1.1 kB, and measures after each has been verified once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""``python -m benchmarks locks``: measures each system in turn, and prints a Markdown table."""
+"""``python -m benchmarks locks``: measures each system in turn, and prints a Markdown table.
+
+Three nodes of Artemis and of etcd are driven by the same program in Go. From run to run, either system may have the
+higher rates of keys.
+"""
 
 from __future__ import annotations
 
