@@ -19,10 +19,12 @@ class Deadline(msgspec.Struct, frozen=True):
     extension_max: float = 0.0
     """The longest extension. 0 if the client has set an explicit timeout."""
     allowance: Callable[[], float] = lambda: 0.0
+    extension_min: float = 0.0
+    """The part of the extension that is kept even if the allowance falls."""
 
     def remaining(self, now: float) -> float:
         """Return the seconds that are left with the current allowance."""
-        return self.at + min(self.extension_max, self.allowance()) - now
+        return self.at + min(self.extension_max, max(self.extension_min, self.allowance())) - now
 
     def has_passed(self, now: float) -> bool:
         return now >= self.at and self.remaining(now) <= 0

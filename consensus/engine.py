@@ -151,7 +151,7 @@ class Engine:
             stop=self.fail,
         )
         self.pace = Pace(self.core, clock)
-        self.timer.allowance = lambda: self.pace.allowance
+        self.timer.allowance = self.pace.request_allowance
 
     def _build_state_machine(self, request_base: int, upgrade_hold: int | None) -> None:
         """Build the write path, the read path, and the components that apply and verify entries."""

@@ -40,7 +40,9 @@ class Pace:
     core: RaftCore
     clock: Clock
     allowance: float = 0.0
-    """Added to the timeout of a request whose client has not set a timeout."""
+    """The extra time that a request needs because commits are slow."""
+    entry_allowance: float = 0.0
+    """The extra time that a request needs because members apply a large entry, during which they seem unreachable."""
     grace: float = 0.0
     """How long a commit may take before the clock for lease expiry pauses. Expiry is delayed by the same time."""
     distance: float = 0.0
@@ -49,7 +51,6 @@ class Pace:
     _updated_at: float = -inf
     _entry_slack: float = 0.0
     _entry_slack_until: float = -inf
-    _entry_allowance: float = 0.0
 
     def update(self, estimate: Estimate, *, was_paused: bool) -> None:
         """Adopt the latest measurements. Call this before deadlines are checked.
@@ -62,7 +63,7 @@ class Pace:
             self._updated_at = now
             return  # the usual case, in which all results below are 0 again
         if now >= self._entry_slack_until:
-            self._entry_slack = self._entry_allowance = 0.0
+            self._entry_slack = self.entry_allowance = 0.0
         core.set_slack(self._slack(estimate) + self._entry_slack)
         # Allow two commit latencies: a voter may have to finish a running fsync before it can fsync its vote.
         own_commit = self.commit_seconds(estimate, core.node_id, estimate.longest)
@@ -86,14 +87,16 @@ class Pace:
 
         self.distance = _extra(1, max(distances))
         self.grace = max(_extra(GRACE_COMMITS, max(typical)), self.grace - decay)
-        if was_paused:
-            self.allowance = self._entry_allowance = 0.0  # an abandoned write must not take effect
-        elif longest:
-            needed = max(_extra(ALLOWANCE_COMMITS, max(longest)), self._entry_allowance)
-            self.allowance = max(needed, self.allowance - decay)
+        if longest and not was_paused:
+            self.allowance = max(_extra(ALLOWANCE_COMMITS, max(longest)), self.allowance - decay)
         else:
-            # Waiting does not help without a quorum, unless the others are silent because they apply a large entry.
-            self.allowance = self._entry_allowance
+            self.allowance = 0.0  # waiting does not help without a quorum, and an abandoned write must not take effect
+        if was_paused:
+            self.entry_allowance = 0.0
+
+    def request_allowance(self) -> float:
+        """The seconds that are added to the timeout of a request whose client has not set one."""
+        return max(self.allowance, self.entry_allowance)
 
     def on_slow_entry(self, seconds: float, *, is_large: bool) -> None:
         """Extend election timeouts after an entry took ``seconds`` to apply, and default timeouts too if it is large.
@@ -108,8 +111,7 @@ class Pace:
         self._entry_slack_until = max(self._entry_slack_until, self.clock() + seconds + timeout)
         self.core.set_slack(other_slack + self._entry_slack)
         if is_large:
-            self._entry_allowance = max(self._entry_allowance, 2 * seconds)
-            self.allowance = max(self.allowance, self._entry_allowance)
+            self.entry_allowance = max(self.entry_allowance, 2 * seconds)
 
     def commit_seconds(self, estimate: Estimate, leader: str, response: Callable[[str, str], float]) -> float:
         """Return the ``response`` time of the fastest quorum that includes ``leader``, or infinity if it has none."""

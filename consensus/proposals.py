@@ -26,6 +26,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from artemis import formats, upgrade_hold
 from artemis.auth.actor import Actor
 from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
@@ -391,17 +393,21 @@ class Proposals:
             upgrade_hold.require_format(command.required_format(), self.state.registry.log_format, self.upgrade_holds())
         deadline = self.timer.deadline(timeout_ms, extension_ms_max)
 
-        def propose_later() -> None:
-            self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address, actor=actor)
+        def add(defer: Callable[[int], bool] | None = None) -> None:
+            fixed = deadline
+            if self.pace.entry_allowance:
+                # The deadline in the log includes this allowance, so the caller must not get a timeout any earlier.
+                fixed = replace(deadline, extension_min=self.pace.entry_allowance)
+            self.pending.add(command, request, self._lifetime_ms(fixed), fixed, resolve, address, defer, actor)
 
         def defer(size: int) -> bool:
             # Renewals are cheap to apply, and leases would expire while they wait.
             if command.is_renewal or not self.large_writes.must_wait(size, self.clock()):
                 return False
-            self.large_writes.add(WaitingWrite(size, deadline, propose_later, resolve))
+            self.large_writes.add(WaitingWrite(size, deadline, add, resolve))
             return True
 
-        self.pending.add(command, request, self._lifetime_ms(deadline), deadline, resolve, address, defer, actor)
+        add(defer)
         self.timer.wake()
 
     def _lifetime_ms(self, deadline: Deadline) -> int:

@@ -158,7 +158,7 @@ class Readiness:
             and self.durability.healthy
             and self.digests.reason() is None
             and not self.changes.awaits_promotion,
-            allowance_ms=int(self.pace.allowance * 1000),
+            allowance_ms=int(self.pace.request_allowance() * 1000),
             distance_ms=int(self.pace.distance * 1000),
             cluster_id=self.bootstrap.identities.cluster_id.hex(),
             format_cap=self.digests.format_cap,

@@ -157,12 +157,29 @@ def test_requests_without_a_timeout_outlast_a_slow_entry(monkeypatch, leader_s, 
     assert all(engine.state.registry.instance_count == 100 + len(writes) for engine in cluster.engines())
 
 
+@pytest.mark.parametrize("held_s", [2.5, 3.6, 4.4])
+def test_a_write_has_no_effect_after_its_extended_timeout(monkeypatch, held_s):
+    cluster = slow_cluster(monkeypatch, "late", 1.0, 1.0)
+    leader, follower = leader_of(cluster), followers_of(cluster)[0]
+    propose(cluster, leader, LARGE, 30_000)
+    pass_time(cluster, 1.6)
+    assert engine_of(cluster, follower).pace.entry_allowance
+    cluster.network.cut(follower, leader)
+    cluster.network.cut(leader, follower)
+    outcomes = propose(cluster, follower, register(SERVICE, ("held",), FOREVER_MS), extension_ms_max=28_200)
+    pass_time(cluster, held_s)
+    has_timed_out = bool(outcomes)
+    cluster.network.heal_all()
+    pass_time(cluster, 2)
+    assert names_on(cluster, leader) == (set() if has_timed_out else {"held"})
+
+
 def test_a_pause_during_a_small_entry_extends_no_timeout(monkeypatch):
     small = register(SERVICE, ("small",), FOREVER_MS)
     cluster = slow_cluster(monkeypatch, "paused", 2.5, 2.5, small)
     outcomes = propose(cluster, leader_of(cluster), small)
     assert cluster.world.run_until_true(lambda: bool(outcomes), within=3)
-    assert engine_of(cluster, leader_of(cluster)).pace.allowance == 0
+    assert engine_of(cluster, leader_of(cluster)).pace.request_allowance() == 0
 
 
 def test_timeouts_are_soon_normal_if_the_quorum_is_lost_after_a_slow_entry(monkeypatch):
@@ -172,7 +189,7 @@ def test_timeouts_are_soon_normal_if_the_quorum_is_lost_after_a_slow_entry(monke
     assert cluster.world.run_until_true(lambda: bool(outcomes), within=1)
     for follower in followers:
         cluster.kill(follower)
-    pass_time(cluster, 1)
+    pass_time(cluster, 2)
     outcomes = propose(cluster, leader, register(SERVICE, ("small",), FOREVER_MS), extension_ms_max=28_200)
     assert cluster.world.run_until_true(lambda: bool(outcomes), within=2.0)
     assert isinstance(outcomes[0], Unavailable)

@@ -50,6 +50,11 @@ def extend_timeouts_for_a_pause_during_any_entry(patch: pytest.MonkeyPatch) -> N
     rewrite(patch, Pace.on_slow_entry, "if is_large:", "if True:")
 
 
+@mutant("P7", "proposals.Proposals.propose", Named(SLOW + "a_write_has_no_effect_after_its_extended_timeout"))
+def shorten_a_timeout_that_the_log_has_granted(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Proposals.propose, "if self.pace.entry_allowance:", "if False:")
+
+
 @mutant("G5", "proposals.Proposals.forward", Named(SLOW + "a_forward_that_waited_for_a_slow_entry_is_sent_again"))
 def forget_the_forwards_that_a_busy_leader_dropped(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, Proposals.forward, "core.follower.leader_gaps", "0")
