@@ -123,6 +123,10 @@ def test_the_recipe_applies_under_a_state_lock_and_destroys(project, client):
     assert not (project.directory / "terraform.tfstate").exists()
     assert "No changes." in project.run(". ./token; tofu plan -detailed-exitcode")
 
+    project.main.write_text(project.main.read_text().replace(DATABASE_HOST, "127.0.0.21"))
+    project.run(". ./token; tofu apply")
+    assert [each.ip for each in client.lookup(SERVICE).instances] == ["127.0.0.21"]
+
     assert "3 destroyed" in project.run(". ./token; tofu destroy")
     assert not client.lookup(SERVICE).instances
     assert client.keys.get(KEY) is None
