@@ -242,6 +242,7 @@ def test_a_pruned_permanent_instance_has_its_address(site, tmp_path):
     )[0].replace(" ", "")
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(("theme", "width"), [("light", 1280), ("dark", 390)])
 def test_a_click_on_the_chart_leads_to_the_events_of_that_time(site, theme, width):
     name = f"charted-{theme}"

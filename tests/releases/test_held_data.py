@@ -35,7 +35,7 @@ def test_a_hold_can_name_every_release_since_0_4_0_with_its_format(comparisons):
     assert found == RELEASE_FORMATS
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("release", HOLDABLE, ids=lambda release: release.version)
 def test_the_release_opens_log_backup_and_restored_data(release, comparisons, current, exporter_port, tmp_path):
     old, hold = comparisons[release].old, f"--upgrade-hold={release.version}"

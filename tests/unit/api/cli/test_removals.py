@@ -116,6 +116,7 @@ def random_instance(rng):
 
 
 @pytest.mark.sample(8)
+@pytest.mark.ci_sample(20)
 @pytest.mark.parametrize("seed", range(80))
 def test_the_notice_restores_a_generated_instance(site, seed):
     rng = random.Random(seed)
@@ -372,6 +373,7 @@ def routes(site):
 
 
 @pytest.mark.sample(4)
+@pytest.mark.ci_sample(10)
 @pytest.mark.parametrize("seed", range(40))
 def test_the_notice_restores_a_generated_rule(site, seed):
     rng = random.Random(seed)
