@@ -32,7 +32,6 @@ def is_accepted(exporter, invitation):
     return exporter.http.get("/api/export?cursor=now&wait=0", headers=headers).is_success
 
 
-@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("exporter_is_new", [False, True], ids=["from-the-release", "to-the-release"])
 @pytest.mark.parametrize("release", WITH_LINKS, ids=lambda release: release.version)
 def test_a_link_between_versions(comparisons, release, tmp_path, exporter_is_new):
