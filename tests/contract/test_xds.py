@@ -330,12 +330,17 @@ async def test_only_a_current_node_replaces_a_newer_version(unstarted, is_curren
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("alternative", ["ready", "unknown", "none"])
 async def test_an_outdated_node_closes_its_port_only_if_another_member_is_ready(unstarted, monkeypatch, alternative):
-    site, probes = unstarted, []
+    site, probes, stopped, stop = unstarted, [], [], server._stop
 
     async def find_alternative(_urls, _tls):
         probes.append(alternative)
         return alternative
 
+    async def stop_and_record(servers):
+        await stop(servers)
+        stopped.append(servers)
+
+    monkeypatch.setattr(server, "_stop", stop_and_record)
     monkeypatch.setattr(process, "find_alternative", find_alternative)
     monkeypatch.setattr(process, "PROBE_SECONDS", 0.02)
     monkeypatch.setattr(server, "MOVE_SECONDS", 3600 if alternative == "ready" else 0.3)
@@ -351,6 +356,8 @@ async def test_an_outdated_node_closes_its_port_only_if_another_member_is_ready(
         return
     assert await stream.status() == ("UNAVAILABLE", "this node may be out of date; try another member")
     monkeypatch.setattr(server, "OUTDATED_TICKS_MAX", 10_000)
+    # The kernel resets a connection that lands in the backlog of a listener that is just closing.
+    await until_async(lambda: stopped)
     if alternative == "ready":
         assert (await site.stream().status())[0] in ("UNAVAILABLE", "CANCELLED")
     else:
