@@ -174,6 +174,28 @@ def test_a_write_has_no_effect_after_its_extended_timeout(monkeypatch, held_s):
     assert names_on(cluster, leader) == (set() if has_timed_out else {"held"})
 
 
+def test_a_small_entry_that_deletes_many_keys_extends_timeouts(monkeypatch):
+    command = Transaction((), (WriteKeys((DeletePrefix(""),)),))
+    cluster = slow_cluster(monkeypatch, "fan-out", 1.2, 1.2, command)
+    leader = engine_of(cluster, leader_of(cluster))
+    outcomes = propose(cluster, leader.node_id, command, 30_000)
+    assert cluster.world.run_until_true(lambda: bool(outcomes), within=3)
+    assert leader.pace.request_allowance() == pytest.approx(2.4, rel=0.01)  # simulated clocks drift
+
+
+def test_a_pause_after_a_large_entry_ends_its_extension(monkeypatch):
+    cluster = slow_cluster(monkeypatch, "ends", 2.5, 2.5)
+    paused, other = followers_of(cluster)
+    propose(cluster, leader_of(cluster), LARGE, 30_000)
+    pass_time(cluster, 2.7)
+    cluster.pause(paused)
+    pass_time(cluster, 1.5)
+    cluster.resume(paused)
+    pass_time(cluster, 0.1)
+    assert engine_of(cluster, other).pace.request_allowance() == pytest.approx(5, rel=0.01)
+    assert engine_of(cluster, paused).pace.request_allowance() == 0
+
+
 def test_a_pause_during_a_small_entry_extends_no_timeout(monkeypatch):
     small = register(SERVICE, ("small",), FOREVER_MS)
     cluster = slow_cluster(monkeypatch, "paused", 2.5, 2.5, small)

@@ -102,7 +102,7 @@ class CatalogRoutes:
         """Wait until the service in the path may be read, and respond with its rows, from the cache if possible."""
         describe = partial(self._service_content, request, shape, wanted)
         read = await self._queries.blocking(request, request.parsed(_service_name), describe=describe, passing=passing)
-        content = self._service_content(request, shape, wanted, read.region, read.service_id)
+        content = describe(read.region, read.service_id)
         body = await self._deps.responses.get(content, gzip=request.summary.accepts_gzip)
         return read.response(body)
 
