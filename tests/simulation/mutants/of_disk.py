@@ -46,7 +46,7 @@ def never_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant(
-    "D4", "journal.Journal.setCurrentTerm", Seeds(faults("kill"), "had told others of term|after voting for", known=6)
+    "D4", "journal.Journal.setCurrentTerm", Seeds(faults("kill"), "had told others of term|after voting for", known=16)
 )
 def do_not_write_votes(patch: pytest.MonkeyPatch) -> None:
     guarded = Journal._enqueue

@@ -167,7 +167,7 @@ def vote_before_the_disk(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "D4",
     "core.RaftCore._outgoing",
-    Seeds(faults("power-cut", "kill", "slow-disk"), "after voting for|so did|had told others of term", known=12),
+    Seeds(faults("power-cut", "kill", "slow-disk"), "after voting for|so did|had told others of term", known=3),
 )
 def campaign_before_the_own_vote_is_on_disk(patch: pytest.MonkeyPatch) -> None:
     _without_gate(patch, VoteRequest)

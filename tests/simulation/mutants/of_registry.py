@@ -44,7 +44,7 @@ def apply_every_copy(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P2",
     "deduplication.Deduplication.outcome_of",
-    Seeds(faults("kill", every=1.5, latency_max=0.05, think=0.02, ids=1.0), TWICE),
+    Seeds(faults("kill", every=1.5, latency_max=0.05, think=0.02, ids=1.0), TWICE, known=22),
 )
 def forget_request_ids(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Deduplication, "outcome_of", lambda self, request, revision: None)

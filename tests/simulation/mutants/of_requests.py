@@ -26,7 +26,7 @@ STALE = "is older than|lacks|is gone before|after #"
 # reads
 
 
-@mutant("G4", "reads.ReadIndexQueue", Seeds(faults("isolate", "pause", length=2.0, think=0.05), STALE, known=17))
+@mutant("G4", "reads.ReadIndexQueue", Seeds(faults("isolate", "pause", length=2.0, think=0.05), STALE, known=13))
 def read_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
     def confirm_at_once(self: ReadIndexQueue, commit_index: int, now: float) -> None:
         callbacks, self._waiting = self._waiting, []
@@ -36,7 +36,7 @@ def read_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ReadIndexQueue, "start", confirm_at_once)
 
 
-@mutant("G4", "core.RaftCore.leader_ready", Seeds(faults("kill", every=1.0, latency_max=0.05), STALE, known=3))
+@mutant("G4", "core.RaftCore.leader_ready", Seeds(faults("kill", every=1.0, latency_max=0.05), STALE, known=5))
 def read_before_the_first_commit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftCore, "leader_ready", property(lambda self: self.role == "leader"))
 
@@ -74,7 +74,7 @@ def keep_a_read_round_across_leaders(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "G4",
     "reads.ReadBarriers.release",
-    Seeds(faults("kill", "reset", latency_max=0.05, think=0.05), STALE, known=1),
+    Seeds(faults("kill", "reset", latency_max=0.05, think=0.05), STALE, known=5),
 )
 def read_before_the_index_is_applied(patch: pytest.MonkeyPatch) -> None:
     guarded = ReadBarriers.release

@@ -143,7 +143,7 @@ def keep_the_timeouts_under_a_cpu_limit(patch: pytest.MonkeyPatch) -> None:
     _slack_from(patch, lambda _is_own, each: replace(each, slack_ms=0))
 
 
-@mutant("G6", "pace.Pace._slack", generated("pace: "))
+@mutant("G6", "pace.Pace._slack", generated("pace: ", known=2))
 def keep_the_timeouts_on_slow_links(patch: pytest.MonkeyPatch) -> None:
     _slack_from(patch, lambda _is_own, each: replace(each, round_trips_ms={}))
 
@@ -173,7 +173,7 @@ def pause_the_lease_clock_for_every_slow_commit(patch: pytest.MonkeyPatch) -> No
     patch.setattr(pace, "GRACE_COMMITS", 0)
 
 
-@mutant("P4", "part.State.expiry_clock_ms", generated("a renewed lease has expired"))
+@mutant("P4", "part.State.expiry_clock_ms", generated("a renewed lease has expired", known=2))
 def evict_clients_that_wait_for_slow_responses(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(State, "expiry_clock_ms", property(lambda self: self.clock_ms))
 
@@ -188,7 +188,7 @@ def forget_a_slow_period_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(pace, "DECAY", 1e9)
 
 
-@mutant("P8", "response_times.Estimate._unless_busy", generated("cause: the link"))
+@mutant("P8", "response_times.Estimate._unless_busy", generated("cause: the link", known=4))
 def take_a_busy_member_for_a_slow_link(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(response_times, "LOOP_ITERATIONS", 0)
 
