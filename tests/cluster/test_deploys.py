@@ -291,23 +291,23 @@ SUPERVISED = [*GUNICORNS, "uvicorn-workers", "uvicorn-0.35-workers"]
 STREAMING = ["uvicorn", "uvicorn-workers", "uvicorn-0.35-workers", "gunicorn-lifespan", "gunicorn-uvicorn"]
 SEQUENCES = {
     "stop": (stop, KINDS, ["uvicorn-workers", "uvicorn-0.28"]),
-    "stop-all": (partial(stop, send=os.killpg), KINDS, ["gunicorn-gthread", "gunicorn-uvicorn", "uvicorn-workers"]),
-    "streams": (stop_while_streaming, STREAMING, ["uvicorn", "gunicorn-lifespan"]),
+    "stop-all": (partial(stop, send=os.killpg), KINDS, ["gunicorn-gthread"]),
+    "streams": (stop_while_streaming, STREAMING, ["uvicorn"]),
     "streams-stop-all": (partial(stop_while_streaming, send=os.killpg), STREAMING, ["gunicorn-uvicorn"]),
     "own-handler": (stop_with_own_handler, ["uvicorn", "uvicorn-workers", "gunicorn-lifespan"], ["uvicorn"]),
     "interrupt": (interrupt, KINDS, ["uvicorn"]),
     "reload": (reload, SUPERVISED, ["gunicorn-21", "uvicorn-0.35-workers"]),
     "stop-one-worker": (stop_one_worker, SUPERVISED, ["gunicorn-gevent"]),
-    "upgrade": (upgrade, GUNICORNS, ["gunicorn-21", "gunicorn-lifespan"]),
+    "upgrade": (upgrade, GUNICORNS, ["gunicorn-lifespan"]),
     "upgrade-and-quit": (partial(upgrade, number=signal.SIGQUIT), ["gunicorn", "gunicorn-21"], ["gunicorn"]),
     "failed-upgrade-and-stop": (partial(upgrade, release="broken"), HOOKS, ["gunicorn"]),
     "failed-upgrade": (fail_upgrade, GUNICORNS, ["gunicorn"]),
     "nginx": (switch_behind_nginx, KINDS, ["gunicorn"]),
-    "shared-nginx": (share_nginx, KINDS, ["gunicorn", "uvicorn"]),
-    "wrong-port": (listen_elsewhere, KINDS, ["gunicorn", "uvicorn"]),
-    "reused-address": (reuse_address, KINDS, ["gunicorn", "gunicorn-asgi", "gunicorn-uvicorn", "uvicorn-0.29-workers"]),
+    "shared-nginx": (share_nginx, KINDS, ["uvicorn"]),
+    "wrong-port": (listen_elsewhere, KINDS, ["gunicorn"]),
+    "reused-address": (reuse_address, KINDS, ["gunicorn-asgi", "uvicorn-0.29-workers"]),
 }
-"""The steps of each sequence, the servers that support it, and those that CI runs it with."""
+"""The steps of each sequence, the servers that support it, and those that CI runs it with. CI has every server."""
 CASES = [
     pytest.param(sequence, name, marks=() if name in in_ci else pytest.mark.repetition)
     for sequence, (_, names, in_ci) in SEQUENCES.items()

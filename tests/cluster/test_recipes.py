@@ -150,6 +150,7 @@ def check_drain(site, server, send=os.kill):
     assert "Traceback" not in site.log
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize(
     ("application", "options", "prelude"),
     [
@@ -210,6 +211,7 @@ def test_artemis_run_lists_gunicorn_only_when_a_worker_serves(site, is_broken):
             site.until_listed()
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("options", [[], ["--preload"]])
 def test_django_whose_views_fail_to_import_is_never_listed(site, options):
     (site.directory / "urls.py").write_text("import missing_package")
@@ -220,6 +222,7 @@ def test_django_whose_views_fail_to_import_is_never_listed(site, options):
     assert site.changes_since(revision) == []
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(
     ("has_hook", "name", "typo"),
     [

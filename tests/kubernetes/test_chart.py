@@ -67,24 +67,22 @@ def test_every_value_is_accepted_by_kubernetes_and_by_the_node(namespace):
     assert "data-artemis-3 is left from a cluster with more than 3 members" in refusal(helm(namespace, "install"))
 
 
-def test_an_installation_of_each_release_can_be_upgraded_and_taken_over_by_helm(new_namespace, tmp_path):
-    def apply(namespace, directory):
+# 0.1.0 has no manifests.
+@pytest.mark.ci_sample(2)
+@pytest.mark.parametrize("release", releases()[1:], ids=lambda release: release.version)
+def test_an_installation_of_each_release_can_be_upgraded_and_taken_over_by_helm(release, namespace, tmp_path):
+    def apply(directory):
         kustomization = directory / "kustomization.yaml"
         kustomization.write_text(kustomization.read_text().replace("namespace: artemis", f"namespace: {namespace}"))
         succeeds(namespace.plane.run("kubectl", "apply", "--kustomize", directory))
         return namespace.items("statefulsets")["artemis"]["metadata"]["uid"]
 
-    tested = 0
-    for release in releases():
-        released = released_configs(release, tmp_path / release.version)
-        if (released / "kubernetes").exists():
-            namespace, tested = new_namespace(), tested + 1
-            uid = apply(namespace, released / "kubernetes")
-            assert apply(namespace, shutil.copytree(manifests.CONFIGS / "kubernetes", released / "current")) == uid
-            succeeds(helm(namespace, "install", {}, "--take-ownership", "--force-conflicts"))
-            succeeds(helm(namespace, "upgrade", {"image": {"tag": "next"}}))
-            assert namespace.items("statefulsets")["artemis"]["metadata"]["uid"] == uid
-    assert tested
+    released = released_configs(release, tmp_path / release.version)
+    uid = apply(released / "kubernetes")
+    assert apply(shutil.copytree(manifests.CONFIGS / "kubernetes", released / "current")) == uid
+    succeeds(helm(namespace, "install", {}, "--take-ownership", "--force-conflicts"))
+    succeeds(helm(namespace, "upgrade", {"image": {"tag": "next"}}))
+    assert namespace.items("statefulsets")["artemis"]["metadata"]["uid"] == uid
 
 
 def test_the_notes_and_the_manual_lead_from_pending_pods_to_a_trial(namespace):

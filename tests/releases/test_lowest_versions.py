@@ -77,6 +77,7 @@ def test_xds_listen_names_its_extra(lowest):
     assert (done.returncode, 'requires the extra xds: pip install ".[server,xds]"' in done.stderr) == (2, True)
 
 
+@pytest.mark.repetition
 def test_xds_works(tmp_path):
     installation = install_lowest(tmp_path / "environment", "server", "xds")
     (port,) = free_ports(1)
@@ -86,6 +87,7 @@ def test_xds_works(tmp_path):
     assert "Traceback" not in node.log_path.read_text()
 
 
+@pytest.mark.repetition
 def test_every_read_works(node):
     pages, linked = reads.read_console(node)
     responses = reads.read_registry(node) | reads.read_status(node) | reads.read_openapi_routes(node) | pages | linked
@@ -94,6 +96,7 @@ def test_every_read_works(node):
     assert len(reads.open_sockets(node)) > 20
 
 
+@pytest.mark.repetition
 def test_the_client_and_the_commands_work(lowest, node, tmp_path):
     (tmp_path / "java.properties").write_text(JAVA_PROPERTIES)
     for command in (
@@ -111,6 +114,7 @@ def test_the_client_and_the_commands_work(lowest, node, tmp_path):
         assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.repetition
 def test_a_request_that_offers_http2_is_served(node):
     """Java's ``HttpClient`` and ``curl --http2`` send these headers."""
     offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABkAAQAoAAAAAIAAAAA"}
@@ -127,6 +131,7 @@ def test_a_request_that_offers_http2_is_served(node):
         connection.close()
 
 
+@pytest.mark.repetition
 def test_dns_works(node, dns_port):
     query = dns.message.make_query("orders.service.artemis.", "SRV")
 

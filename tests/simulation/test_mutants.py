@@ -49,6 +49,7 @@ def test_a_planted_bug_is_found(name: str, verdicts: dict[str, str]) -> None:
     assert verdicts[name], f"{name} survives: python -m tests.simulation.mutants --only {name}"
 
 
+@pytest.mark.repetition
 def test_without_a_planted_bug_the_same_runs_are_clean() -> None:
     for planted in MUTANTS.values():
         if isinstance(planted.by, Seeds) and planted.name in runner.FAST:

@@ -295,6 +295,7 @@ def test_a_daemon_outlives_a_program_that_ends_by_itself(start, client, service,
     assert "is held for" not in errors(tmp_path)
 
 
+@pytest.mark.ci_sample(4)
 @slow
 @pytest.mark.parametrize("event", ["terminate", "kill", "revoke", "kill the watchdog"])
 @pytest.mark.parametrize("has_exited", [True, False], ids=["after the exit", "before the exit"])
@@ -407,6 +408,7 @@ def test_wait_all_holds_the_lock_for_a_daemon(start, client, service, tmp_path, 
     assert (wrapper.wait(60), is_running(daemon), is_taken(client, service)) == (exit_code, False, False)
 
 
+@pytest.mark.ci_sample(3)
 @slow
 @pytest.mark.parametrize("end", ["finish", "terminate", "revoke"])
 @pytest.mark.parametrize("detach", ["", "setsid"])
@@ -465,6 +467,7 @@ def test_a_program_does_not_start_without_its_helpers(start, client, service, tm
     assert not is_taken(client, f"primary/{service}")
 
 
+@pytest.mark.ci_sample(1)
 @slow
 @pytest.mark.parametrize("command", ["lock", "run --primary"])
 def test_a_waiting_wrapper_no_longer_needs_its_installation(start, client, service, tmp_path, command):
@@ -497,6 +500,7 @@ sys.addaudithook(audit)
     assert "uses the installation" not in errors(tmp_path)
 
 
+@pytest.mark.ci_sample(3)
 @slow
 @needs_root
 @pytest.mark.parametrize("proc", [("--mount-proc",), ()], ids=["own proc", "foreign proc"])
@@ -509,6 +513,7 @@ def test_as_pid_1_the_wrapper_reaps_orphans_and_exits(start, client, service, tm
     assert (tmp_path / "result").exists() or "--url" in command
 
 
+@pytest.mark.ci_sample(1)
 @slow
 @needs_root
 @pytest.mark.parametrize("launcher", ["env", "timeout 300"])

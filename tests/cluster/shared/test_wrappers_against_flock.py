@@ -34,7 +34,7 @@ while (number := signal.sigwait(wanted)) != signal.SIGUSR2:
 UNTIL_READY = "for n in $(seq 3000); do test -e ready && break; sleep 0.02; done"
 
 
-@pytest.fixture(params=["flock", "lock", "run", "run --primary"])
+@pytest.fixture(params=["flock", "lock", "run", pytest.param("run --primary", marks=pytest.mark.repetition)])
 def kind(request):
     return request.param
 
@@ -163,6 +163,7 @@ def test_under_nohup_sigint_for_a_background_command_acts_as_sigterm(wrapper):
     assert bash(f"nohup {wrapper} {program} & {UNTIL_READY}; kill -INT $!; wait $!; echo $?") == "terminated\n5\n"
 
 
+@pytest.mark.ci_sample(6)
 @pytest.mark.parametrize(
     ("kind", "nohup", "exit_code"),
     [
