@@ -50,7 +50,8 @@ HEAP_MB = 2_048
 SETTLE_S_MAX = 300.0
 WARM_UP_REQUESTS = 500
 """Polls, and as many heartbeats, between two checks of whether the registrations have left the delta."""
-ARRIVALS_PER_S = 400
+ARRIVALS_PER_S = 100
+"""Each arriving client fetches the full list. At 400 per second, that alone can saturate a slow core."""
 EUREKA_DEFAULTS = {
     "eureka.server.use-read-only-response-cache": "true",
     "eureka.server.response-cache-auto-expiration-in-seconds": 180,
