@@ -111,8 +111,10 @@ def status_reads(service):
     yield "discovery/services-delta", {"regionId": "local", "zoneId": "z1", "version": 1}
     yield f"watch?since=1&services={service}&wait=0", None
     yield "watch?since=now&wait=0", None
-    for path in ("services", "services?trouble=true", "instances", f"instances?service={service}", "history"):
+    for path in ("services", "services?trouble=true", "instances", f"instances?service={service}"):
         yield path, None
+    # All events: a node adds some when it starts, so two versions would have different ones on a default page.
+    yield "history?limit=1000", None
     for path in ("machines", "regions", f"lost-services?text={service}"):
         yield path, None
     yield f"history?service={service}", None
@@ -238,7 +240,7 @@ COMMANDS = (
     "find 127.0.1",
     "describe billing",
     "describe orders out",
-    "history",
+    "history --limit 1000",
     "history billing gone",
     "why orders expired",
     "traffic",
