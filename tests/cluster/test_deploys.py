@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 
@@ -192,16 +192,30 @@ def upgrade(site, number=signal.SIGTERM, release="2"):
         old.process.send_signal(number)
         until(lambda: old.process.poll() is not None or "Serving until" in old.read("log"), seconds=100)
         expect(site, "1")
-    old.process.wait(25)
     if release == "broken":
+        until(partial(has_exited_after_failed_boot, old, new_pid), seconds=25)
         expect(site, "1", "unlisted")
         return
+    old.process.wait(25)
     old.until_started(generations=2)
     site.until_called("2")
     expect(site, "1", "2")
     os.kill(new_pid, signal.SIGTERM)
     until(lambda: not accepts(site.port))
     expect(site, "1", "2", "unlisted")
+
+
+def has_exited_after_failed_boot(old, new_pid):
+    """Whether the old master has exited, which waits for the new one.
+
+    If two workers fail to boot at once, Gunicorn 21 reaps only one, and waits for the other for its whole graceful
+    timeout. Another SIGCHLD ends that wait.
+    """
+    if old.process.poll() is not None:
+        return True
+    with suppress(ProcessLookupError):
+        os.kill(new_pid, signal.SIGCHLD)
+    return False
 
 
 def fail_upgrade(site):
