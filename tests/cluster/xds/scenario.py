@@ -21,7 +21,7 @@ from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.reaper import Reaper
-from jepsen_lite.waiting import eventually, until
+from jepsen_lite.waiting import DEADLINE_S, eventually, until
 from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.grpc_callers import LANGUAGES
@@ -202,7 +202,7 @@ class Scenario:
         assert response.status_code == 200
         return response.text
 
-    def expect(self, callers=None, **parts):
+    def expect(self, callers=None, seconds=DEADLINE_S, **parts):
         """Wait until each caller divides a sample of its calls among exactly these backends, in these parts."""
         wanted = {name: part / sum(parts.values()) for name, part in parts.items()}
         size = 60 if len(set(parts.values())) == 1 else 300
@@ -218,7 +218,7 @@ class Scenario:
                     del starts[caller]
             return {caller: samples[caller] for caller in starts}
 
-        until(lagging, equals={})
+        until(lagging, equals={}, seconds=seconds)
 
     def failures(self):
         lines = {name: process.log_path.read_text().splitlines() for name, process in self.callers.items()}

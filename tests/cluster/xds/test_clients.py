@@ -189,7 +189,8 @@ def test_callers_leave_a_member_that_is_cut_off(scenario, monkeypatch, can_ask_o
     cluster.links.isolate("n1")
     scenario.artemis(f"pull-out orders a --reason test --by ann --timeout 30s --server {cluster.addresses['n2'].url}")
     until(lambda: metric(cluster, "n1", "artemis_xds_streams"), equals=0, seconds=150)
-    scenario.expect(b=1)
+    # Node reconnects after up to 2 s, so on a busy machine it can return to n1, which sends it away again 30 s later.
+    scenario.expect(b=1, seconds=300)
     assert scenario.failures() == []
 
 
