@@ -33,7 +33,9 @@ SERVICE_CONFIG = {
 }
 
 
-def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypatch):
+@pytest.mark.ci_sample(2)
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypatch, language):
     everybody = threading.Barrier(CONCURRENT_CALLS)
 
     def meet(_request, _context):
@@ -62,11 +64,10 @@ def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypat
     with_retries = scenario.artemis("xds-bootstrap --retries 2 --call-timeout 50s")
 
     bursts = [json.dumps(SERVICE_CONFIG), f"Meet={CONCURRENT_CALLS}", "Get=20", "Pay=3", "Hang=1"]
-    for language in LANGUAGES:
-        direct = scenario.failed_calls(language, address, bursts)
-        assert direct == {"Pay 14": 3, "Hang 4": 1}, language
-        assert scenario.failed_calls(language, "xds:///orders", bursts, bootstrap) == direct, language
-        assert scenario.failed_calls(language, "xds:///orders", ["{}", "Pay=20"], with_retries) == {}, language
+    direct = scenario.failed_calls(language, address, bursts)
+    assert direct == {"Pay 14": 3, "Hang 4": 1}
+    assert scenario.failed_calls(language, "xds:///orders", bursts, bootstrap) == direct
+    assert scenario.failed_calls(language, "xds:///orders", ["{}", "Pay=20"], with_retries) == {}
 
 
 @pytest.mark.repetition
