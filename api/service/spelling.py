@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from difflib import get_close_matches
 from heapq import nlargest
-from os.path import commonprefix
 
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
+from artemis.sorted_names import common_prefix
 
 NAME_CHARACTERS_MAX = 100
 """Longer names are not compared for similarity, which takes quadratic time."""
@@ -25,7 +25,7 @@ async def closest_name(wanted: str, names: Iterable[str], cutoff: float = 0.8) -
 
     def shared(name: str) -> int:
         name = name.lower()
-        return len(commonprefix((name, wanted))) + len(commonprefix((name[::-1], wanted[::-1])))  # noqa: RUF071
+        return len(common_prefix(name, wanted)) + len(common_prefix(name[::-1], wanted[::-1]))
 
     candidates = [name for name in names if len(name) <= NAME_CHARACTERS_MAX]
     if len(candidates) > COMPARED_MAX:

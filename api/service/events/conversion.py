@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import islice
-from os.path import commonprefix
 from typing import NamedTuple
 
 from msgspec import msgpack
@@ -49,6 +48,7 @@ from artemis.changes import Change, InstanceChange
 from artemis.coordination.primaries import ElectionObservation
 from artemis.keys.model import RECEIPTS, KeysChanged
 from artemis.model import Instance, InstanceHealth, Record
+from artemis.sorted_names import common_prefix
 
 PUBLIC_METADATA = ("version", "weight")
 """The metadata whose values events show."""
@@ -158,7 +158,7 @@ def keys_row(change: KeysChanged) -> Row:
         name = "keys-deleted"
     # The bridge adds a receipt to each write, which would leave the keys without a common prefix.
     keys = list({key for key in stored + deleted if not key.startswith(RECEIPTS)} or {*stored, *deleted})
-    prefix = commonprefix(keys)  # noqa: RUF071  # keys have prefixes, not paths
+    prefix = common_prefix(min(keys, default=""), max(keys, default=""))
     event = KeyEvent(name, prefix, len(keys), change.revision, change.address, change.actor)
     return Row(change.at_ms, REVISION, change.revision, KEYS, event)
 
