@@ -331,7 +331,7 @@ async def test_a_restart_or_takeover_changes_nothing_and_a_dead_bridge_leaves_no
     await until_async(lambda: second.status.role == "standby")
     await asyncio.to_thread(world.memory.lose_lock, "artemis-bridge/test")
     await until_async(lambda: second.status.role == "leader" and second.status.is_ready and world.old.renewed)
-    assert first.status.role != "leader"
+    await until_async(lambda: first.status.role != "leader")  # it stops its work first
     await world.stop(first, second)
     await asyncio.to_thread(world.memory.advance, 100)
     third = world.run()
