@@ -168,8 +168,11 @@ def test_the_documentation_shows_what_is_printed(artemis: Artemis) -> None:
 
     examples = EXAMPLE.findall((ROOT / "docs/reference/command-line.md").read_text("utf-8"))
     assert len(examples) > 10
-    until(lambda: artemis("status").out.count("http://") == 3)
-    for command, output in examples:
+    (command, status), *others = examples
+    assert command == "status"
+    # On a busy machine, the status can have findings for a while.
+    until(lambda: shape((done := artemis("status")).out + done.err), equals=shape(status))
+    for command, output in others:
         done = artemis(command)
         assert shape(done.out + done.err) == shape(output), done
 
