@@ -1,6 +1,7 @@
 """Every read route, console page and read command, with arguments that match the data of ``writes.py``.
 
 Responses of a release and of this version are compared, so requests that a release lacks do no harm.
+Contract and unit tests send the same requests to a node in their own process.
 """
 
 import contextlib
@@ -111,10 +112,8 @@ def status_reads(service):
     yield "discovery/services-delta", {"regionId": "local", "zoneId": "z1", "version": 1}
     yield f"watch?since=1&services={service}&wait=0", None
     yield "watch?since=now&wait=0", None
-    for path in ("services", "services?trouble=true", "instances", f"instances?service={service}"):
+    for path in ("services", "services?trouble=true", "instances", f"instances?service={service}", "history"):
         yield path, None
-    # All events: a node adds some when it starts, so two versions would have different ones on a default page.
-    yield "history?limit=1000", None
     for path in ("machines", "regions", f"lost-services?text={service}"):
         yield path, None
     yield f"history?service={service}", None
@@ -183,9 +182,15 @@ def read_registry(node):
     return fetch(node, [*api_requests(registry_reads), *natives])
 
 
+def status_reads_with_whole_history(service):
+    """A node adds events when it starts, so two versions would have different ones on the history's default page."""
+    for path, body in status_reads(service):
+        yield "history?limit=1000" if path == "history" else path, body
+
+
 def read_status(node):
     others = (request for service in SERVICES for request in other_reads(service))
-    return fetch(node, [*api_requests(status_reads), *others])
+    return fetch(node, [*api_requests(status_reads_with_whole_history), *others])
 
 
 def read_openapi_routes(node):
