@@ -76,7 +76,6 @@ def test_all_views_agree_during_a_tour_of_the_features():
         assert all(f"kind={kind!r}" in "".join(scenario.steps) for kind in OWNERS)
 
 
-@pytest.mark.repetition
 @pytest.mark.slow
 def test_all_views_agree_after_generated_steps(monkeypatch):
     monkeypatch.setattr(AgreementMachine, "observed", ["us"])
