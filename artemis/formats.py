@@ -155,3 +155,5 @@ TEAMS: Final = 11
 """Teams own names, and their shares of the quotas limit writes (``teams``)."""
 FAILURE_ORDER: Final = 11
 """The state tells which instances registered after a Consul node began to hide them."""
+
+# Format 12, written by version 0.9.0, has the rules of format 11.

@@ -41,7 +41,7 @@ from tests.simulation.harness.disk import SimDisk
 from tests.support.replica import Replica, frozen_bytes, instance, register
 
 GOLDEN = Path(__file__).with_name("formats.txt")
-RELEASED_FORMAT = 10
+RELEASED_FORMAT = 11
 """Log format of the newest release."""
 SINCE_4 = {Manage, SetRetention, PutToken, DeleteToken, UseTokens}
 FORMER_NAMES = {"Configure": "SetProtection", "Limit": "SetQuota", "Retain": "SetRetention"}
@@ -157,7 +157,7 @@ def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     assert (restored.instance_count, restored.clock_ms) == (1, 5_000)
 
 
-@pytest.mark.parametrize("number", [5, 6, 7, 8, 9, 10])
+@pytest.mark.parametrize("number", range(5, RELEASED_FORMAT + 1))
 def test_a_released_log_gives_the_digest_and_snapshot_that_its_release_gave(number: int) -> None:
     golden, registry = stored(), filled(number)
     assert registry.state_digest().to_bytes(8) == golden["log", number, "digest"]
