@@ -66,7 +66,8 @@ async def measure(script: Path, pairs: int) -> tuple[float, float]:
         record.reset_mock()
         samples = [(await sample(_ignore_read), await sample(readers.RecentReaders.record)) for _ in range(pairs)]
     finally:
-        load.terminate()
+        if load.returncode is None:  # asyncio refuses to signal a process that has exited
+            load.terminate()
         await load.wait()
         listener.close()
     return statistics.median(off for off, _ in samples), statistics.median(on / off for off, on in samples)

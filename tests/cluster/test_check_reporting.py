@@ -16,6 +16,7 @@ from jepsen_lite.cluster import HOST, READY_S, Cluster
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.check_tls import python_server
+from tests.support.processes import signal_unless_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -144,7 +145,7 @@ def test_a_member_that_does_not_keep_up_says_so_and_hides_nothing(cluster, http,
         try:
             time.sleep(3)  # the fault itself: no processor time for three intervals
         finally:
-            os.kill(pid, signal.SIGCONT)
+            signal_unless_gone(pid, signal.SIGCONT)
         until(lambda: metric("artemis_check_probes_skipped_total") > skipped)
         assert "warning: n1: cannot keep up with its health checks" in artemis("status")
         assert "[!]cannot keep up with its health checks" in http.get("/readyz?verbose").text

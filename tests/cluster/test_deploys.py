@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.deployments import DRAIN_S, Deployment, Kind, accepts
+from tests.support.processes import signal_unless_gone
 from tests.support.programs import nginx_command, running
 from tools.releases import uv
 
@@ -213,8 +214,7 @@ def has_exited_after_failed_boot(old, new_pid):
     """
     if old.process.poll() is not None:
         return True
-    with suppress(ProcessLookupError):
-        os.kill(new_pid, signal.SIGCHLD)
+    signal_unless_gone(new_pid, signal.SIGCHLD)
     return False
 
 

@@ -25,6 +25,7 @@ from jepsen_lite.waiting import eventually, until
 from tests.cluster.calls import checked
 from tests.support.check_servers import grpc_health_server
 from tests.support.postgres import database_directory, find_program, postgres
+from tests.support.processes import is_running
 from tests.support.programs import running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -174,15 +175,7 @@ def test_the_process_starts_with_the_first_check_follows_reloads_and_ends_with_i
         config.write_text(f'check_networks = "127.0.0.2"\ncheck_ca_file = "{ca_file}"\n')
         reload_and_expect("failing")
         (pid,) = re.findall(r"checks started as process (\d+)", node.log_path.read_text())
-    until(lambda: has_exited(pid), "the probing process ends")
-
-
-def has_exited(pid):
-    try:
-        with open(f"/proc/{pid}/stat") as stat:
-            return stat.read().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return True
+    until(lambda: not is_running(pid), "the probing process ends")
 
 
 ACCEPT_FOREVER = """

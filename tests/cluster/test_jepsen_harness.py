@@ -21,6 +21,7 @@ from jepsen_lite.process import ClusterError
 from jepsen_lite.run import Settings, run
 from jepsen_lite.waiting import until
 from jepsen_lite.witness import Limits
+from tests.support.processes import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.tools]
 
@@ -32,14 +33,6 @@ SECONDS = 6.0
 
 def fake_cluster(directory: Path, bug: str = "") -> Cluster:
     return Cluster(directory, command=FAKE_NODE, environment={"FAKE_BUG": bug})
-
-
-def alive(pid: int) -> bool:
-    """False for a process that is gone or waits to be reaped."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
 
 
 def test_a_sound_cluster_is_valid(tmp_path: Path) -> None:
@@ -68,7 +61,7 @@ def test_teardown_ends_stopped_processes(tmp_path: Path) -> None:
         pids = [process.pid for process in cluster.nodes.values()]
         cluster.pause("n2")
         assert cluster.nodes["n2"].state == "paused"
-    assert not [pid for pid in pids if alive(pid)]
+    assert not [pid for pid in pids if is_running(pid)]
 
 
 def test_a_node_that_ends_at_once_is_reported_with_its_log(tmp_path: Path) -> None:
@@ -96,7 +89,7 @@ def test_processes_end_with_a_harness_that_is_killed(tmp_path: Path) -> None:
         pids = [int(pid) for pid in harness.stdout.readline().split()]
         harness.send_signal(signal.SIGKILL)
     assert len(pids) == 3
-    until(lambda: not any(map(alive, pids)), "the processes have ended", 10)
+    until(lambda: not any(map(is_running, pids)), "the processes have ended", 10)
 
 
 def test_free_ports_are_different_and_below_those_of_outgoing_connections() -> None:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,6 +15,7 @@ from artemis.api.cli import tools
 from artemis.client import ArtemisClient
 from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.waiting import until
+from tests.support.processes import signal_group_unless_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -85,6 +84,5 @@ def test_the_three_nodes_of_the_readme_form_a_cluster(tmp_path: Path) -> None:
         with ArtemisClient([f"http://127.0.0.1:{ports['8083']}"]) as client:
             assert [each.instance_id for each in client.lookup("orders").instances] == ["a"]
     finally:
-        with suppress(ProcessLookupError):
-            os.killpg(shell.pid, signal.SIGKILL)  # the nodes outlive the shell, in its process group
+        signal_group_unless_gone(shell.pid)  # the nodes outlive the shell, in its process group
         shell.wait()

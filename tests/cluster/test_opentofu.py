@@ -4,7 +4,6 @@ import contextlib
 import os
 import select
 import shutil
-import signal
 import socket
 import subprocess
 from pathlib import Path
@@ -18,6 +17,7 @@ from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.command_line import ARTEMIS
+from tests.support.processes import signal_group_unless_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("tofu")]
 
@@ -73,7 +73,7 @@ class Project:
                 yield process
             finally:
                 if process.poll() is None:
-                    os.killpg(process.pid, signal.SIGKILL)
+                    signal_group_unless_gone(process.pid)
 
     def run(self, script, status=0):
         """Run ``script``, confirm its prompt if it has one, and return its output."""

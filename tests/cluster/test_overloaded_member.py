@@ -14,6 +14,7 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import HEARTBEAT, REGISTER, instance
 from jepsen_lite.waiting import until
 from tests.support import eureka
+from tests.support.processes import signal_unless_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -60,7 +61,7 @@ def test_an_instance_is_held_while_its_heartbeats_fail_and_expires_afterwards(tm
                 time.sleep(0.4)  # the heartbeat has outlived its timeout when the node reads it
             finally:
                 for pid in pids:
-                    os.kill(pid, signal.SIGCONT)
+                    signal_unless_gone(pid, signal.SIGCONT)
             time.sleep(0.1)
         assert marks == [True]
         metrics = cluster.text(slow, "/metrics", 30)

@@ -20,6 +20,7 @@ from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support import exclusive_server, programs
 from tests.support.backends import fetch
+from tests.support.processes import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -96,13 +97,6 @@ class Copies:
         current = eventually(succeeded, step)
         print(f"{step}: {current['name']} served after {time.monotonic() - began:.1f} s")  # noqa: T201
         return current
-
-
-def is_running(pid):
-    """A zombie does not run, and an orphan stays one where no init process reaps it."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    return False
 
 
 def test_exactly_one_copy_runs_and_gets_the_traffic(tmp_path, monkeypatch):

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import resource
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +17,7 @@ from artemis.client import ArtemisClient, RetryPolicy
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.process import ClusterError
 from jepsen_lite.waiting import until
+from tests.support.processes import signal_group_unless_gone
 from tools.local_cluster import PortUnavailable
 from tools.run import free_first_port
 from tools.secure import Applications
@@ -232,8 +231,7 @@ class Reader:
         try:
             assert shell.wait(2 * DEADLINE_S) == 0, output.read_text() + errors.read_text()
         finally:
-            with suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGKILL)
+            signal_group_unless_gone(shell.pid)
             shell.wait()
         return output.read_text()
 

@@ -24,6 +24,7 @@ from jepsen_lite.regions import import_of, link
 from jepsen_lite.registry import REGION, REGISTER, SERVICE, ZONE, instance, instances_body, service_body
 from jepsen_lite.waiting import until
 from tests.cluster.calls import HOUR_MS, SETTLE_S, checked
+from tests.support.processes import is_running, signal_unless_gone, state_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -103,13 +104,6 @@ def worker_pids(cluster: Cluster) -> list[int]:
     return [int(pid) for _, pid in sorted(dict(started).items())]
 
 
-def state_of(pid: int) -> str:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
-        return "Z"
-
-
 def freeze(pid: int) -> None:
     os.kill(pid, signal.SIGSTOP)
     until(lambda: state_of(pid) == "T")
@@ -123,7 +117,7 @@ def frozen(*pids: int) -> Iterator[None]:
         yield
     finally:
         for pid in pids:
-            os.kill(pid, signal.SIGCONT)
+            signal_unless_gone(pid, signal.SIGCONT)
 
 
 class Connection:
@@ -391,7 +385,7 @@ def test_a_write_ages_in_the_backlog_while_no_worker_runs(
     pids = worker_pids(cluster)
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    until(lambda: {state_of(pid) for pid in pids} == {"Z"})
+    until(lambda: not any(map(is_running, pids)))
     assert NOT_APPLIED in once(cluster, register(service, "late", "x-artemis-timeout-ms: 250"))
 
 
@@ -441,7 +435,7 @@ def test_a_worker_that_fails_is_replaced(cluster: Cluster, both: list[Connection
     until(lambda: metric(cluster, FAILURES) == failures + 1)
     assert status_of(both[1].ask(get("/readyz"))) == 200
     wait_for_workers(cluster)
-    assert state_of(pid) == "Z"
+    assert not is_running(pid)
     assert metric(cluster, "artemis_register_requests_total") == registrations > 0
     until(lambda: b"\nartemis_reader_connections 1.0" in both[1].ask(get("/metrics")))
 
@@ -486,7 +480,7 @@ def test_a_node_that_stops_completes_open_requests(cluster: Cluster, both: list[
     until(lambda: cluster.nodes["n1"].exit_code == 0, seconds=SETTLE_S)
     cluster.nodes["n1"].reap()
     assert "at-shutdown" in (cluster.directory / "audit").read_text()
-    assert [state_of(pid) for pid in pids] == ["Z", "Z"]
+    assert [is_running(pid) for pid in pids] == [False, False]
 
 
 def test_workers_end_with_a_killed_node(cluster: Cluster, both: list[Connection], service: str) -> None:
@@ -498,7 +492,7 @@ def test_workers_end_with_a_killed_node(cluster: Cluster, both: list[Connection]
         later.ask(lookup("any", STALE))  # the worker has read the write
     os.kill(cluster.nodes["n1"].pid, signal.SIGKILL)
     assert UNKNOWN in both[0].ask()
-    until(lambda: [state_of(pid) for pid in pids] == ["Z", "Z"])
+    until(lambda: [is_running(pid) for pid in pids] == [False, False])
     cluster.nodes["n1"].reap()
 
 

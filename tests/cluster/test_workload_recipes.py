@@ -4,13 +4,12 @@ import json
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 import textwrap
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from tests.support.access import bearer
 from tests.support.http import snake_instance
 from tests.support.identity import Provider
 from tests.support.paths import ROOT
+from tests.support.processes import EXITED, signal_group_unless_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -162,14 +162,13 @@ def running_step(site, directory, respond):
             yield shell
         finally:
             (directory / "finish").touch()
-            with suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGKILL)
+            signal_group_unless_gone(shell.pid)
             shell.wait()
 
 
 def has_processes(group):
     listed = subprocess.run(["ps", "-A", "-o", "pgid=,stat="], capture_output=True, text=True, check=True).stdout
-    return any(pgid == str(group) and state[0] != "Z" for pgid, state in map(str.split, listed.splitlines()))
+    return any(pgid == str(group) and state[0] not in EXITED for pgid, state in map(str.split, listed.splitlines()))
 
 
 @pytest.mark.needs("bash", "curl", "jq", "ps")

@@ -1,10 +1,11 @@
 """Runs an application's server as a process."""
 
 import os
-import signal
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+
+from tests.support.processes import signal_group_unless_gone
 
 
 @contextmanager
@@ -24,7 +25,6 @@ def python_module(directory, variables, *arguments, log_name="log"):
     try:
         yield process
     finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+        signal_group_unless_gone(process.pid)
         process.wait()
         sys.stdout.write((directory / log_name).read_text())

@@ -5,7 +5,6 @@ import select
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 from jepsen_lite.waiting import until
@@ -17,17 +16,6 @@ def pid_in(path):
     """Wait until a program has written a line with its pid."""
     until(lambda: path.exists() and path.read_text().endswith("\n"), f"{path.name} is written")
     return int(path.read_text())
-
-
-def state_of(pid):
-    """The letter that ``ps`` shows, or None if the process does not exist."""
-    with suppress(FileNotFoundError, ProcessLookupError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    return None
-
-
-def is_running(pid):
-    return state_of(pid) not in (None, "Z")
 
 
 def with_default_signals(*command):

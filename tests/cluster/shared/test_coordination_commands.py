@@ -13,7 +13,8 @@ import pytest
 from artemis.api.cli import tools
 from artemis.client import Instance
 from jepsen_lite.waiting import until
-from tests.support.wrapped_programs import ARTEMIS, is_running, pid_in
+from tests.support.processes import is_running
+from tests.support.wrapped_programs import ARTEMIS, pid_in
 
 pytestmark = pytest.mark.cluster
 

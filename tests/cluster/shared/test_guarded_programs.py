@@ -15,7 +15,8 @@ from jepsen_lite.cluster import HOST, Cluster, free_ports, node_command
 from jepsen_lite.proxy import Proxies
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
-from tests.support.wrapped_programs import ARTEMIS, is_running, patched_watchdog, pid_in, with_default_signals
+from tests.support.processes import is_running, signal_group_unless_gone, signal_unless_gone
+from tests.support.wrapped_programs import ARTEMIS, patched_watchdog, pid_in, with_default_signals
 
 pytestmark = pytest.mark.cluster
 slow = pytest.mark.slow
@@ -66,7 +67,7 @@ def start(tmp_path):
     with suppress(FileNotFoundError, ProcessLookupError, ValueError):
         pid = int((tmp_path / "pid").read_text())
         if is_running(pid) and Path(f"/proc/{pid}/cwd").resolve() == tmp_path.resolve():
-            os.kill(pid, signal.SIGKILL)
+            signal_unless_gone(pid)
 
 
 def errors(tmp_path):
@@ -118,8 +119,7 @@ def test_no_descendant_outlives_the_lock(start, cluster, client, service, tmp_pa
         with client.lock(service, timeout_s=60):
             assert not is_running(worker)
         proxies.heal()
-        with suppress(ProcessLookupError):
-            os.killpg(wrapper.pid, signal.SIGCONT)
+        signal_group_unless_gone(wrapper.pid, signal.SIGCONT)
         assert wrapper.wait(60) == (-signal.SIGKILL if fault in ("kill", "kill the job") else 75), errors(tmp_path)
 
 
@@ -138,7 +138,7 @@ def test_a_signal_for_the_job_spares_a_watchdog_that_has_just_started_the_progra
         with client.lock(service, timeout_s=60):
             assert not is_running(worker)
     finally:
-        os.killpg(wrapper.pid, signal.SIGCONT)
+        signal_group_unless_gone(wrapper.pid, signal.SIGCONT)
     assert wrapper.wait(60) == (75 if number == signal.SIGSTOP else -number), errors(tmp_path)
 
 
@@ -346,7 +346,7 @@ def test_the_user_decides_about_leftovers(start, client, service, tmp_path, comm
     assert start(*command.split(), service, "--leftovers", policy, "--", "sh", "-c", script).wait(50) == 3
     running = [name for name in ("job", "pid") if is_running(pid_in(tmp_path / name))]
     if "job" in running:
-        os.kill(pid_in(tmp_path / "job"), signal.SIGKILL)
+        signal_unless_gone(pid_in(tmp_path / "job"))
     assert running == survivors
     assert not is_taken(client, service)
     assert not is_taken(client, f"primary/{service}")

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from jepsen_lite.waiting import until
-from tests.support.wrapped_programs import ARTEMIS, Terminal, is_running, pid_in, state_of, with_default_signals
+from tests.support.processes import is_running, signal_group_unless_gone, signal_unless_gone, state_of
+from tests.support.wrapped_programs import ARTEMIS, Terminal, pid_in, with_default_signals
 
 pytestmark = [
     pytest.mark.cluster,
@@ -139,7 +140,7 @@ def test_a_signal_for_the_whole_job_arrives_once(wrapper, kind, tmp_path, target
         assert log.read_text() == f"{name}\n"
     finally:
         if is_running(program):
-            os.kill(program, signal.SIGKILL)
+            signal_unless_gone(program)
         process.wait(60)
 
 
@@ -211,7 +212,7 @@ def test_signals_that_cannot_be_caught_reach_the_whole_job(wrapper, tmp_path):
             os.killpg(process.pid, signal.SIGCONT)
             until(lambda: state_of(worker) == "S")
         finally:
-            os.killpg(process.pid, signal.SIGKILL)
+            signal_group_unless_gone(process.pid)
     until(lambda: not is_running(worker))
 
 
