@@ -17,7 +17,7 @@ from jepsen_lite.environment import download_environment
 from tests.support.examples import without_local_constants
 from tools import releases
 
-pytest_plugins = ["tests.support.environment", "tests.support.scheduling", "tests.support.skips", "tests.support.tiers"]
+pytest_plugins = [f"tests.support.{name}" for name in ("environment", "forked_nodes", "scheduling", "skips", "tiers")]
 
 # As in a node. With Python's own thresholds, collections take a tenth of the time of all tests.
 gc.set_threshold(*GC_THRESHOLDS[:2], 700)  # tests have no GrowthCollector for the oldest generation

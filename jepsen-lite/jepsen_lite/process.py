@@ -7,7 +7,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Literal
+from typing import IO, Literal
 
 import httpx
 
@@ -59,17 +59,21 @@ class NodeProcess:
         self._forget()
         with self.log_path.open("ab") as log:
             self._log_offset = log.tell()
-            self._process = subprocess.Popen(
-                (*self.command, *once),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=inherited_environment() | self.environment,
-                start_new_session=True,  # a Ctrl-C at the terminal is for the harness alone
-            )
+            self._process = self.launch((*self.command, *once), inherited_environment() | self.environment, log)
         self._paused = False
         self._reaper = reaper
         reaper.watch(self._process.pid)
+
+    def launch(self, command: Sequence[str], environment: Mapping[str, str], log: IO[bytes]) -> subprocess.Popen[bytes]:
+        """Create the process for ``start``. ``tests/support/forked_nodes.py`` replaces this with a faster way."""
+        return subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            env=environment,
+            start_new_session=True,  # a Ctrl-C at the terminal is for the harness alone
+        )
 
     def strike(self) -> None:
         """Send SIGKILL and return at once; ``reap`` waits. A dead process stays dead."""

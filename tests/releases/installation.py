@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 
 import httpx
@@ -63,9 +63,7 @@ class Installation:
     @cached_property
     def declared(self):
         """The client's names and signatures, and the commands, flags and settings (``introspect.py``)."""
-        done = self.run("python", Path(__file__).with_name("introspect.py"))
-        assert done.returncode == 0, done.stderr
-        return set(json.loads(done.stdout))
+        return _introspect(self.bin, self.environment.get("PYTHONPATH", ""))
 
     def has_command(self, name):
         return f"command artemis {name}" in self.declared
@@ -100,6 +98,14 @@ class Installation:
                 yield Node(self, cluster.urls["n1"], cluster.data_dir("n1"), process.log_path, token, http)
             assert process.state == "running", process.log_tail()
             cluster.kill("n1")
+
+
+@cache
+def _introspect(bin, python_path):
+    """Cached, because it takes a second, and many tests make their own ``Installation`` of a release."""
+    done = Installation(bin, {"PYTHONPATH": python_path}).run("python", Path(__file__).with_name("introspect.py"))
+    assert done.returncode == 0, done.stderr
+    return frozenset(json.loads(done.stdout))
 
 
 @dataclass

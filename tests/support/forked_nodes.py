@@ -1,0 +1,126 @@
+"""A pytest plugin that forks the tests' nodes from interpreters that have already imported them (``fork_server.py``).
+
+Imports are nine tenths of the CPU time of a node's start, and the tests start hundreds of nodes. Only the first start
+of a ``NodeProcess`` that runs the working tree's ``artemis-node`` is forked. Restarts, other programs, and nodes whose
+surroundings could affect their imports still get a new interpreter.
+"""
+
+import itertools
+import json
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from jepsen_lite.cluster import READY_S, node_command
+from jepsen_lite.process import REAP_S, NodeProcess, inherited_environment
+from jepsen_lite.waiting import WaitTimeout, until
+from tests.support import fork_server
+from tests.support.processes import is_running, signal_unless_gone
+
+SERVERS = 3
+"""A fork inherits the hash seed. Servers take turns, so that three members iterate over sets in different orders."""
+
+
+class ForkedNode:
+    """The methods of ``subprocess.Popen`` that ``NodeProcess`` uses, for a process that is not our child."""
+
+    def __init__(self, reports):
+        self._reports = reports
+        self._lock = threading.Lock()  # several threads of a test may poll
+        self.returncode = None
+        self.pid = self._next_report()
+
+    def _next_report(self):
+        report = self._reports.recv(32)
+        assert report, "the fork server has failed"
+        return int(report)
+
+    def poll(self):
+        with self._lock:
+            if self.returncode is None and not is_running(self.pid):
+                with self._reports:
+                    self.returncode = self._next_report()
+        return self.returncode
+
+    def wait(self, timeout):
+        try:
+            until(lambda: self.poll() is not None, seconds=timeout)
+        except WaitTimeout:
+            raise subprocess.TimeoutExpired("artemis-node", timeout) from None
+        return self.returncode
+
+    def send_signal(self, number):
+        if self.poll() is None:
+            signal_unless_gone(self.pid, number)
+
+    def kill(self):
+        self.send_signal(signal.SIGKILL)
+
+
+class ForkServer:
+    """The client of one ``fork_server.py``."""
+
+    def __init__(self, environment):
+        self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            command = [sys.executable, "-P", fork_server.__file__]
+            self._process = subprocess.Popen(
+                command, stdin=theirs, stdout=subprocess.DEVNULL, env=environment, start_new_session=True
+            )
+
+    def fork(self, command, environment, log):
+        request = json.dumps({"command": list(map(os.fspath, command)), "environment": environment}).encode()
+        assert len(request) <= fork_server.REQUEST_BYTES_MAX
+        reports, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        reports.settimeout(READY_S)
+        with theirs:
+            socket.send_fds(self._requests, [request], [log.fileno(), theirs.fileno()])
+        return ForkedNode(reports)
+
+    def close(self):
+        self._requests.shutdown(socket.SHUT_RDWR)  # also for copies that a test's forks still have
+        self._requests.close()
+        self._process.wait(REAP_S)
+
+
+def surroundings(environment):
+    """What a new interpreter would inherit now, apart from the variables that a node reads only after its imports."""
+    variables = {
+        name: value
+        for name, value in environment.items()
+        if value and not name.startswith(("ARTEMIS_", "PYTEST_CURRENT_TEST"))
+    }
+    return variables, Path.cwd(), resource.getrlimit(resource.RLIMIT_NOFILE)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _fork_nodes():
+    if sys.platform != "linux":  # elsewhere, system libraries do not survive a fork
+        yield
+        return
+
+    usual = surroundings(inherited_environment())
+    new_interpreter = NodeProcess.launch
+    servers, turns, lock = [], itertools.count(), threading.Lock()
+
+    def launch(node, command, environment, log):
+        is_first_start = node.exit_code is None
+        if not (is_first_start and [command[0]] == node_command() and surroundings(environment) == usual):
+            return new_interpreter(node, command, environment, log)
+        with lock:
+            if not servers:
+                servers.extend(ForkServer(environment) for _ in range(SERVERS))
+            return servers[next(turns) % SERVERS].fork(command, environment, log)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NodeProcess, "launch", launch)
+        yield
+    for server in servers:
+        server.close()
