@@ -94,6 +94,7 @@ BUGS = {
 """By name: the function with the text to replace and its replacement, and the view that must show the bug."""
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(monkeypatch, bug):
     edit, view = BUGS[bug]
@@ -101,3 +102,8 @@ def test_a_planted_bug_is_found(monkeypatch, bug):
     with Scenario(observed=["us"], only=[view]) as scenario, pytest.raises(Difference) as found:
         tour(scenario)
     assert found.value.kind == view
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_still_applies(monkeypatch, bug):
+    plant(monkeypatch, *BUGS[bug][0])

@@ -210,14 +210,14 @@ def run(seed, budget):
     return history
 
 
-@pytest.mark.ci_sample(12)
+@pytest.mark.ci_sample(3)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(60))
 def test_a_prefix_returns_to_every_revision_whose_versions_are_promised(seed):
     run(seed, AMPLE)
 
 
-@pytest.mark.ci_sample(12)
+@pytest.mark.ci_sample(3)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(60))
 def test_with_a_full_budget_a_restore_is_exact_or_changes_nothing(seed, monkeypatch):
@@ -241,6 +241,13 @@ BUGS = {
 }
 
 
+@pytest.mark.tools
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_still_applies(monkeypatch, bug):
+    plant(monkeypatch, *BUGS[bug])
+
+
+@pytest.mark.ci_sample(4)
 @pytest.mark.tools
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(bug, monkeypatch):

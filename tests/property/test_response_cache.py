@@ -294,6 +294,14 @@ OMISSIONS_WITH_REGIONS = {
 
 
 @pytest.mark.tools
+def test_every_omission_still_applies():
+    for *edit, _ in (*OMISSIONS.values(), *OMISSIONS_WITH_REGIONS.values()):
+        with pytest.MonkeyPatch.context() as patch:
+            plant(patch, *edit)
+
+
+@pytest.mark.ci_sample(4)
+@pytest.mark.tools
 @pytest.mark.parametrize("omission", OMISSIONS)
 def test_an_omitted_dependency_is_found(monkeypatch, omission):
     *edit, prefix = OMISSIONS[omission]

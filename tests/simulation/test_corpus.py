@@ -40,6 +40,7 @@ def test_the_engine_keeps_its_promises(path: Path) -> None:
     pytest.fail("its triggers do not fire any more: record it again")
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.tools
 @pytest.mark.parametrize("path", PLANTED, ids=lambda path: path.stem)
 def test_without_the_guard_the_schedule_breaks_one(path: Path) -> None:

@@ -22,6 +22,7 @@ from artemis.outcomes import Unregistered
 from artemis.part import Command
 from tests.simulation.harness.http_scenario import drawn
 from tests.simulation.harness.world import Violation
+from tests.support.planting import CheckedPatch
 
 pytestmark = pytest.mark.tools
 
@@ -113,22 +114,31 @@ def cut_entries_in_two(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Subscription, "_take_batch", cut)
 
 
-@pytest.mark.parametrize(
-    ("plant", "expected"),
-    [
-        (forget_request_ids, "revision|more than once|executions|not in the log|lost"),
-        (call_every_refusal_definite, "definitely failed|failed for certain|which nobody added|lacks"),
-        (say_nothing_of_the_outcome, "says None of whether it happened"),
-        (read_without_a_barrier, "lacks|older|sees|asks from version"),
-        (claim_a_fresh_state, "ms old at most"),
-        (let_late_writes_wait, "allowed are|never answered"),
-        (drop_the_last_change_of_a_delta, "out of turn|lacks|too many|sees|differ"),
-        (skip_the_change_that_wakes, "out of turn|lacks|differ|sees"),
-        (vouch_for_what_is_not_applied, "out of turn|lacks|differ|sees|is told|no entry ends there"),
-        (cut_entries_in_two, "differ|part|torn|without"),
-        (answer_before_it_is_ordered, "after|older|wrong-answer|lost|repeated"),
-    ],
-)
+BUGS = [
+    (forget_request_ids, "revision|more than once|executions|not in the log|lost"),
+    (call_every_refusal_definite, "definitely failed|failed for certain|which nobody added|lacks"),
+    (say_nothing_of_the_outcome, "says None of whether it happened"),
+    (read_without_a_barrier, "lacks|older|sees|asks from version"),
+    (claim_a_fresh_state, "ms old at most"),
+    (let_late_writes_wait, "allowed are|never answered"),
+    (drop_the_last_change_of_a_delta, "out of turn|lacks|too many|sees|differ"),
+    (skip_the_change_that_wakes, "out of turn|lacks|differ|sees"),
+    (vouch_for_what_is_not_applied, "out of turn|lacks|differ|sees|is told|no entry ends there"),
+    (cut_entries_in_two, "differ|part|torn|without"),
+    (answer_before_it_is_ordered, "after|older|wrong-answer|lost|repeated"),
+]
+"""Each bug, and a pattern of the violation that it must cause."""
+
+
+@pytest.mark.parametrize("plant", [plant for plant, _ in BUGS])
+def test_a_planted_bug_still_applies(plant, monkeypatch):
+    patch = CheckedPatch(monkeypatch)
+    plant(patch)
+    assert patch.changes > 0
+
+
+@pytest.mark.ci_sample(4)
+@pytest.mark.parametrize(("plant", "expected"), BUGS)
 def test_a_planted_bug_is_found(
     plant: Callable[[pytest.MonkeyPatch], None], expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

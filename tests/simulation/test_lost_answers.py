@@ -56,6 +56,7 @@ def violations() -> Iterator[str]:
             yield str(violation)
 
 
+@pytest.mark.repetition
 @pytest.mark.tools
 def test_a_node_that_calls_every_late_write_not_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """In some runs another check reports a consequence first, such as a request that seems applied in part."""

@@ -131,9 +131,9 @@ PLANTED = {
     "tags are merged": ("request", '"env=b"', '"env=a"'),
     "a weight is lost": ("response", '"Passing": 3', '"Passing": 1'),
     "a tagged address is lost": ("response", '"wan_ipv4": {', '"other": {'),
-    "a warning is critical": ("response", '"Status": "warning"', '"Status": "critical"'),
     "filters are ignored": ("request", '["filter", ', '["unheard", '),
     "maintenance mode is not enabled": ("request", '["enable", "', '["enable", "false"], ["unheard", "'),
+    "a warning is critical": ("response", '"Status": "warning"', '"Status": "critical"'),
 }
 
 
