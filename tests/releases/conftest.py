@@ -9,7 +9,7 @@ import pytest
 
 from jepsen_lite.cluster import HOST, free_ports
 from tests.releases import reads, surface
-from tests.releases.installation import WORKING_TREE, Installation
+from tests.releases.installation import WORKING_TREE, Installation, as_cases
 from tests.releases.writes import Writer
 from tools.releases import Release, ReleaseUnavailable, releases
 
@@ -74,16 +74,19 @@ def exporter_port():
 
 @pytest.fixture(scope="session")
 def comparisons(current, exporter_port, tmp_path_factory):
-    try:
-        installed = {release: Installation(release.install()) for release in releases()}
-    except ReleaseUnavailable as exc:
-        pytest.skip(str(exc))
-    return {
-        release: Comparison(
-            release, old, current, tmp_path_factory.mktemp(release.version), free_ports(2), exporter_port
-        )
-        for release, old in (installed | {WORKING_TREE: current}).items()
-    }
+    """The ``Comparison`` of each release. It is made on first use, because installing a release takes seconds."""
+
+    class Comparisons(dict):
+        def __missing__(self, release):
+            try:
+                old = current if release == WORKING_TREE else Installation(release.install())
+            except ReleaseUnavailable as exc:
+                pytest.skip(str(exc))
+            directory = tmp_path_factory.mktemp(release.version)
+            self[release] = Comparison(release, old, current, directory, free_ports(2), exporter_port)
+            return self[release]
+
+    return Comparisons()
 
 
 @pytest.fixture(params=releases(), ids=lambda release: release.version)
@@ -91,7 +94,7 @@ def comparison(request, comparisons):
     return comparisons[request.param]
 
 
-@pytest.fixture(params=[*releases(), WORKING_TREE], ids=lambda release: release.version)
+@pytest.fixture(params=as_cases([*releases(), WORKING_TREE]))
 def any_comparison(request, comparisons):
-    """Like ``comparison``, and also with the working tree as the release."""
+    """Like ``comparison``, and also with the working tree as the release. The middle releases are repetitions."""
     return comparisons[request.param]

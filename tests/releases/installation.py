@@ -10,13 +10,16 @@ from functools import cache, cached_property
 from pathlib import Path
 
 import httpx
+import pytest
 
 from jepsen_lite.cluster import Address
 from tools.local_cluster import LocalCluster
-from tools.releases import Release
+from tools.releases import Release, releases
 
 WORKING_TREE = Release("", "unreleased")
 """Stands in for the next release, so that the writes and reads of its new features work before it is published."""
+MIDDLE_RELEASES = releases()[1:-1]
+"""Those between the oldest and the newest. CI has only small cases of them."""
 
 TIMEOUT_S = 120
 CONTEXT = "/servlet"
@@ -32,6 +35,14 @@ FLAGS = (
     "--check-networks=127.0.0.1",
 )
 """Flags of the nodes under test. A version is given those that it has."""
+
+
+def as_cases(chosen):
+    """Return a pytest parameter for each of these releases. Those of the middle releases are repetitions."""
+    return [
+        pytest.param(release, id=release.version, marks=pytest.mark.repetition if release in MIDDLE_RELEASES else ())
+        for release in chosen
+    ]
 
 
 @dataclass

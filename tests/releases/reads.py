@@ -147,10 +147,10 @@ def other_reads(service):
         yield f"/{path}", None
 
 
-def spellings(path):
+def spellings(path, prefixes):
     """Yield a path below ``/api/`` with each prefix, with and without ``.json``."""
     route, mark, query = path.partition("?")
-    for prefix in PREFIXES:
+    for prefix in prefixes:
         for suffix in ("", ".json"):
             yield f"{prefix}/api/{route}{suffix}{mark}{query}"
 
@@ -169,17 +169,17 @@ def fetch(node, requests):
     return responses
 
 
-def api_requests(reads):
+def api_requests(reads, prefixes):
     for service in SERVICES:
         for path, body in reads(service):
             # The fragment is not sent. It tells requests apart that name the service only in the body.
             fragment = f"#{service}" if service in str(body) else ""
-            yield from ((spelling + fragment, body) for spelling in spellings(path))
+            yield from ((spelling + fragment, body) for spelling in spellings(path, prefixes))
 
 
-def read_registry(node):
+def read_registry(node, prefixes=PREFIXES):
     natives = (request for service in SERVICES for request in (*native_reads(service), *key_reads(service)))
-    return fetch(node, [*api_requests(registry_reads), *natives])
+    return fetch(node, [*api_requests(registry_reads, prefixes), *natives])
 
 
 def status_reads_with_whole_history(service):
@@ -188,9 +188,9 @@ def status_reads_with_whole_history(service):
         yield "history?limit=1000" if path == "history" else path, body
 
 
-def read_status(node):
+def read_status(node, prefixes=PREFIXES):
     others = (request for service in SERVICES for request in other_reads(service))
-    return fetch(node, [*api_requests(status_reads_with_whole_history), *others])
+    return fetch(node, [*api_requests(status_reads_with_whole_history, prefixes), *others])
 
 
 def read_openapi_routes(node):

@@ -6,6 +6,7 @@ import pytest
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
+from tools.releases import releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -15,7 +16,7 @@ A, B, C = "127.0.0.11", "127.0.0.12", "127.0.0.13"
 
 @pytest.mark.repetition
 def test_nodes_can_be_written_at_any_member_before_during_and_after_the_upgrade(comparisons, tmp_path):
-    (old,) = [each.old for each in comparisons.values() if each.release.version == "0.3.0"]
+    (old,) = [comparisons[release].old for release in releases() if release.version == "0.3.0"]
     cluster = Cluster(tmp_path, arguments=FLAGS, environment=old.environment, older=old.bin / "artemis-node")
     for node in cluster.ids:
         cluster.change_version(node)

@@ -8,7 +8,7 @@ import pytest
 
 from jepsen_lite.cluster import free_ports
 from tests.releases import corpus_runner
-from tests.releases.installation import WORKING_TREE, Installation
+from tests.releases.installation import MIDDLE_RELEASES, WORKING_TREE, Installation
 from tools.releases import ReleaseUnavailable, releases
 
 PROGRAMS = corpus_runner.programs()
@@ -17,7 +17,7 @@ RUNS = [
         release,
         program,
         id=f"{release.version}-{program.name}",
-        marks=() if program.uses_working_tree(release) else pytest.mark.repetition,
+        marks=() if program.uses_working_tree(release) and release not in MIDDLE_RELEASES else pytest.mark.repetition,
     )
     for release in (*releases(), WORKING_TREE)
     for program in PROGRAMS

@@ -1,4 +1,7 @@
-"""Data that a release wrote opens in this version, and every read of it works."""
+"""Data that a release wrote opens in this version, and every read of it works.
+
+CI has the large cases for the oldest and the newest release and for the working tree, and a small one for the others.
+"""
 
 import shutil
 
@@ -9,8 +12,8 @@ from artemis.commands import LOG_FORMAT
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.releases import reads
-from tests.releases.content import assert_same_registry
-from tests.releases.installation import WORKING_TREE
+from tests.releases.content import assert_same_registry, lost_values
+from tests.releases.installation import MIDDLE_RELEASES, WORKING_TREE, as_cases
 from tests.releases.writes import Writer, instance
 from tools.releases import releases
 
@@ -22,13 +25,70 @@ def comparison(any_comparison):
     return any_comparison
 
 
+def failed_reads(responses):
+    return {label: response.text[:200] for label, response in responses.items() if response.is_server_error}
+
+
+def restore(comparison, backup, directory):
+    """Inspect a backup with this version, and restore it as the data of a node in ``directory``."""
+    settings = ("--node-id=n1", f"--peers=n1=127.0.0.1:{comparison.ports[1]}", f"--data-dir={directory / 'n1'}")
+    for command in (("inspect", backup), ("restore", backup, *settings)):
+        done = comparison.new.run("artemis", "snapshot", *command)
+        assert done.returncode == 0, done.stderr
+
+
+def check_versions_of_keys(release, responses):
+    history = responses["GET /api/keys/history"].json()
+    is_upgraded = release != WORKING_TREE and Version(release.version) < Version("0.6.0")
+    assert (history["versions_since"]["revision"] > 0) == is_upgraded
+    assert all(each["replaced"] == "dropped" for each in history["events"]) == is_upgraded
+
+
+@pytest.mark.parametrize("release", MIDDLE_RELEASES, ids=lambda release: release.version)
+def test_a_small_registry_opens_from_snapshot_log_and_backup(release, comparisons, tmp_path):
+    """Every kind of change, but none that needs many instances. The reads are those without a path prefix."""
+    comparison, backup, prefixes = comparisons[release], tmp_path / "artemis.backup", [""]
+    with comparison.old.node(tmp_path / "written", comparison.ports) as node:
+        Writer(node, comparison.exporter_port).both_rounds(with_sweeps=False)
+        saved = comparison.old.run("artemis", "snapshot", "save", backup, **node.cli_environment)
+        assert saved.returncode == 0, saved.stderr
+        expected = reads.read_registry(node, prefixes)
+
+    with comparison.new.node(tmp_path / "written", comparison.ports) as node:
+        assert_same_registry(expected, reads.read_registry(node, prefixes))
+        responses = reads.read_status(node, prefixes) | reads.read_console(node, follow_links=False)[0]
+        commands = reads.run_commands(node, comparison.new, "--json")
+    assert failed_reads(responses) == {}
+    assert {command: done.stderr or done.stdout for command, done in commands.items() if done.returncode} == {}
+    assert "Traceback" not in node.log_path.read_text()
+    check_versions_of_keys(release, responses)
+
+    restore(comparison, backup, tmp_path / "restored")
+    with comparison.new.node(tmp_path / "restored", comparison.ports) as node:
+        assert_same_registry(expected, reads.read_registry(node, prefixes))
+
+
 def test_the_registry_has_the_same_content(comparison):
     assert_same_registry(comparison.before.registry, comparison.after.registry)
 
 
+@pytest.mark.parametrize(
+    "any_comparison",
+    [each for each in releases() if Version(each.version) >= Version("0.8.0")],  # earlier ones have no history file
+    ids=lambda release: release.version,
+    indirect=True,
+)
+def test_the_history_has_the_same_events(comparison):
+    """The events of ``billing`` precede the snapshot, so a node that has lost its history cannot record them again."""
+    label = "GET /api/history?service=billing"
+    recorded, found = (each.responses[label].json()["events"] for each in (comparison.before, comparison.after))
+    assert len(recorded) > 10
+    assert list(lost_values(recorded, found)) == []
+
+
 def test_no_read_route_or_console_page_fails(comparison):
     responses = comparison.after.responses
-    assert {label: it.text[:200] for label, it in responses.items() if it.is_server_error} == {}
+    assert failed_reads(responses) == {}
     pages = {label: it.status_code for label, it in responses.items() if label.startswith("GET /ui/")}
     assert len(pages) > 30, "the links of the console were not followed"
     assert {label for label, status in pages.items() if status != 200} == set()
@@ -58,10 +118,7 @@ def test_the_read_commands_work(comparison, tmp_path):
 
 
 def test_versions_of_keys_begin_with_the_upgrade_and_the_history_says_so(comparison):
-    history = comparison.after.responses["GET /api/keys/history"].json()
-    is_upgraded = comparison.release != WORKING_TREE and Version(comparison.release.version) < Version("0.6.0")
-    assert (history["versions_since"]["revision"] > 0) == is_upgraded
-    assert all(each["replaced"] == "dropped" for each in history["events"]) == is_upgraded
+    check_versions_of_keys(comparison.release, comparison.after.responses)
 
 
 @pytest.mark.ci_sample(2)
@@ -83,16 +140,11 @@ def test_the_data_takes_new_writes_and_survives_a_crash(comparison, tmp_path):
 
 
 # 0.1.0 has no backups.
-@pytest.mark.parametrize(
-    "any_comparison", [*releases()[1:], WORKING_TREE], ids=lambda each: each.version, indirect=True
-)
+@pytest.mark.parametrize("any_comparison", as_cases([*releases()[1:], WORKING_TREE]), indirect=True)
 def test_backups_can_be_inspected_and_restored(comparison, tmp_path):
     assert comparison.data.exists()
     directory = tmp_path / comparison.release.version
-    settings = ("--node-id=n1", f"--peers=n1=127.0.0.1:{comparison.ports[1]}", f"--data-dir={directory / 'n1'}")
-    for command in (("inspect", comparison.backup), ("restore", comparison.backup, *settings)):
-        done = comparison.new.run("artemis", "snapshot", *command)
-        assert done.returncode == 0, done.stderr
+    restore(comparison, comparison.backup, directory)
     with comparison.new.node(directory, comparison.ports) as node:
         assert_same_registry(comparison.backed_up, reads.read_registry(node))
         responses = reads.read_status(node) | reads.read_console(node, follow_links=False)[0]

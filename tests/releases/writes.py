@@ -82,12 +82,14 @@ class Writer:
     def wait_for_listed(self, service, instance_ids):
         until(lambda: self.listed(service) == instance_ids, f"{service} lists {instance_ids}")
 
-    def both_rounds(self):
-        self.sweep("fleet-1")
+    def both_rounds(self, *, with_sweeps=True):
+        if with_sweeps:
+            self.sweep("fleet-1")
         self.changes("billing", 1)
         self.force_snapshot()
         snapshots = self.snapshots()
-        self.sweep("fleet-2")
+        if with_sweeps:
+            self.sweep("fleet-2")
         self.changes("orders", 2)
         self.wait_for_stale_links()
         assert self.snapshots() == snapshots, "the second round must stay in the log"

@@ -1,8 +1,8 @@
 """The checkers detect the planted bugs (mutants), and every planted bug still applies to the source.
 
-CI runs a few for each checker, and ``make test-repeats-planted`` all others that are detected quickly. The slow ones
-are left to ``make mutants``. The same seeds must be clean without a mutant, or a detection would show only that the
-simulator is broken. The named tests run by themselves in this suite.
+CI runs a few for each checker, and ``make test-repeats-simulation`` all others that are detected quickly. The slow
+ones are left to ``make mutants``. The same seeds must be clean without a mutant, or a detection would show only
+that the simulator is broken. The named tests run by themselves in this suite.
 """
 
 from __future__ import annotations
