@@ -142,6 +142,7 @@ def app(environ, start_response):
 """
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(
     ("worker", "patch"), [("gevent", PATCH), ("gevent", ""), ("gthread", ""), ("sync", "")], ids=lambda each: each[:7]
 )
@@ -354,6 +355,7 @@ class Caller(threading.Thread):
                 time.sleep(0.02)
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize(
     ("command", "workers", "extra"),
     [
@@ -422,6 +424,7 @@ def test_a_reload_behind_a_unix_socket_leaves_no_gap_and_no_instance_that_is_pul
         assert len(workers()) == 1
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("extra", ["", HIDDEN_MASTER], ids=["visible", "hidden"])
 @pytest.mark.parametrize("send", [os.kill, os.killpg], ids=["to the master", "to all"])
 def test_a_gunicorn_that_stops_is_unlisted_while_it_still_serves(run, client, service, port, send, extra):

@@ -137,6 +137,7 @@ def test_a_person_logs_in_drains_an_instance_and_is_named_in_its_history(browser
     assert row.endswith(f"{ANN} (shop-people)")
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("urls", [15], indirect=True)
 @pytest.mark.parametrize("stream", ["open", "closed"])
 def test_an_open_page_outlasts_a_refresh_without_an_id_token(browser, urls, artemis, tmp_path, stream):

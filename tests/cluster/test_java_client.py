@@ -95,6 +95,7 @@ async def cached(client: DiscoveryClient, service: str, ids: set[str]) -> None:
     await eventually_async(attempt, f"the cache of the discovery client holds {sorted(ids)}")
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("settings", generations())
 @pytest.mark.slow
 async def test_instances_outlive_the_leader_and_watchers_see_no_gap(

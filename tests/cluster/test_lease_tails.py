@@ -28,6 +28,7 @@ def test_no_lease_ends_early_or_late_while_leaders_are_killed_stopped_and_cut_of
     assert result == "valid", text
 
 
+@pytest.mark.repetition
 def test_c16_no_living_instance_disappears_when_leaders_are_killed(tmp_path: Path) -> None:
     """Renewed twice a second with a TTL of 3 s, through whichever node answers."""
     settings = Settings(

@@ -150,7 +150,7 @@ def check_drain(site, server, send=os.kill):
     assert "Traceback" not in site.log
 
 
-@pytest.mark.ci_sample(3)
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(
     ("application", "options", "prelude"),
     [
@@ -222,7 +222,7 @@ def test_django_whose_views_fail_to_import_is_never_listed(site, options):
     assert site.changes_since(revision) == []
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(
     ("has_hook", "name", "typo"),
     [

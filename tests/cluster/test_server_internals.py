@@ -168,6 +168,7 @@ def warnings(directory):
     return re.findall(r"artemis\.client WARNING (.*)", (directory / "log").read_text())
 
 
+@pytest.mark.ci_sample(12)
 @pytest.mark.parametrize(
     ("kind", "name", "loss"),
     [

@@ -40,7 +40,7 @@ def first_records(found):
 
 @pytest.mark.parametrize(
     ("count", "rdtype", "tcp"),
-    [(2, "A", False), (20, "A", False), (20, "SRV", True), pytest.param(200, "A", True, marks=pytest.mark.slow)],
+    [(2, "A", False), (20, "A", False), (20, "SRV", True), pytest.param(200, "A", True, marks=pytest.mark.repetition)],
 )
 def test_each_record_comes_first_equally_often(count, rdtype, tcp):
     found = responses(addresses(count), 2 * count, rdtype, tcp=tcp)

@@ -147,6 +147,7 @@ def run(seed):
     return scenario.seen
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first_seed", [0, 3, 6])
 def test_the_counts_equal_a_recount(monkeypatch, first_seed):

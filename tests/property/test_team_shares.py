@@ -281,6 +281,7 @@ def teams_after(registry, command):
     return list(teams.values())
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_write_is_refused_exactly_if_it_would_exceed_a_share(seed):
@@ -316,6 +317,7 @@ def test_a_write_is_refused_exactly_if_it_would_exceed_a_share(seed):
     assert len(refused) >= 5, refused
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_concurrent_writes_never_exceed_a_share_and_a_snapshot_decides_alike(seed):

@@ -130,6 +130,7 @@ def test_an_overloaded_prober_reports_nothing(start):
 # Promises 3 and 4: time bounds
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("result", [REFUSED, SILENT], ids=["refused", "silent"])
 @pytest.mark.parametrize("name", TIMINGS)
@@ -146,6 +147,7 @@ def test_failures_and_recoveries_are_noticed_in_time(start, name, result):
     assert not any(job.overruled for job in scenario.jobs.values())
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [0.8, 0, 0.5, 0.9])
 @pytest.mark.parametrize("name", ["default", "nearly-equal"])

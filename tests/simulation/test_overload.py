@@ -10,7 +10,7 @@ from tests.simulation.harness.overload.run import simulate
 from tests.simulation.harness.overload.scenarios import SCENARIOS, Scenario, capped, drawn
 from tests.simulation.harness.world import World
 
-SLOW = ("cap-0.6", "slow-follower")
+SLOW = ("slow-follower",)
 """All other scenarios are repetitions."""
 
 

@@ -53,6 +53,7 @@ def start_slow_entry(cluster, seconds_by_node):
     propose(cluster, leader_of(cluster), "slow", 8_000)
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(15))
 def test_a_failover_after_generated_faults_serves_as_in_a_fresh_cluster(seed):

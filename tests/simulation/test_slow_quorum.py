@@ -180,7 +180,7 @@ def test_the_status_tells_a_slow_disk_from_a_shortage_of_cpu() -> None:
     assert not any(peer.slow_disk or peer.short_of_cpu for peer in leader.readiness.status().peers)
 
 
-@pytest.mark.ci_sample(3)
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "members"), [(seed, 3 + seed % 2 * 2) for seed in range(40)])
 def test_a_quorum_makes_progress_under_generated_slowness(seed: int, members: int) -> None:

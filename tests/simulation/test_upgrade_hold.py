@@ -65,6 +65,7 @@ def disturb(cluster, rng):
     rest(cluster)
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("size", [1, 3, 5])

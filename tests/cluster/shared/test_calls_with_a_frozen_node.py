@@ -13,7 +13,7 @@ from tests.support.callers import CALLERS, Server
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("library", CALLERS)
 def test_a_post_reaches_the_successor_of_the_only_known_instance(cluster, service, library):
     frozen = cluster.followers()[0]

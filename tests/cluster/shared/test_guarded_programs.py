@@ -562,6 +562,7 @@ def test_lock_and_run_wait_at_a_full_session_quota(start, tmp_path):
 # Restoring a backup
 
 
+@pytest.mark.ci_sample(1)
 @slow
 @pytest.mark.parametrize("is_revoked", [False, True], ids=["held", "revoked"])
 def test_a_holder_that_reaches_a_restored_cluster_stops_before_its_successor_starts(start, tmp_path, is_revoked):

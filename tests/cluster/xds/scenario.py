@@ -188,12 +188,12 @@ class Scenario:
         eventually(lambda: self.envoy_admin("ready"), "Envoy is ready")
         self.callers["envoy"] = self.run("envoy", [*self._commands["python"], f"{HOST}:{port}", "envoy"])
 
-    def start_all_callers(self, cluster, envoy_extra=""):
+    def start_all_callers(self, cluster, envoy_extra="", languages=LANGUAGES):
         """They reach the members by one DNS name."""
         dns_port = self.start_name_server(cluster)
         address = f"dns://{HOST}:{dns_port}/xds.example:{cluster.xds_port}"
         bootstrap = self.artemis(f"xds-bootstrap --address {address}")
-        self.start_grpc_callers(bootstrap)
+        self.start_grpc_callers(bootstrap, languages=languages)
         self.start_envoy(cluster, dns_port, lambda config: config + envoy_extra)
         return bootstrap
 

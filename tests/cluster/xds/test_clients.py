@@ -47,6 +47,10 @@ ENVOY_TLS = """
               - {certificate_chain: {filename: FOLDER/cert.pem}, private_key: {filename: FOLDER/key.pem}}
 """
 
+with_languages = pytest.mark.parametrize(
+    "languages", [pytest.param(["go"], id="go"), pytest.param(LANGUAGES, id="all", marks=pytest.mark.repetition)]
+)
+
 
 @pytest.mark.needs(address="::1")
 def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypatch):
@@ -123,12 +127,13 @@ def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypat
     assert metric(cluster, "n1", "artemis_xds_rejections_total") == 0
 
 
-def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypatch):
+@with_languages
+def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypatch, languages):
     cluster = start_cluster(scenario, monkeypatch)
     scenario.deploy("a")
     scenario.deploy("b")
     all_members = scenario.artemis("xds-bootstrap")
-    scenario.start_all_callers(cluster)
+    scenario.start_all_callers(cluster, languages=languages)
     scenario.expect(a=1, b=1)
 
     # Each caller loses the member that it uses at least once, and must learn of a change from another.
@@ -149,7 +154,7 @@ def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypat
     until(lambda: state_age_ms() > 10_000, equals=True)
     refused = metric(cluster, "n3", 'artemis_xds_refused_total{code="UNAVAILABLE"}')
     # New callers skip the dead members in their file, and the last one serves them what it has.
-    late = scenario.start_grpc_callers(all_members, suffix="-late")
+    late = scenario.start_grpc_callers(all_members, suffix="-late", languages=languages)
     scenario.expect(a=1, b=1)
     assert scenario.failures() == []
     scenario.stop_callers(late)
@@ -194,10 +199,11 @@ def test_callers_leave_a_member_that_is_cut_off(scenario, monkeypatch, can_ask_o
     assert scenario.failures() == []
 
 
-def test_callers_outlive_the_xds_process(scenario, monkeypatch):
+@with_languages
+def test_callers_outlive_the_xds_process(scenario, monkeypatch, languages):
     cluster = start_cluster(scenario, monkeypatch, size=1, arguments=["--readers=1"])
     scenario.deploy("a")
-    scenario.start_all_callers(cluster)
+    scenario.start_all_callers(cluster, languages=languages)
     scenario.expect(a=1)
     (pid,) = re.findall(r"xds started as process (\d+)", cluster.nodes["n1"].log_path.read_text())
     os.kill(int(pid), signal.SIGKILL)

@@ -33,8 +33,8 @@ SERVICE_CONFIG = {
 }
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.parametrize("language", LANGUAGES)
+@pytest.mark.ci_sample(1)
+@pytest.mark.parametrize("language", LANGUAGES[::-1])
 def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypatch, language):
     everybody = threading.Barrier(CONCURRENT_CALLS)
 

@@ -425,6 +425,7 @@ def test_an_error_status_is_returned_and_counts_against_its_instance(
     assert Counter(caller.get().status for _ in range(16)) == {200: 16 - errors, status: errors}
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 def test_a_slow_response_is_reported_and_not_repeated(new_caller, instance, frozen_backoff):
     a, b = instance("a", zone="z1"), instance("b")
@@ -437,7 +438,7 @@ def test_a_slow_response_is_reported_and_not_repeated(new_caller, instance, froz
     assert caller.get().text == "b"
 
 
-@pytest.mark.ci_sample(4)
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("stalls_in", ["connect", "handshake"])
 def test_a_host_that_does_not_respond_leaves_time_for_another(new_caller, cluster, instance, stack, stalls_in):
@@ -795,6 +796,7 @@ def test_connections_to_many_instances_are_reused(caller, instance):
     assert has_been_idle or all(len({request.client_port for request in each.received}) == 1 for each in servers)
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 def test_an_idle_connection_is_dropped_before_uvicorn_would_close_it(caller, instance):
     a = instance()

@@ -42,7 +42,7 @@ def test_a_blocking_class_has_the_methods_of_its_counterpart(class_name):
     assert blocking == asynchronous, "run make fix"
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("opening", ["with ArtemisClient([]) as client: ", "client = ArtemisClient.from_env()\n"])
 @pytest.mark.parametrize(("class_name", "expression"), OBJECTS.items())

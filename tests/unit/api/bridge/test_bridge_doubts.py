@@ -61,6 +61,7 @@ def write_unrelated_keys(world):
 # Lost keys
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
 @pytest.mark.parametrize("loss", ["restart", "restore"])

@@ -116,7 +116,7 @@ def random_instance(rng):
 
 
 @pytest.mark.sample(8)
-@pytest.mark.ci_sample(20)
+@pytest.mark.ci_sample(10)
 @pytest.mark.parametrize("seed", range(80))
 def test_the_notice_restores_a_generated_instance(site, seed):
     rng = random.Random(seed)
@@ -198,6 +198,7 @@ def test_a_job_is_told_what_else_it_drops_without_the_values(job, old, lost):
     assert not any(secret in printed for secret in ("t0ken", "b3arer"))
 
 
+@pytest.mark.ci_sample(6)
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_notice_of_a_job_has_a_value_of_a_generated_instance(job, seed):

@@ -116,6 +116,7 @@ def allowed(token):
     return found | {each: {name for name in PROBES if name.startswith(policy.prefixes(each))} for each in LISTS[3:]}
 
 
+@pytest.mark.ci_sample(30)
 @pytest.mark.sample(10)
 @pytest.mark.parametrize("seed", range(200))
 def test_the_warning_restores_a_generated_token(site, seed):

@@ -103,6 +103,7 @@ async def test_a_short_outage_stays_in_the_chart_after_its_events_are_evicted(me
     assert (await member.charts.chart("busy", PERIODS["30d"])).serving[-1] == 0
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("length", [10, 5_000])
 async def test_ever_new_service_ids_stay_within_the_size_too(member, length):
