@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
+import json
 import logging
 from contextlib import ExitStack
 from functools import cache, partial
@@ -51,6 +53,28 @@ def package_index() -> dict[str, str]:
     return releases.package_index() | download_environment()
 
 
+@pytest.fixture(scope="session")
+def run_directory(tmp_path_factory, worker_id):
+    """A temporary directory that all workers of this run share."""
+    own_directory = tmp_path_factory.getbasetemp()
+    return own_directory if worker_id == "master" else own_directory.parent
+
+
+@pytest.fixture(scope="session")
+def once_per_run(run_directory):
+    """A function that returns the result of ``build()``, which only one worker calls. The result must fit in JSON."""
+
+    def once_per_run(name, build):
+        path = run_directory / f"{name}.json"
+        with path.open("a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            if not path.read_text():
+                json.dump(build(), file)
+        return json.loads(path.read_text())
+
+    return once_per_run
+
+
 class TemplateCache(jinja2.FileSystemBytecodeCache):
     """Compiled templates in a directory that workers share, each read only once by a process."""
 
@@ -67,10 +91,9 @@ class TemplateCache(jinja2.FileSystemBytecodeCache):
 
 
 @pytest.fixture(scope="session", autouse=True)
-def compile_once(tmp_path_factory, worker_id):
+def compile_once(run_directory):
     """Cache the compiled route paths and console templates, which thousands of applications have in common."""
-    own_directory = tmp_path_factory.getbasetemp()
-    templates = TemplateCache(own_directory if worker_id == "master" else own_directory.parent)
+    templates = TemplateCache(run_directory)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(jinja2, "Environment", partial(jinja2.Environment, bytecode_cache=templates))
         patch.setattr(routing, "compile_path", cache(routing.compile_path))

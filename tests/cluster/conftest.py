@@ -43,10 +43,10 @@ async def calls(cluster: Cluster) -> AsyncIterator[Calls]:
 
 
 @pytest.fixture(scope="session")
-def class_path(tmp_path_factory: pytest.TempPathFactory) -> str:
+def class_path(once_per_run, tmp_path_factory: pytest.TempPathFactory) -> str:
     """The class path of the program that calls the Java SDK. Skips the test if the program cannot be built."""
     try:
-        return build(tmp_path_factory.mktemp("java-sdk-build"))
+        return once_per_run("java-sdk", lambda: build(tmp_path_factory.mktemp("java-sdk-build")))
     except Unavailable as exc:
         pytest.skip(str(exc))
 

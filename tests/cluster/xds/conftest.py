@@ -1,6 +1,4 @@
 import contextlib
-import fcntl
-import json
 
 import pytest
 
@@ -10,17 +8,9 @@ from tests.support.grpc_callers import build_callers
 
 
 @pytest.fixture(scope="session")
-def caller_commands(tmp_path_factory, worker_id):
+def caller_commands(once_per_run, tmp_path_factory):
     require("envoy")
-    base = tmp_path_factory.getbasetemp()
-    built = (
-        base if worker_id == "master" else base.parent
-    ) / "grpc-callers.json"  # the workers of a run share one build
-    with built.open("a") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        if not built.read_text():
-            json.dump(build_callers(tmp_path_factory.mktemp("grpc-callers")), file)
-    return json.loads(built.read_text())
+    return once_per_run("grpc-callers", lambda: build_callers(tmp_path_factory.mktemp("grpc-callers")))
 
 
 @pytest.fixture
