@@ -4,11 +4,13 @@ import math
 import random
 import re
 from collections import Counter
+from functools import cached_property
 
 import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 from artemis.api.config.machine import MIB, cpu_cores, this_machine
+from tools.releases import releases
 
 WORKERS_MAX = 8
 """Each worker collects all tests, and the longest file bounds the run, so more workers would gain little."""
@@ -19,6 +21,8 @@ LONGEST_FIRST = (
     "tests/kubernetes/",
     "tests/cluster/shared/",
     "tests/cluster/test_migration.py",
+    "tests/cluster/deploying/",
+    "tests/cluster/xds/",
     "tests/simulation/test_mutants.py",
     "tests/simulation/test_overload.py",
     "tests/differential/",
@@ -35,6 +39,23 @@ SHARE_A_RELEASE = [
 ]
 """In these files, the tests with a version in their id share that release's installation, nodes and data."""
 
+WAITING_WORKERS = 2
+"""Further workers outside the quick tier. They run only ``MOSTLY_WAITING``, and so add little to the peak load."""
+MOSTLY_WAITING = (
+    "tests/cluster/shared",
+    *(
+        f"tests/cluster/test_{name}.py"
+        for name in (
+            *("paging", "patroni", "failover", "health_checks", "client_servers", "java_sdk", "changing_credentials"),
+            *("capacity", "partitions", "bridge_eureka", "programs", "overloaded_member", "slow_links", "slow_disks"),
+            *("primary_scenario", "workload_recipes", "lease_ends", "protection"),
+        )
+    ),
+    *(release.version for release in releases()[1:-1]),
+)
+"""Units of work that use a CPU for at most about a quarter of their time in CI, the longest first."""
+_GENERAL_WORKERS = pytest.StashKey[int]()
+
 
 def worker_count(cores, memory_bytes, extra=0):
     """Return a worker for each core and ``extra`` more, within the cap and the memory."""
@@ -48,7 +69,10 @@ def workers_here(extra=0):
 
 def pytest_xdist_auto_num_workers(config):
     # More workers than cores, because tests wait: the slow ones for about half of their time.
-    return workers_here(extra=1 if config.option.tier == "quick" else 2)
+    if config.option.tier == "quick":
+        return workers_here(extra=1)
+    config.stash[_GENERAL_WORKERS] = workers_here(extra=2)
+    return workers_here(extra=2 + WAITING_WORKERS)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -86,6 +110,25 @@ class Scheduling(LoadScopeScheduling):
         if path in SHARE_A_RELEASE and (version := re.search(r"\d+\.\d+\.\d+|unreleased", name)):
             return version[0]
         return path
+
+    @cached_property
+    def _waiting_workers(self):
+        """The workers beyond the general ones. There are none if ``-n`` has given their number."""
+        return self.nodes[self.config.stash.get(_GENERAL_WORKERS, len(self.nodes)) :]
+
+    def _assign_work_unit(self, node):
+        if node in self._waiting_workers:
+            preferred = [scope for scope in MOSTLY_WAITING if scope in self.workqueue]
+            if not preferred:
+                node.shutdown()
+                return
+        elif self._waiting_workers:
+            preferred = [scope for scope in self.workqueue if scope not in MOSTLY_WAITING]
+        else:
+            preferred = []
+        if preferred:
+            self.workqueue.move_to_end(preferred[0], last=False)
+        super()._assign_work_unit(node)  # takes the first unit of the queue
 
 
 def pytest_xdist_make_scheduler(config, log):

@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from tests.support.scheduling import WORKERS_MAX, worker_count, workers_here
+from tests.support.paths import ROOT
+from tests.support.scheduling import MOSTLY_WAITING, WAITING_WORKERS, WORKERS_MAX, worker_count, workers_here
 from tests.support.tiers import NO_QUICK_TESTS
 
 pytestmark = pytest.mark.tools
@@ -53,6 +54,25 @@ def test_a_command_line_selects_its_cases(run_pytest, arguments, seeds):
 def test_bare_pytest_runs_the_quick_tier_in_parallel_and_imports_no_slow_file(run_pytest, tmp_path):
     (tmp_path / "test_slow.py").write_text("raise RuntimeError\npytestmark = pytest.mark.slow\n")
     assert re.search(rf"\n{workers_here(extra=1)} workers? \[1 item\]", run_pytest())
+
+
+@pytest.mark.parametrize("waiting_files", [0, 3])
+def test_every_file_runs_and_the_further_workers_take_only_those_that_wait(run_pytest, tmp_path, waiting_files):
+    waiting, busy = MOSTLY_WAITING[1 : 1 + waiting_files], [f"test_busy_{number}.py" for number in range(20)]
+    for name in (*waiting, *busy):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("import pytest\n@pytest.mark.slow\ndef test(): pass\n")
+    output = run_pytest("--tier=rest", "-v")
+    worker_of = {path: worker for worker, path in re.findall(r"(gw\d+)\].* PASSED (\S+)::", output)}
+    assert worker_of.keys() == {*waiting, *busy, "test_sampled.py"}
+    general = {worker_of[name] for name in busy}
+    assert len(general) <= workers_here(extra=2)
+    if waiting and workers_here(extra=2 + WAITING_WORKERS) > workers_here(extra=2):
+        assert worker_of[waiting[0]] not in general
+
+
+def test_the_files_that_mostly_wait_exist():
+    assert [path for path in MOSTLY_WAITING if path.startswith("tests/") and not (ROOT / path).exists()] == []
 
 
 @pytest.mark.parametrize(
