@@ -34,10 +34,10 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help links pyright-stubs .venv run run-regions demo example screenshots docs test-docs test test-slow test-tools test-rest test-interpreter test-repeats upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
+.PHONY: help links pyright-stubs .venv run run-regions demo example screenshots docs test-docs test test-slow test-tools test-rest test-interpreter test-repeats test-repeats-simulation test-repeats-cluster test-repeats-protocols test-repeats-releases test-repeats-python upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
 
 help:  ## list the targets
-	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-24s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 .venv: $(INSTALLED)  ## the virtual environment, rebuilt when pyproject.toml or requirements/ change
 
@@ -110,10 +110,29 @@ INTERPRETER_TESTS := tests/cluster tests/unit/client tests/unit/consensus $(addp
 test-interpreter:  ## the part of make test that depends most on the version of Python
 	$(MAKE) test TESTS="$(INTERPRETER_TESTS)"
 
-test-repeats: $(INSTALLED)  ## before a release: further seeds and variants, benchmarks, the middle releases, and all of make test on the newest Python
-	$(PYTEST) --tier=repeats $(ARGS)
+test-repeats:  ## before a release: all that CI leaves out, which is the five targets below
+	$(MAKE) --keep-going --jobs=1 $(addprefix test-repeats-,simulation cluster protocols releases python)
+
+REPEATS_SIMULATION := tests/simulation tests/property tests/unit/artemis tests/unit/consensus
+REPEATS_CLUSTER := tests/cluster/test_*.py
+REPEATS_RELEASES := tests/releases
+
+test-repeats-simulation: $(INSTALLED)  ## further seeds and planted bugs for consensus and the state machine
+	$(PYTEST) --tier=repeats $(REPEATS_SIMULATION) $(ARGS)
+
+test-repeats-cluster: $(INSTALLED)  ## further scenarios on real nodes, and the tests of the benchmarks
+	$(PYTEST) --tier=repeats $(REPEATS_CLUSTER) $(ARGS)
+
+# All folders that the other targets do not name, so that a new one cannot be left out.
+test-repeats-protocols: $(INSTALLED)  ## further variants for the protocols, clients, commands and Kubernetes
+	@$(PYTEST) --tier=repeats $(addprefix --ignore=,$(wildcard $(REPEATS_SIMULATION) $(REPEATS_CLUSTER) $(REPEATS_RELEASES))) $(ARGS)
+
+test-repeats-releases: $(INSTALLED)  ## large cases, programs and rolling upgrades of the middle releases
+	$(PYTEST) --tier=repeats $(REPEATS_RELEASES) $(ARGS)
 	@$(BIN)/python -m tools.upgrade --middle
 	$(PYTEST) -n 0 tests/releases/check_round_trip.py -m repetition
+
+test-repeats-python:  ## all of make test on the newest Python
 	$(MAKE) test PYTHON=python3.15 VENV=.venv-3.15
 
 upgrade-test: $(INSTALLED)  ## rolling upgrades from the oldest and the newest release (tools/releases.txt), and a rollback, under load

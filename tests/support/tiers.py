@@ -18,6 +18,8 @@ SLOW_TIMEOUT_S = 900
 NO_QUICK_TESTS = re.compile(
     rb"\npytestmark = \[?\s*(pytest\.mark\.\w+,\s+)*pytest\.mark\.(slow|tools|repetition)[,\]\n]"
 )
+ONLY_REPETITIONS = pytest.StashKey[set[str]]()
+"""The collected tests of which CI runs no case, as ``path::function``."""
 
 
 def pytest_addoption(parser):
@@ -54,13 +56,18 @@ def pytest_ignore_collect(collection_path, config):
 
 
 @pytest.hookimpl(tryfirst=True)  # before the option -m reads the marks
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     by_test = defaultdict(list)
     for item in items:
         by_test[item.parent, item.originalname].append(item)
     for cases in by_test.values():
         mark_repetitions(cases)
         mark_unsampled_cases(cases)
+    config.stash[ONLY_REPETITIONS] = {
+        f"{parent.nodeid.partition('::')[0]}::{name}"
+        for (parent, name), cases in by_test.items()
+        if all(case.get_closest_marker("repetition") for case in cases)
+    }
     for item in items:
         if not is_quick(item):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))

@@ -20,6 +20,7 @@ from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.part import StateLimits
 from tests.support.paths import ROOT
+from tests.support.tiers import ONLY_REPETITIONS
 
 PAGE = ROOT / "docs" / "reference" / "guarantees.md"
 TESTS = tomllib.loads((ROOT / "tests" / "guarantees.toml").read_text("utf-8"))
@@ -77,6 +78,14 @@ def test_every_entry_belongs_to_one_sentence() -> None:
         for opening, tests in entries.items():
             assert tests, opening
             assert sum(sentence.startswith(opening) for sentence in sentences(page[heading])) == 1, opening
+
+
+@pytest.mark.slow  # the quick tier does not collect all files
+def test_every_promise_has_a_test_in_ci(pytestconfig: pytest.Config) -> None:
+    """This knows only the files that the run has collected, which in ``make test-slow`` are all."""
+    repetitions = pytestconfig.stash[ONLY_REPETITIONS]
+    promises = [entry for entries in TESTS.values() for entry in entries.items()]
+    assert [opening for opening, tests in promises if repetitions.issuperset(tests)] == []
 
 
 def test_every_test_named_exists() -> None:
