@@ -10,6 +10,7 @@ from contextlib import closing
 
 import httpx
 import pytest
+from packaging.version import Version
 
 from artemis.client import ArtemisClient, RetryPolicy
 from artemis.commands import LOG_FORMAT
@@ -148,6 +149,25 @@ def test_an_upgrade_is_tried_rolled_back_repeated_and_finalized(release, current
         assert not re.findall(r".*(?:quarantine|differs|Traceback).*", process.log_path.read_text("utf-8"))
 
 
+def check_history(operator):
+    """The history has the events of the first upgrade. It has those of the rollback too, or else a gap for them."""
+
+    def history(service):
+        found = operator.http.get("/api/history", params={"service": service, "limit": 1_000}).json()
+        return None if "degraded" in found else found
+
+    def recorded_ms(found):
+        """Events that come from the registry's state, and not from the history's file, lack ``serving``."""
+        return [event["at"] for event in found["events"] if "serving" in event]
+
+    found = until(lambda: history("stock"))
+    assert min(recorded_ms(found)) > 0
+    if Version(operator.version) >= Version("0.8.0"):  # the release has kept recording
+        assert len(recorded_ms(until(lambda: history("rolled-back")))) == 2
+    else:
+        assert min(recorded_ms(found)) <= found["gaps"][-1]["since"] < found["gaps"][-1]["until"]
+
+
 def round_trip(operator, load, exporter_port):
     cluster = operator.cluster
     held_format = RELEASE_FORMATS[operator.version]
@@ -193,17 +213,12 @@ def round_trip(operator, load, exporter_port):
         assert operator.accepts(name, created)
         assert not operator.accepts(name, revoked)
     assert_same_registry(operator.registry(), registry)  # in this order, because the new version may add fields
-    Writer(operator.node).force_snapshot()
+    writer = Writer(operator.node)
+    writer.register(instance("rolled-back", "a"))
+    writer.by_key("unregister", [instance("rolled-back", "a")])
+    writer.force_snapshot()
     upgrade()
-
-    # The history has the events of the first upgrade, and a gap for the rollback.
-    def history():
-        found = operator.http.get("/api/history", params={"service": "stock", "limit": 1_000}).json()
-        return None if "degraded" in found else found
-
-    found = until(history)
-    recorded_ms = [event["at"] for event in found["events"] if "serving" in event]
-    assert 0 < min(recorded_ms) <= found["gaps"][-1]["since"] < found["gaps"][-1]["until"]
+    check_history(operator)
 
     # The last hold keeps the format, and its removal finalizes the upgrade without a restart.
     for name in cluster.ids:
