@@ -59,6 +59,8 @@ pyright-stubs: $(RUNTIME)
 
 $(INSTALLED): $(RUNTIME) requirements/dev.txt | pyright-stubs
 	@$(INSTALL) --requirement requirements/dev.txt
+	@# schemathesis installs rich, with which httpx imports its own command: 40 ms in each process that a test starts.
+	@echo 'import sys; sys.modules["httpx._main"] = None' >"$$(echo $(VENV)/lib/python*/site-packages)/no_httpx_command.pth"
 	@touch $@
 
 run: $(RUNTIME)  ## a three-node cluster on loopback in the foreground, data under .artemis/; other ports with PORT=6081
@@ -93,7 +95,7 @@ test-docs: docs $(INSTALLED)  ## make docs, and check the site in the Chromium o
 test: $(INSTALLED)  ## quick tests of every feature, in parallel; choose with ARGS="-k name"
 	$(PYTEST) --tier=quick $(TESTS) $(ARGS)
 
-test-slow: $(INSTALLED)  ## the product's other tests: more seeds, all examples, real faults, third-party programs, installations, earlier releases
+test-slow: $(INSTALLED)  ## the product's other tests: more seeds and examples, real faults, third-party programs, installations, earlier releases
 	$(PYTEST) --tier=slow $(ARGS)
 
 test-tools: $(INSTALLED)  ## tests of the testing tools: planted bugs, checkers, harness

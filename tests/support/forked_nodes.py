@@ -1,8 +1,7 @@
 """A pytest plugin that forks the tests' nodes from interpreters that have already imported them (``fork_server.py``).
 
-Imports are nine tenths of the CPU time of a node's start, and the tests start hundreds of nodes. Only the first start
-of a ``NodeProcess`` that runs the working tree's ``artemis-node`` is forked. Restarts, other programs, and nodes whose
-surroundings could affect their imports still get a new interpreter.
+Imports are nine tenths of the CPU time of a node's start, and the tests start hundreds of nodes. Only a ``NodeProcess``
+that runs the working tree's ``artemis-node`` is forked, unless its surroundings could affect its imports.
 """
 
 import itertools
@@ -111,8 +110,7 @@ def _fork_nodes():
     servers, turns, lock = [], itertools.count(), threading.Lock()
 
     def launch(node, command, environment, log):
-        is_first_start = node.exit_code is None
-        if not (is_first_start and [command[0]] == node_command() and surroundings(environment) == usual):
+        if [command[0]] != node_command() or surroundings(environment) != usual:
             return new_interpreter(node, command, environment, log)
         with lock:
             if not servers:

@@ -40,12 +40,12 @@ def test_forks_share_no_value_that_each_process_draws_at_import():
     assert {name for name in first if first[name] != second[name]} == set(fork_server.PER_PROCESS)
 
 
-def test_only_the_first_start_is_forked_and_both_end_alike(tmp_path):
+def test_a_forked_node_has_its_settings_and_session_and_can_be_stopped_and_restarted(tmp_path):
     with Cluster(tmp_path, size=2, environment={"ARTEMIS_LOG_FORMAT": "json"}) as cluster:
-        for expected in (True, False):
+        for _ in range(2):
             cluster.heal()
             first, second = cluster.nodes.values()
-            assert (is_forked(first), is_forked(second)) == (expected, expected)
+            assert (is_forked(first), is_forked(second)) == (True, True)
             assert os.getsid(first.pid) == first.pid
             with pytest.raises(subprocess.TimeoutExpired):
                 first.wait(0.01)
