@@ -43,6 +43,9 @@ async def world_of(memory, client, peers):
             await world.stop()
 
 
+@pytest.mark.repetition(
+    of="unit/api/bridge/test_bridge_eureka.py::test_a_drain_and_a_removal_reach_peers_that_are_cut_apart"
+)
 @in_memory
 async def test_a_drain_reaches_both_peers_and_replication_does_not_undo_it(memory, client, peers):
     def statuses():
@@ -69,6 +72,9 @@ async def test_a_drain_reaches_both_peers_and_replication_does_not_undo_it(memor
         await until_async(lambda: statuses() == [None, None])
 
 
+@pytest.mark.repetition(
+    of="unit/api/bridge/test_bridge_eureka.py::test_clean_removes_the_copies_that_the_cache_does_not_list_yet"
+)
 @in_memory
 async def test_check_and_clean_see_what_the_cache_does_not_list_yet(memory, client, peers):
     async with world_of(memory, client, peers) as (world, options):

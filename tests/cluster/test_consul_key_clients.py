@@ -328,6 +328,7 @@ def test_traefik_takes_its_routes_from_keys(server, start):
         until(lambda: status("/202"), equals=404)
 
 
+@pytest.mark.repetition(of="cluster/test_consul_key_clients.py::test_consul_template")
 def test_spring_cloud_consul_config_refreshes(server, tmp_path):
     """Spring watches four prefixes in turn, each for 55 s. A change shows sooner only if missing prefixes wake too."""
     put(server, "config/application/greeting", "shared")

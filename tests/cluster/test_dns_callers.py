@@ -136,6 +136,7 @@ class Site:
             until(partial(is_spread, self._callers[name]), f"{name} follows {weights}", 60, ignoring=ignored)
 
 
+@pytest.mark.repetition(of="cluster/test_traffic_scenario.py::test_every_caller_sends_the_reported_shares")
 def test_requests_follow_instances_weights_a_canary_and_host_names(tmp_path):
     require("haproxy", "nginx", "coredns", "dnsmasq", "unshare")
     with contextlib.ExitStack() as stack:

@@ -186,6 +186,9 @@ while True:
 """
 
 
+@pytest.mark.repetition(
+    of="simulation/test_checks.py::test_one_member_with_a_broken_route_hides_nothing_and_loses_its_checks"
+)
 def test_neither_a_member_without_a_route_nor_a_dead_leader_changes_a_verdict(tmp_path):
     if reason := obstacle():
         pytest.skip(f"no network namespaces: {reason}")
@@ -253,6 +256,9 @@ def test_a_consul_lock_is_released_although_protection_holds_the_check_of_its_ho
             assert "holder" in api.lookup("n3", "db")[0]
 
 
+@pytest.mark.repetition(
+    of="unit/artemis/test_successors_of_held_holders.py::test_a_primary_stays_until_its_standby_passes"
+)
 def test_a_primary_stays_while_all_probes_are_blocked_and_is_replaced_when_it_dies(tmp_path):
     with contextlib.ExitStack() as stack:
         api = stack.enter_context(api_of(Cluster(tmp_path / "cluster", arguments=[f"--check-networks={HOST}"])))

@@ -20,6 +20,9 @@ def operator(tmp_path, capsys):
     cluster.close()
 
 
+@pytest.mark.repetition(
+    of="simulation/test_identities.py::test_a_former_member_neither_stops_nor_blocks_the_new_cluster"
+)
 @pytest.mark.slow
 def test_a_former_member_is_rejected_by_a_new_cluster_with_the_same_names(operator):
     cluster = operator.cluster
@@ -46,6 +49,9 @@ def test_a_former_member_is_rejected_by_a_new_cluster_with_the_same_names(operat
     until(lambda: operator.report("n3")["instances"] == 1)
 
 
+@pytest.mark.repetition(
+    of="simulation/test_identities.py::test_with_auto_rejoin_a_lone_node_listens_for_its_cluster_before_it_bootstraps"
+)
 @pytest.mark.slow
 def test_a_member_that_bootstrapped_alone_does_not_do_so_again(operator):
     cluster = operator.cluster

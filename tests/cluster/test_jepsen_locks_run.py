@@ -1,9 +1,11 @@
 """Short runs of jepsen-lite's lock workload and of the benchmark of locks."""
 
+import inspect
 import sys
 
 import pytest
 
+from artemis.api.cli.wrapper import watchdog
 from benchmarks.etcd import Etcd
 from benchmarks.fleet import load
 from benchmarks.locks import command
@@ -37,6 +39,12 @@ def test_a_client_without_a_deadline_is_caught(tmp_path):
     assert_caught(tmp_path, contender, "overlap of")
 
 
+@pytest.mark.tools
+def test_the_bug_that_is_planted_in_the_watchdog_still_applies():
+    assert list(inspect.signature(watchdog.ProcessTree.scan).parameters) == ["self"]
+
+
+@pytest.mark.repetition(of="cluster/test_jepsen_locks_run.py::test_a_client_without_a_deadline_is_caught")
 @pytest.mark.tools
 def test_a_wrapper_that_lets_its_work_escape_is_caught(tmp_path):
     # A watchdog that finds no process, and takes the program with it but not its descendants.

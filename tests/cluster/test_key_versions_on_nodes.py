@@ -88,6 +88,9 @@ def test_the_largest_deletion_is_undone_in_one_change_that_followers_see(cluster
         assert client.request("/api/keys/delete", body={"prefix": "large/"}).content["undoable"] == "too-large"
 
 
+@pytest.mark.repetition(
+    of="cluster/test_key_versions_on_nodes.py::test_the_largest_deletion_is_undone_in_one_change_that_followers_see"
+)
 def test_the_largest_restore_causes_no_election_and_a_larger_one_is_refused(cluster):
     def observe(metric):
         return Metrics(cluster, cluster.leader()).value(metric)

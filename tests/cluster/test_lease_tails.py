@@ -28,7 +28,9 @@ def test_no_lease_ends_early_or_late_while_leaders_are_killed_stopped_and_cut_of
     assert result == "valid", text
 
 
-@pytest.mark.repetition
+@pytest.mark.repetition(
+    of="cluster/test_lease_tails.py::test_no_lease_ends_early_or_late_while_leaders_are_killed_stopped_and_cut_off"
+)
 def test_c16_no_living_instance_disappears_when_leaders_are_killed(tmp_path: Path) -> None:
     """Renewed twice a second with a TTL of 3 s, through whichever node answers."""
     settings = Settings(
@@ -44,8 +46,9 @@ def test_c16_no_living_instance_disappears_when_leaders_are_killed(tmp_path: Pat
     assert result == "valid", text
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.tools
-@pytest.mark.parametrize(("shifted_ms", "found"), [(-500, "early: at"), (1600, "late: at")])
+@pytest.mark.parametrize(("shifted_ms", "found"), [(1600, "late: at"), (-500, "early: at")])
 def test_leases_that_end_too_early_or_too_late_are_found(tmp_path: Path, shifted_ms: int, found: str) -> None:
     settings = Settings(
         seed=SEED, plan=nemesis.leader_kills(SEED, 1), owners=30, habits=Habits(ttls_ms=(1000,)), least=Least(ended=1)

@@ -155,7 +155,7 @@ def kill_and_restart(bridge, procedure, traffic):
     until(lambda: bridge.is_ready() and bridge.metric("artemis_bridge_synced"), equals=3, seconds=SETTLE_S)
 
 
-@pytest.mark.repetition  # in CI, test_bridge_java.py moves applications, and test_bridge_consul.py has the steps
+@pytest.mark.repetition(of="cluster/test_bridge_java.py::test_applications_move_from_the_java_server_and_back")
 @pytest.mark.parametrize("kind", ["eureka", "consul"])
 def test_spring_applications_move_one_by_one_and_back_without_a_failed_call(kind, tmp_path):
     with contextlib.ExitStack() as stack:

@@ -139,6 +139,9 @@ def cluster(tmp_path):
         yield cluster
 
 
+@pytest.mark.repetition(
+    of="cluster/test_consul_key_clients.py::test_holders_keep_their_locks_while_other_members_die_and_restart"
+)
 def test_only_faults_of_the_primary_cause_a_failover_and_there_are_never_two_primaries(cluster):
     with contextlib.ExitStack() as stack:
         first = Database(cluster, "pg1", stack)

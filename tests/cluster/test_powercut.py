@@ -61,7 +61,7 @@ def test_a_node_that_does_not_sync_is_found(tmp_path: Path) -> None:
     assert mounts_below(tmp_path) == []
 
 
-@pytest.mark.repetition  # CI has a full disk in test_overloaded_member.py, and a stuck one in the simulation
+@pytest.mark.repetition(of="simulation/test_disk_faults.py::test_a_leader_with_a_failing_disk_makes_way_and_comes_back")
 def test_a_node_with_a_full_or_stuck_disk_gives_way_and_comes_back(tmp_path: Path) -> None:
     code, output = output_of(tmp_path, "diskfaults")
     assert code == EXIT_CODES["valid"], output

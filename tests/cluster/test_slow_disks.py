@@ -54,6 +54,7 @@ async def test_a_slow_leader_serves_while_a_member_is_down(system: Artemis) -> N
         await await_service(system, 700)
 
 
+@pytest.mark.repetition(of="cluster/test_slow_disks.py::test_a_slow_leader_serves_while_a_member_is_down")
 async def test_every_request_succeeds_while_the_leader_is_the_slowest_of_slow_disks(system: Artemis) -> None:
     leader, followers = system.leader(), system.followers()
     with slow_fsync(system, followers, 350), slow_fsync(system, [leader], 1300):

@@ -1,4 +1,4 @@
-"""Repeats the tests of the routes that have a fast path with that path off, mostly in ``make test-repeats``."""
+"""Repeats the tests of the routes that have a fast path with that path off, mostly as repetitions."""
 
 from __future__ import annotations
 

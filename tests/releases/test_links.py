@@ -6,13 +6,13 @@ import pytest
 
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
+from tests.releases.installation import as_cases
 from tests.releases.writes import BY, Writer, instance, key
 from tools.releases import releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-OLDEST, *MIDDLE, NEWEST = (release for release in releases() if release.version not in ("0.1.0", "0.2.0"))
-WITH_LINKS = [OLDEST, *(pytest.param(release, marks=pytest.mark.repetition) for release in MIDDLE), NEWEST]
+WITH_LINKS = [release for release in releases() if release.version not in ("0.1.0", "0.2.0")]
 
 
 def command(node, *arguments):
@@ -33,7 +33,7 @@ def is_accepted(exporter, invitation):
 
 
 @pytest.mark.parametrize("exporter_is_new", [False, True], ids=["from-the-release", "to-the-release"])
-@pytest.mark.parametrize("release", WITH_LINKS, ids=lambda release: release.version)
+@pytest.mark.parametrize("release", as_cases(WITH_LINKS))
 def test_a_link_between_versions(comparisons, release, tmp_path, exporter_is_new):
     comparison = comparisons[release]
     versions = (comparison.new, comparison.old) if exporter_is_new else (comparison.old, comparison.new)

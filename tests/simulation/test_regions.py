@@ -26,7 +26,9 @@ def test_the_copies_follow_their_exporters_through_cuts_kills_restores_and_compa
     assert {"kill", "restore", "changes checked against the exporter's order"} <= happened.keys()
 
 
-@pytest.mark.repetition
+@pytest.mark.repetition(
+    of="simulation/test_regions.py::test_the_copies_follow_their_exporters_through_cuts_kills_restores_and_compaction"
+)
 @pytest.mark.slow
 def test_drawn_runs_keep_the_promises_and_do_what_they_claim() -> None:
     met = sum((drawn(seed).run(30.0).met for seed in range(1, 11)), Counter())

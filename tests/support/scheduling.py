@@ -46,9 +46,9 @@ MOSTLY_WAITING = (
     *(
         f"tests/cluster/test_{name}.py"
         for name in (
-            *("paging", "patroni", "failover", "health_checks", "client_servers", "java_sdk", "changing_credentials"),
-            *("capacity", "partitions", "bridge_eureka", "programs", "overloaded_member", "slow_links", "slow_disks"),
-            *("primary_scenario", "workload_recipes", "lease_ends", "protection"),
+            *("failover", "paging", "client_servers", "changing_credentials", "capacity", "partitions", "java_sdk"),
+            *("programs", "overloaded_member", "slow_links", "health_checks", "primary_scenario", "slow_disks"),
+            *("workload_recipes", "lease_ends", "protection", "patroni", "bridge_eureka"),
         )
     ),
     *(release.version for release in releases()[1:-1]),

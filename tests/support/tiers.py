@@ -10,9 +10,11 @@ TIERS = {
     "slow": "(slow or hypothesis) and not tools and not repetition",
     "tools": "tools and not repetition",
     "rest": "(slow or hypothesis or tools) and not repetition",
-    "repeats": "repetition",
+    "repeats": "repetition or hypothesis",
 }
 """The marker expression of each tier."""
+HYPOTHESIS_PROFILES = {"quick": "quick", "slow": "sample", "rest": "sample"}
+"""The tiers that draw only a part of a property test's examples. ``tests/conftest.py`` defines the profiles."""
 SLOW_TIMEOUT_S = 900
 """Timeout of tests outside the quick tier. The quick tier's timeout is set in ``pyproject.toml``."""
 NO_QUICK_TESTS = re.compile(
@@ -20,6 +22,8 @@ NO_QUICK_TESTS = re.compile(
 )
 ONLY_REPETITIONS = pytest.StashKey[set[str]]()
 """The collected tests of which CI runs no case, as ``path::function``."""
+COUNTERPARTS = pytest.StashKey[set[str]]()
+"""The tests that collected ones name in ``@pytest.mark.repetition(of=…)``, as ``path::function``."""
 
 
 def pytest_addoption(parser):
@@ -37,8 +41,7 @@ def pytest_cmdline_main(config):
         # Run in parallel, unless this is already an xdist worker or -s is given: workers cannot show live output.
         if options.numprocesses is None and options.capture != "no" and not hasattr(config, "workerinput"):
             options.numprocesses = "auto"
-    if options.tier == "quick":
-        options.hypothesis_profile = options.hypothesis_profile or "quick"
+    options.hypothesis_profile = options.hypothesis_profile or HYPOTHESIS_PROFILES.get(options.tier)
     return (yield)
 
 
@@ -68,6 +71,8 @@ def pytest_collection_modifyitems(config, items):
         for (parent, name), cases in by_test.items()
         if all(case.get_closest_marker("repetition") for case in cases)
     }
+    marks = [mark for item in items for mark in item.iter_markers("repetition")]
+    config.stash[COUNTERPARTS] = {f"tests/{mark.kwargs['of']}" for mark in marks if "of" in mark.kwargs}
     for item in items:
         if not is_quick(item):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))

@@ -35,6 +35,18 @@ def scenario(tmp_path):
 
 
 @pytest.mark.needs("curl", "envoy", "haproxy", "nginx", "traefik")
+def test_no_request_through_a_proxy_or_spring_fails_unless_the_drain_is_too_short(scenario):
+    old = scenario.start_orders(MACHINE)
+    other = scenario.start_orders(OTHER_MACHINE)
+    spring = scenario.start_spring("shop", "Consul")
+    of_orders = callers.proxies(scenario) | {"Spring with Consul": partial(callers.get, f"{spring.url}/call/orders")}
+    deploy_orders(scenario, of_orders, old, other)
+
+
+@pytest.mark.repetition(
+    of="cluster/deploying/test_guide.py::test_no_request_through_a_proxy_or_spring_fails_unless_the_drain_is_too_short"
+)
+@pytest.mark.needs("curl", "envoy", "haproxy", "nginx", "traefik")
 def test_no_request_fails_unless_the_drain_is_too_short(class_path, scenario):
     """All procedures are in one test, because starting the callers takes most of its CPU time."""
     old = scenario.start_orders(MACHINE)

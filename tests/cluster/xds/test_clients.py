@@ -52,16 +52,17 @@ with_languages = pytest.mark.parametrize(
 )
 
 
+@with_languages
 @pytest.mark.needs(address="::1")
-def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypatch):
+def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypatch, languages):
     exporter = Cluster(scenario.directory / "eu", size=1, arguments=["--region=eu"])
     scenario.stack.enter_context(checked(exporter))
     cluster = start_cluster(scenario, monkeypatch, size=1)
     link(exporter, cluster, REGION)
-    bootstrap = scenario.start_all_callers(cluster, ENVOY_RUNTIME)
+    bootstrap = scenario.start_all_callers(cluster, ENVOY_RUNTIME, languages)
 
     # The service appears after its callers, whose calls fail at once until then.
-    until(lambda: {name for name, _ in scenario.failures()}, equals={*LANGUAGES, "envoy"})
+    until(lambda: {name for name, _ in scenario.failures()}, equals={*languages, "envoy"})
     scenario.deploy("a1")
     scenario.deploy("a2")
     scenario.expect(a1=1, a2=1)
@@ -101,8 +102,10 @@ def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypat
     far = scenario.start_backend("far")
     scenario.artemis(f"register orders far --url grpc://{far} --server {exporter.addresses['n1'].url}")
     scenario.artemis("failover set orders --to eu --min-up 2 --reason test --by ann")
-    named = scenario.start_grpc_callers(bootstrap, "ORDERS@eu", "-eu", ["python", "go", "node"])
-    named += scenario.start_grpc_callers(bootstrap, "orders.service.eu", "-eu", ["java"])
+    named = []
+    for language in languages:
+        target = "orders.service.eu" if language == "java" else "ORDERS@eu"
+        named += scenario.start_grpc_callers(bootstrap, target, "-eu", [language])
     scenario.expect(named, far=1)
     scenario.stop_callers(named)
     scenario.expect(b1=1, b2=1)
@@ -113,7 +116,7 @@ def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypat
     scenario.expect(b1=1, b2=1)
 
     scenario.artemis("primary enable orders")
-    named = scenario.start_grpc_callers(bootstrap, "primary.orders", "-primary")
+    named = scenario.start_grpc_callers(bootstrap, "primary.orders", "-primary", languages)
     for primary in ("b1", "b2"):
         scenario.artemis(f"primary move orders --to {primary}")
         scenario.expect(named, **{primary: 1})

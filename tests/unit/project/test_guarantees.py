@@ -20,7 +20,7 @@ from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.part import StateLimits
 from tests.support.paths import ROOT
-from tests.support.tiers import ONLY_REPETITIONS
+from tests.support.tiers import COUNTERPARTS, ONLY_REPETITIONS
 
 PAGE = ROOT / "docs" / "reference" / "guarantees.md"
 TESTS = tomllib.loads((ROOT / "tests" / "guarantees.toml").read_text("utf-8"))
@@ -86,6 +86,12 @@ def test_every_promise_has_a_test_in_ci(pytestconfig: pytest.Config) -> None:
     repetitions = pytestconfig.stash[ONLY_REPETITIONS]
     promises = [entry for entries in TESTS.values() for entry in entries.items()]
     assert [opening for opening, tests in promises if repetitions.issuperset(tests)] == []
+
+
+@pytest.mark.slow
+def test_a_repetition_names_a_test_that_runs_in_ci(pytestconfig: pytest.Config) -> None:
+    repetitions = pytestconfig.stash[ONLY_REPETITIONS]
+    assert [test for test in pytestconfig.stash[COUNTERPARTS] if test in repetitions or not exists(test)] == []
 
 
 def test_every_test_named_exists() -> None:
