@@ -58,7 +58,8 @@ class LocalCluster(Cluster):
         """Send SIGTERM to these nodes or all, and kill any that hang. Return the exit codes of those that ran."""
         stopping = [node for node in self.running() if node in nodes or not nodes]
         for node in stopping:
-            os.kill(self.nodes[node].pid, signal.SIGTERM)
+            with contextlib.suppress(ProcessLookupError):  # it has just exited
+                os.kill(self.nodes[node].pid, signal.SIGTERM)
         deadline = time.monotonic() + STOP_S
         for node in stopping:
             try:

@@ -11,6 +11,7 @@ import pytest
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.registry import REGISTER, instance, instances_body
 from jepsen_lite.waiting import until
+from tests.support.forked_nodes import NEW_INTERPRETER
 
 pytestmark = pytest.mark.cluster
 
@@ -23,7 +24,8 @@ def register(cluster, name):
 
 @pytest.mark.slow
 def test_a_storm_of_hangups_from_the_first_import_to_the_exit_harms_no_process(tmp_path):
-    cluster = Cluster(tmp_path, size=1, arguments=[f"--dns-listen={HOST}:{free_ports(1)[0]}", "--readers=1"])
+    arguments = [f"--dns-listen={HOST}:{free_ports(1)[0]}", "--readers=1"]
+    cluster = Cluster(tmp_path, size=1, arguments=arguments, environment=NEW_INTERPRETER)
     node, done = cluster.nodes["n1"], threading.Event()
 
     def storm():

@@ -38,22 +38,22 @@ def serve():
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     if pid := os.fork():
         supervise(pid, reports)
+    os.setsid()  # first, because the client may signal the process group as soon as it has the pid
+    os.write(reports, str(os.getpid()).encode())
     os.close(reports)
     return json.loads(message), log
 
 
 def supervise(pid, reports):
-    """Report the node's pid and then its exit code, which only its parent can learn. Never returns."""
+    """Report the node's exit code, which only its parent can learn. Never returns."""
     with suppress(OSError):  # the client has exited
-        os.write(reports, str(pid).encode())
         _, status = os.waitpid(pid, 0)
         os.write(reports, str(os.waitstatus_to_exitcode(status)).encode())
     os._exit(0)
 
 
 def run_node(request, log):
-    """Give this process what ``NodeProcess`` gives a new one, and run the installed script."""
-    os.setsid()
+    """Take the node's log, environment and arguments, and run the installed script."""
     os.dup2(log, 1)
     os.dup2(log, 2)
     os.close(log)

@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 import threading
+from multiprocessing import connection
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,8 @@ from tests.support.processes import is_running, signal_unless_gone
 
 SERVERS = 3
 """A fork inherits the hash seed. Servers take turns, so that three members iterate over sets in different orders."""
+NEW_INTERPRETER = {"NEW_INTERPRETER": "1"}
+"""The environment for a test of what happens during a node's imports. Any further variable rules out a fork."""
 
 
 class ForkedNode:
@@ -43,7 +46,8 @@ class ForkedNode:
 
     def poll(self):
         with self._lock:
-            if self.returncode is None and not is_running(self.pid):
+            # The report comes just after the exit, and ``/proc`` alone would mistake a reused pid for the node.
+            if self.returncode is None and (connection.wait([self._reports], 0) or not is_running(self.pid)):
                 with self._reports:
                     self.returncode = self._next_report()
         return self.returncode

@@ -12,6 +12,7 @@ import pytest
 from jepsen_lite.cluster import READY_S, Cluster
 from jepsen_lite.process import ClusterError
 from tests.support import fork_server
+from tests.support.forked_nodes import NEW_INTERPRETER
 
 pytestmark = [
     pytest.mark.tools,
@@ -55,8 +56,9 @@ def test_a_forked_node_has_its_settings_and_session_and_can_be_stopped_and_resta
             assert json.loads(first.log_tail(1))
 
 
-def test_a_variable_that_may_affect_imports_gets_a_new_interpreter(tmp_path):
-    with Cluster(tmp_path, size=1, environment={"PYTHONPATH": str(tmp_path)}) as cluster:
+@pytest.mark.parametrize("environment", [NEW_INTERPRETER, {"PYTHONHASHSEED": "1"}])
+def test_a_further_variable_gets_a_new_interpreter(tmp_path, environment):
+    with Cluster(tmp_path, size=1, environment=environment) as cluster:
         assert not is_forked(cluster.nodes["n1"])
 
 
