@@ -286,7 +286,6 @@ def test_a_click_on_the_chart_leads_to_the_events_of_that_time(site, theme, widt
         pytest.skip(str(exc))
 
 
-@pytest.mark.repetition(of="property/test_history.py::test_members_record_what_happened_or_report_a_gap")
 def test_members_and_workers_give_the_same_events_or_report_their_gap(tmp_path, capsys):
     with checked(Cluster(tmp_path, command=SMALL_LOG, arguments=["--readers=1", "--no-rate-limiting"])) as cluster:
         n1, n2, n3 = (Site(cluster, name, capsys) for name in cluster.ids)

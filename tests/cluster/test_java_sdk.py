@@ -188,9 +188,6 @@ async def test_the_sdk_keeps_its_instances_and_hears_everything_when_nodes_are_k
         assert gone_ids(watcher) == {}
 
 
-@pytest.mark.repetition(
-    of="cluster/test_java_sdk.py::test_the_sdk_keeps_its_instances_and_hears_everything_when_nodes_are_killed"
-)
 async def test_instances_of_a_jvm_that_is_killed_end_and_watchers_are_told_once(
     cluster: Cluster, calls: Calls, service: str, class_path: str
 ) -> None:

@@ -214,7 +214,6 @@ def test_outages_page_once_and_ordinary_operations_page_nobody(tmp_path):
             watch.wait_for_pages(pages | {("artemis", NO_MEMBER): ["firing", "resolved"]})
 
 
-@pytest.mark.repetition(of="unit/configs/test_alerts.py::test_one_cluster_does_not_hide_another")
 def test_one_of_two_clusters_loses_its_quorum(tmp_path):
     (config,), (members,) = snippets("Prometheus", PAGE), snippets("Several clusters", PAGE)
     config, replaced = re.subn(r"    static_configs: &members\n.*\n", members, config)

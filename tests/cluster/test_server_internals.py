@@ -168,11 +168,15 @@ def warnings(directory):
     return re.findall(r"artemis\.client WARNING (.*)", (directory / "log").read_text())
 
 
-@pytest.mark.ci_sample(12)
 @pytest.mark.parametrize(
     ("kind", "name", "loss"),
     [
-        *[("sync", name, NO_DRAIN) for name in ARBITER_INTERNALS if name != "cfg.address"],
+        # One check covers all internals of the master, so CI has only the case of the next line.
+        *[
+            pytest.param("sync", name, NO_DRAIN, marks=pytest.mark.repetition)
+            for name in ARBITER_INTERNALS
+            if name != "cfg.address"
+        ],
         ("reuse-port", "cfg.address", NO_DRAIN),
         ("sync", "cfg", "ALLOWED_HOSTS"),
         ("sync", "SyncWorker", "accept calls to other services"),

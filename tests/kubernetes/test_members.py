@@ -240,7 +240,6 @@ def test_the_first_chart_upgrades_and_then_rotates_its_secret_without_a_gap(plan
     writes.assert_all_are_voters_and_have_every_write(3)
 
 
-@pytest.mark.repetition(of="cluster/test_containers.py::test_commands_in_a_container_and_the_loss_of_two_volumes")
 def test_after_two_volumes_are_lost_the_survivor_serves_and_the_manual_recovers_and_restores(plane, namespace, kubelet):
     def in_maintenance(heading):
         follow_the_manual(kubelet, "Entering maintenance mode")

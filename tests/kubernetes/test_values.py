@@ -141,7 +141,6 @@ VALUES = {
 }
 
 
-@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("path", VALUES)
 def test_helm_agrees_with_the_program(path):
     generate, parse = VALUES[path]

@@ -56,7 +56,7 @@ def violations() -> Iterator[str]:
             yield str(violation)
 
 
-@pytest.mark.repetition
+@pytest.mark.repetition(of="simulation/test_http_planted.py::test_a_planted_bug_is_found")
 @pytest.mark.tools
 def test_a_node_that_calls_every_late_write_not_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """In some runs another check reports a consequence first, such as a request that seems applied in part."""
