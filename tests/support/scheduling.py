@@ -53,7 +53,7 @@ MOSTLY_WAITING = (
     ),
     *(release.version for release in releases()[1:-1]),
 )
-"""Units of work that use a CPU for at most about a quarter of their time in CI, the longest first."""
+"""Units of work that use a CPU for at most about a quarter of their time. The longest in CI come first."""
 _GENERAL_WORKERS = pytest.StashKey[int]()
 
 
