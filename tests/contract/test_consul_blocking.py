@@ -2,6 +2,7 @@
 
 import asyncio
 
+import orjson
 import pytest
 
 from artemis.health.commands import CheckedRegistration, RegisterChecked
@@ -73,3 +74,75 @@ async def test_the_list_of_checks_shows_a_permanent_instance_that_moves():
     before, waiting = await watch(linked, "health/state/any")
     linked.commit(RegisterChecked((CheckedRegistration(at("lab", "orders", port=81), 0, ()),)))
     assert (await waiting).json() != before.json()
+
+
+# APISIX reads its upstreams again when one of these two queries returns.
+
+
+def unchecked(node="a", **fields):
+    return {"Node": node, "Address": "10.0.0.1", "Service": {"Service": "db", "ID": "db", "Port": 1}, **fields}
+
+
+CHANGES_WITHOUT_A_CHECK = {
+    "added": ("catalog/register", unchecked(Service={"Service": "db", "ID": "new"})),
+    "added by an agent": ("agent/service/register", {"Name": "db", "ID": "new"}),
+    "removed": ("catalog/deregister", {"Node": "a", "ServiceID": "db"}),
+    "new port": ("catalog/register", unchecked(Service={"Service": "db", "ID": "db", "Port": 2})),
+    "new address": ("catalog/register", unchecked(Service={"Service": "db", "Port": 1, "Address": "10.0.0.8"})),
+    "new address of its node": ("catalog/register", {"Node": "a", "Address": "10.0.0.9"}),
+}
+
+
+async def write(linked, path, body):
+    response = await linked.api.sending("PUT", f"/v1/{path}", content=orjson.dumps(body), headers={})
+    assert response.status_code == 200, response.text
+
+
+async def with_unchecked_instances(others=0):
+    linked = LinkedNode()
+    for node in "ab":
+        await write(linked, "catalog/register", unchecked(node))
+    await write(linked, "agent/service/register", {"Name": "db", "ID": "first"})
+    for start in range(0, others, 500):
+        linked.add(*(at("lab", f"other-{number // 50}", number) for number in range(start, start + 500)))
+    return linked
+
+
+async def is_waiting(linked, waiting):
+    for _ in range(300):
+        await asyncio.sleep(0)
+    return not waiting.done() and linked.api.app.state.deps.layer.feed.subscriptions == 1
+
+
+@pytest.mark.parametrize("change", CHANGES_WITHOUT_A_CHECK)
+@pytest.mark.parametrize(
+    ("query", "others"),
+    [("", 0), ("?stale", 0), *(pytest.param("", size, marks=pytest.mark.slow) for size in (4_500, 5_500))],
+)
+@played
+async def test_the_list_of_checks_returns_for_an_instance_without_one(change, query, others):
+    linked = await with_unchecked_instances(others)
+    before, waiting = await watch(linked, f"health/state/any{query}")
+    await write(linked, *CHANGES_WITHOUT_A_CHECK[change])
+    after = await asyncio.wait_for(waiting, 30)  # well below the query's own wait
+    assert int(after.headers["x-consul-index"]) > int(before.headers["x-consul-index"])
+
+
+@pytest.mark.parametrize("change", CHANGES_WITHOUT_A_CHECK)
+@pytest.mark.parametrize("path", ["catalog/services", "health/state/critical", "health/state/any?node-meta=rack:1"])
+@played
+async def test_other_lists_sleep_through_an_instance_without_a_check(change, path):
+    linked = await with_unchecked_instances()
+    _, waiting = await watch(linked, path)
+    await write(linked, *CHANGES_WITHOUT_A_CHECK[change])
+    assert await is_waiting(linked, waiting)
+    waiting.cancel()
+
+
+@played
+async def test_the_list_of_checks_sleeps_through_a_repeated_registration_without_a_check():
+    linked = await with_unchecked_instances()
+    _, waiting = await watch(linked, "health/state/any")
+    await write(linked, "agent/service/register", {"Name": "db", "ID": "first"})
+    assert await is_waiting(linked, waiting)
+    waiting.cancel()

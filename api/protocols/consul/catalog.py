@@ -8,6 +8,7 @@ from sys import getsizeof
 from typing import Any
 
 import orjson
+from msgspec.structs import replace
 
 from artemis.api.config.addresses import Url
 from artemis.api.http.dependencies import Dependencies
@@ -20,7 +21,7 @@ from artemis.api.protocols.consul import selectors
 from artemis.api.protocols.consul.encoding import Entry, Json
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
-from artemis.api.protocols.consul.queries import Queries, body_key, known_index, path_name
+from artemis.api.protocols.consul.queries import Describe, Queries, body_key, known_index, path_name
 from artemis.api.protocols.consul.rows import (
     Lines,
     Rows,
@@ -43,6 +44,8 @@ from artemis.model import canonical
 NodeBody = Callable[[Json | None, list[Json], AsyncIterator[Entry]], AsyncIterator[Piece]]
 """(a node if it exists, its own checks, its instances) -> the body of a response."""
 
+_SELECTING_PARAMETERS = ("filter", "node-meta", "rule")
+
 
 def _health(entry: Entry) -> Iterable[Json]:
     return [entry.health()]
@@ -58,6 +61,13 @@ def _catalog(entry: Entry) -> Iterable[Json]:
 
 def _checks(entry: Entry) -> Iterable[Json]:
     return entry.service_checks
+
+
+def _without_checks(entry: Entry) -> Iterable[Json]:
+    """An instance that no list of checks shows. Without its indexes, which a repeated registration changes."""
+    if entry.service_checks:
+        return []
+    return [entry.catalog() | {"CreateIndex": 0, "ModifyIndex": 0}]
 
 
 def _name_and_tags(entry: Entry) -> Iterable[Json]:
@@ -149,7 +159,22 @@ class CatalogRoutes:
 
         self._deps.readers.record(request, "consul", None, watching=known_index(request.parameters) > 0)
         name = ("checks", state) if state in ("any", "passing", "warning", "critical") else None
-        return await self._list(request, name, lambda rows: joined(checks(rows)))
+        # Gateways such as APISIX read their upstreams again when this query returns, so it must also return for the
+        # instances that have no check.
+        unchecked = partial(self._unchecked_content, request) if state == "any" else None
+        return await self._list(request, name, lambda rows: joined(checks(rows)), unchecked)
+
+    def _unchecked_content(self, request: ApiRequest, region: str | None, _service_id: str | None) -> Content:
+        """Describe the list of the instances without a check, on the nodes that ``node-meta`` selects."""
+        on_node = _has_node_meta(request, lambda row: row["NodeMeta"])
+        wanted = RowFilter([] if on_node is None else [on_node])
+
+        def make(rows: Rows) -> AsyncIterator[Piece]:
+            return joined(selected(rows.of_instances(_without_checks, members=False), wanted))
+
+        is_shared = request.parameters.keys().isdisjoint(_SELECTING_PARAMETERS)
+        content = self._of_catalog(request, region, make, "unchecked" if is_shared else None)
+        return replace(content, key=("unchecked", content.key))
 
     async def catalog_nodes(self, request: ApiRequest) -> ApiResponse:
         """The members, the registered nodes, and the machines that have instances."""
@@ -183,15 +208,22 @@ class CatalogRoutes:
         return await self._list(request, "services", lambda rows: joined(services(rows), b"{", b"}"))
 
     async def _list(
-        self, request: ApiRequest, name: Hashable, make: Callable[[Rows], AsyncIterator[Piece]]
+        self,
+        request: ApiRequest,
+        name: Hashable,
+        make: Callable[[Rows], AsyncIterator[Piece]],
+        also: Describe | None = None,
     ) -> ApiResponse:
-        """Serve a list of the whole catalog. An unfiltered list is cached for all clients under ``name``."""
-        is_shared = name is not None and request.parameters.keys().isdisjoint(("filter", "node-meta", "rule"))
+        """Serve a list of the whole catalog. An unfiltered list is cached for all clients under ``name``.
+
+        ``also``: another body whose changes end a blocking query.
+        """
+        is_shared = name is not None and request.parameters.keys().isdisjoint(_SELECTING_PARAMETERS)
 
         def describe(region: str | None, _service_id: str | None) -> Content:
             return self._of_catalog(request, region, make, name if is_shared else None)
 
-        read = await self._queries.blocking(request, describe=describe)
+        read = await self._queries.blocking(request, describe=describe, also=also)
         body = await self._deps.responses.get(describe(read.region, None), gzip=request.summary.accepts_gzip)
         return read.response(body)
 

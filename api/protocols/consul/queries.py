@@ -179,12 +179,14 @@ class Queries:
         service: str | None = None,
         *,
         describe: Describe | None = None,
+        also: Describe | None = None,
         passing: bool | None = None,
     ) -> BlockingRead:
         """A read of the catalog. If the request names the current index, it waits for a change first.
 
         ``service``: wait only for changes of this service and of nodes.
         ``describe``: keep waiting through changes that leave this body the same.
+        ``also``: a body that is not sent, but whose changes end the wait too.
         ``passing``: whether the client asked only for passing instances. It is only recorded, for the list of readers.
         """
         query = request.parameters
@@ -205,7 +207,7 @@ class Queries:
         # Wait only if the client is up to date. An index beyond our newest revision comes from another cluster, so that
         # client gets the current state at once.
         if index <= known <= self._index_of(self._catalog.revision):
-            await self._wait_for_other_body(request, service, region, wait_ms, describe)
+            await self._wait_for_other_body(request, service, region, wait_ms, describe, also)
             read = await self.read_again()
             verify(request.grant)
             self.region_of(query.get("dc"))  # the import may have been removed during the wait
@@ -226,6 +228,7 @@ class Queries:
         region: str | None,
         wait_ms: int,
         describe: Describe | None,
+        also: Describe | None,
     ) -> None:
         """Wait until a service, or the whole catalog, has changed in a way that the body shows.
 
@@ -247,7 +250,11 @@ class Queries:
                 return None
             if self._size_of(service, region) > DIGEST_INSTANCES_MAX:
                 return None
-            return await self._responses.digest(describe(region, service))
+            found = await self._responses.digest(describe(region, service))
+            if found is None or also is None:
+                return found
+            other = await self._responses.digest(also(region, service))
+            return None if other is None else found + other
 
         seen, before = index(), await digest()
         if index() != seen:
