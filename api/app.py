@@ -84,7 +84,7 @@ def create_app(
     deployment = deployment or of_http_settings(node.status().node_id, settings)
     discovery_filters = DiscoveryFilters(filters) if filters else None
     deps = Dependencies(node, settings, now_ms, discovery_filters, authorizer, processes, recorder)
-    deployment.job_findings.append(deps.layer.credentials.findings)
+    deployment.job_findings += [deps.layer.credentials.findings, deps.layer.silent_proxies.findings]
     sockets = OpenSockets(deps.resources, settings.sockets_max, deps.layer.guard)
     components = Components(deps, deployment, sockets, Views(deps, skipped or SkippedInstances()))
     sessions = PushSessions(node, settings.push, deps.resources.queue)

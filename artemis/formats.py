@@ -156,4 +156,7 @@ TEAMS: Final = 11
 FAILURE_ORDER: Final = 11
 """The state tells which instances registered after a Consul node began to hide them."""
 
-# Format 12, written by version 0.9.0, has the rules of format 11.
+# Format 12, written by version 0.9.0.
+
+DECLARED_HOSTS: Final = 12
+"""A Consul node may be declared to be the host with its address (``nodes.hosts``)."""

@@ -211,6 +211,7 @@ _PlainReason = Literal[
     "unmet",
     "ownership-quota",
     "team-quota",
+    "declared-host",
 ]
 RefusalReason = _PlainReason | FullShare | Overlap
 
@@ -227,6 +228,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     ``key-quota``: there would be too many keys, or too large ones. ``key-locked``: another session holds the key.
     ``ownership-quota``: the sets of ``artemis apply`` would own too many objects.
     ``team-quota``: there would be too many teams, or they would have too many names.
+    ``declared-host``: a Consul node that is declared to be a host would get another address.
     ``unmet`` is only for ``Part.plan``, and becomes ``Aborted``.
     ``artemis.regions.commands`` and ``artemis.coordination.commands`` explain the other reasons.
     """

@@ -15,6 +15,7 @@ from artemis.api.cli.commands.config import config
 from artemis.api.cli.commands.debug import debug
 from artemis.api.cli.commands.failover import failover
 from artemis.api.cli.commands.history import history, why
+from artemis.api.cli.commands.host import host
 from artemis.api.cli.commands.issuer import issuer
 from artemis.api.cli.commands.kv import kv
 from artemis.api.cli.commands.listeners import listeners
@@ -68,7 +69,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Manage the cluster": (member, leader, snapshot, recover, tls, debug),
     "Manage access": (token, issuer, whoami, team),
     "Regions": (region, failover),
-    "Migrate": (bridge,),
+    "Migrate": (bridge, host),
     "Configure": (config, convert_config, xds_bootstrap, completion),
 }
 """All commands, grouped and ordered as in the help."""

@@ -14,6 +14,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.cluster import ClusterService
 from artemis.api.service.consul.service import ConsulServices
 from artemis.api.service.consul.shared import SharedServices
+from artemis.api.service.consul.silent_proxies import SilentProxies
 from artemis.api.service.coordination.key_reversals import KeyReversalService
 from artemis.api.service.coordination.key_versions import KeyVersionService
 from artemis.api.service.coordination.keys import KeyService
@@ -149,6 +150,7 @@ class ServiceLayer:
             self.authorizer, validator, self.registration, self.checks, self.traffic, self.keys, self.sessions
         )
         self.consul = ConsulServices(node, settings, shared)
+        self.silent_proxies = SilentProxies(node, self.clock, processes)
 
     def use(self, settings: HttpSettings) -> None:
         """Apply the settings that can change while the node runs."""

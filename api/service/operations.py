@@ -469,6 +469,23 @@ CONSUL_MAINTENANCE = Operation(
     rate_limit="register",
     audit_subject=_INSTANCES_OR_NODE,
 )
+LIST_HOSTS = Operation(name="list-hosts", permission="read", openapi="listHosts")
+DECLARE_HOST = Operation(
+    name="declare-host",
+    permission="operate",
+    writes=True,
+    rate_limit="manage",
+    audit_subject=("consul_node",),
+    openapi="declareHost",
+)
+UNDECLARE_HOST = Operation(
+    name="undeclare-host",
+    permission="operate",
+    writes=True,
+    rate_limit="manage",
+    audit_subject=("consul_node",),
+    openapi="undeclareHost",
+)
 CONSUL_READ = Operation(name="consul", permission="read", read_limit="applied", waits=True)
 # A token with only ``read`` is admitted and sees every key as absent. Applications that look up optional keys need that
 # response, rather than a denial, to start.

@@ -104,6 +104,10 @@ class Sessions(Part):
         session = self._wheel.by_id.get(lease_id)
         return session is not None and not session.restored and self._wheel.renew(lease_id, state.clock_ms)
 
+    def depend_on_node_checks(self, name: str) -> bool:
+        """Whether a session depends on a check of a Consul node (canonical name)."""
+        return self._ties.has_node_checks(name)
+
     def on_node_changed(self, name: str, *, removed: bool) -> None:
         self._ties.note_node(name, removed=removed)
 

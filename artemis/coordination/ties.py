@@ -80,6 +80,10 @@ class Ties:
                 else:
                     _discard(self._by_instance, tie.instance, session.id)
 
+    def has_node_checks(self, name: str) -> bool:
+        """Whether a session depends on a check of a node (canonical name)."""
+        return name in self._by_checked_node
+
     def note_node(self, name: str, *, removed: bool) -> None:
         """Queue the sessions that a change of a node (canonical name) concerns."""
         self._queue(self._by_checked_node.get(name, set()))

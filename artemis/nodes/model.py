@@ -17,7 +17,7 @@ from artemis.catalog.alarms import Alarm, Scope, covers
 from artemis.health.commands import TtlVerdict
 from artemis.health.definitions import CheckDefinition
 from artemis.model import CheckStatus, Instance, canonical
-from artemis.nodes.registrations import STATUS_OF, CatalogNode, Check
+from artemis.nodes.registrations import STATUS_OF, CatalogNode, Check, Status
 from artemis.part import Command, Precondition
 
 Kind = Literal["service", "check", "node", "agent", "address", "api"]
@@ -61,6 +61,11 @@ class NodeCheck(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         """The status as Consul shows it."""
         return (self.check.status or self.initial) if self.status is None else STATUS_OF[self.status.verdict]
 
+    @property
+    def initial_of_copy(self) -> Status:
+        """The ``initial`` with which a copy of a check that members run continues its present status."""
+        return self.initial if self.status is None else STATUS_OF[self.status.verdict]
+
     def applies_to(self, service_id: str) -> bool:
         """Whether the check applies to a service (canonical id)."""
         return covers(self.scope or (), service_id)
@@ -80,7 +85,7 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     descriptions: tuple[Description, ...] = ()
     """At most one for each scope, the latest last."""
     agent: CatalogNode | None = None
-    """The node as derived from the host that has written to it through the agent API."""
+    """The node as derived from the host that has written to it through the agent API, or was declared for it."""
     checks: tuple[NodeCheck, ...] = ()
     maintenance: str | None = None
     """The reason for maintenance mode, while that is enabled."""
@@ -103,6 +108,11 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         if not self.descriptions:
             return self.agent or CatalogNode(self.name, "")
         return next((each for each in self.descriptions if not each.scope), self.descriptions[-1]).node
+
+    @property
+    def unlimited_description(self) -> Description | None:
+        """The description that a token without a limit to services has written."""
+        return next((each for each in self.descriptions if each.scope == ()), None)
 
     @property
     def has_unowned_description(self) -> bool:
@@ -175,6 +185,17 @@ class DeleteNode(Command, frozen=True, tag=43):
     scope: Scope = ()
 
 
+class DeclareHost(Command, frozen=True, tag=45):
+    """Declare that a node is the host with this canonical address, or end its declaration if that is None.
+
+    The node's description for all services must have the address, and no other node may be declared for it.
+    """
+
+    since_format = 12
+    name: str
+    address: str | None
+
+
 class SetMemberMeta(Command, frozen=True, tag=121):
     """Store a cluster member's metadata, which is shown on the Consul node with the member's name."""
 
@@ -240,6 +261,13 @@ class NodeCheckCount(Precondition, frozen=True, tag=44):
 
     def work(self) -> int:
         return 1 + len(self.check_ids) // 16
+
+
+class HostIs(Precondition, frozen=True, tag=45):
+    """The node with this canonical name is declared for a canonical address. None: no node is. Since format 12."""
+
+    address: str
+    name: str | None
 
 
 class CheckExists(Precondition, frozen=True, tag=43):

@@ -23,13 +23,16 @@ from artemis.health.table import NODES, node_key
 from artemis.management.model import Target
 from artemis.model import Cause, Instance, InstanceKey, Record, Verdict, canonical, encode_instance
 from artemis.nodes import migration
+from artemis.nodes.hosts import DeclaredHosts, described_address, with_host
 from artemis.nodes.index import NameIndex, names_of
 from artemis.nodes.migration import NODES_SERVICE
 from artemis.nodes.model import (
     CheckExists,
+    DeclareHost,
     DeleteNode,
     EditNode,
     FailureKey,
+    HostIs,
     Name,
     NameCount,
     NodeAddressIs,
@@ -55,6 +58,9 @@ of the log format."""
 EXACT_MOVES_MAX = 1_000
 """On a node with more services, the bytes that a longer address adds to each are estimated. Part of the log format."""
 
+_Step = EditNode | DeleteNode | DeclareHost | ReportChecks
+_Condition = NameCount | NodeIs | NodeAddressIs | NodeCheckCount | CheckExists | HostIs
+
 _INITIAL: dict[str, Verdict] = {"passing": "passing", "warning": "warning", "critical": "starting"}
 _encoder = msgspec.msgpack.Encoder()
 _revision_of = attrgetter("revision")
@@ -63,7 +69,8 @@ _revision_of = attrgetter("revision")
 class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """First row of the snapshot section. One row per node follows, then one per item of ``NameIndex.departures``.
 
-    From ``formats.FAILURE_ORDER`` on, the section ends with the count and the items of ``first_hidden_lease_ids``.
+    From ``formats.FAILURE_ORDER`` on, the count and the items of ``first_hidden_lease_ids`` follow. From
+    ``formats.DECLARED_HOSTS`` on, the section ends with the count and the items of ``DeclaredHosts.address_by_name``.
     """
 
     revision: int
@@ -84,6 +91,8 @@ class _NodeLedger(Ledger):
 
     def __init__(self) -> None:
         self.entries: dict[str, NodeEntry] = {}
+        self.hosts: dict[str, str | None] = {}
+        """The address of each node whose declaration the transaction changes. None: it ends."""
         self.longer_addresses: dict[str, int] = {}
         """By node, an upper bound of the bytes that its new address adds to each service without its own address."""
 
@@ -132,13 +141,14 @@ class Nodes(Part):
     name = "nodes"
     since_format = 7
     commands = (ReportChecks, SetMemberMeta)
-    steps = (EditNode, DeleteNode, ReportChecks)
-    conditions = (NameCount, NodeIs, NodeAddressIs, NodeCheckCount, CheckExists)
+    steps = (EditNode, DeleteNode, DeclareHost, ReportChecks)
+    conditions = (NameCount, NodeIs, NodeAddressIs, NodeCheckCount, CheckExists, HostIs)
 
     def __init__(self, state: State) -> None:
         self._catalog = state.part(Catalog)
         self._health = state.part(Health)
         self.index = NameIndex()
+        self.hosts = DeclaredHosts()
         self.sweep = NodeSweep(self._catalog)
         self.revision = 0
         """Revision of the last change of any node."""
@@ -285,12 +295,14 @@ class Nodes(Part):
         self._take_verdicts(state)
         return Reported(state.revision, tuple(skipped))
 
-    def holds(self, condition: NameCount | NodeIs | NodeAddressIs | NodeCheckCount | CheckExists, state: State) -> bool:
+    def holds(self, condition: _Condition, state: State) -> bool:
         if isinstance(condition, NameCount):
             found = chain.from_iterable(self.index.find(name, condition.within) for name in condition.names)
             return len(list(islice(found, max(condition.count, 0) + 1))) == condition.count
         if isinstance(condition, CheckExists):
             return condition.check_id in self._health.table.by_id
+        if isinstance(condition, HostIs):
+            return self.hosts.name_by_address.get(condition.address) == condition.name
         entry = self.get(condition.name) or NodeEntry("")
         if isinstance(condition, NodeIs):
             return entry.revision == condition.revision
@@ -299,12 +311,15 @@ class Nodes(Part):
         description = entry.description_for(canonical(condition.service_id))
         return (None if description is None else description.node.address) == condition.address
 
-    def plan(self, step: EditNode | DeleteNode | ReportChecks, plan: Plan, state: State) -> RefusalReason | None:
+    def plan(self, step: _Step, plan: Plan, state: State) -> RefusalReason | None:
         if isinstance(step, ReportChecks):
             return None
         name, entries = canonical(step.name), plan.ledger(_NodeLedger).entries
         before = entries.get(name) or self.get(name) or NodeEntry(name)
-        after = entries[name] = edited(before, step)
+        after = with_host(before, step.address) if isinstance(step, DeclareHost) else edited(before, step)
+        entries[name] = after
+        if reason := self._plan_declaration(step, after, plan.ledger(_NodeLedger).hosts):
+            return reason
         growth = after.size - before.size
         if isinstance(step, EditNode) and step.description is not None:
             # The sweep copies the node's address into each service that has no address of its own, three times: into
@@ -320,14 +335,38 @@ class Nodes(Part):
         plan.ledger(CheckLedger).definitions[node_key(name)] = started
         return None
 
-    def perform(self, step: EditNode | DeleteNode | ReportChecks, state: State) -> Configured | Reported:
+    def _plan_declaration(self, step: _Step, after: NodeEntry, planned: dict[str, str | None]) -> RefusalReason | None:
+        """Note in ``planned`` how a step changes the declaration of a node, or refuse it if it contradicts one."""
+        name, address = after.name, described_address(after)
+        if isinstance(step, DeclareHost):
+            if step.address is not None:
+                holders = {each for each, declared in planned.items() if declared == step.address}
+                if (holder := self.hosts.name_by_address.get(step.address)) is not None and holder not in planned:
+                    holders.add(holder)
+                if address != step.address or holders - {name}:
+                    return "conflict"
+            planned[name] = step.address
+        elif address is None:  # a declaration ends with the description of its node
+            planned[name] = None
+        elif planned.get(name, self.hosts.address_by_name.get(name)) not in (None, address):
+            return "declared-host"
+        return None
+
+    def perform(self, step: _Step, state: State) -> Configured | Reported:
         if isinstance(step, ReportChecks):
             return self._report(step, state)
         name = canonical(step.name)
         self._take_verdicts(state)
         self._migrate(name, state)
         former = self._entries.get(name) or NodeEntry(name)
+        if isinstance(step, DeclareHost):
+            if self.hosts.address_by_name.get(name) != step.address:
+                self.hosts.put(name, step.address)
+                self._publish(replace(with_host(former, step.address), revision=state.revision + 1), state)
+            return Configured(state.revision)
         entry = edited(former, step)
+        if entry.unlimited_description is None:
+            self.hosts.put(name, None)
         if entry != former and not (entry.is_empty and former.is_empty):
             checks = tuple([self._started(name, each, state) for each in entry.checks])
             self._publish(replace(entry, revision=state.revision + 1, checks=checks), state)
@@ -379,6 +418,7 @@ class Nodes(Part):
                 if state.accounts is not None:
                     state.accounts.unowned.used["bytes"] += growth
                     state.accounts.unowned.used["nodes"] += sign
+        self.hosts.on_stored(self._entries.get(name), entry)
         if entry.is_empty:
             self._entries.pop(name, None)
         else:
@@ -460,11 +500,14 @@ class Nodes(Part):
     # Digests, snapshots and backups
 
     def digest(self, state: State) -> Mapping[str, object]:
-        return {
+        digests: dict[str, object] = {
             "nodes": (self.revision, self.entries_digest, self.member_meta),
             "departures": (self.index.departures_digest, len(self.index.contested)),
             "node_work": (self.sweep.state.queued, len(self.sweep), len(self._pull_outs), len(self._converted_checks)),
         }
+        if state.log_format >= formats.DECLARED_HOSTS:
+            digests["hosts"] = self.hosts.digest
+        return digests
 
     def freeze(self, state: State) -> Section:
         index, sweep = self.index, self.sweep.state
@@ -482,6 +525,8 @@ class Nodes(Part):
         rows: list[object] = [head, *self._entries.values(), *index.departures]
         if state.log_format >= formats.FAILURE_ORDER:
             rows += [len(self.first_hidden_lease_ids), *self.first_hidden_lease_ids.items()]
+        if state.log_format >= formats.DECLARED_HOSTS:
+            rows += [len(self.hosts.address_by_name), *self.hosts.address_by_name.items()]
         return Section(rows)
 
     def restore(self, reader: SectionReader, state: State) -> None:
@@ -499,6 +544,9 @@ class Nodes(Part):
         if state.log_format >= formats.FAILURE_ORDER:
             items = (reader.row(tuple[str, dict[FailureKey, int]]) for _ in range(reader.row(int)))
             self.first_hidden_lease_ids = dict(items)
+        if state.log_format >= formats.DECLARED_HOSTS:
+            for _ in range(reader.row(int)):
+                self.hosts.put(*reader.row(tuple[str, str]))
 
     def after_restore(self, state: State) -> None:
         for record in self._own_records():

@@ -17,7 +17,7 @@ from tests.agreement.tour import tour
 
 NOT_VIEWS = {
     "the cluster itself": (
-        r"/api/(cluster|status)/.*|/api/(issuers|regions|snapshot|teams|tokens|whoami)"
+        r"/api/(cluster|status)/.*|/api/(hosts|issuers|regions|snapshot|teams|tokens|whoami)"
         r"|/(health|livez|readyz|metrics|openapi(\.html)?)",
         r"/v1/(status/.*|catalog/datacenters|agent/(self|members))",
     ),

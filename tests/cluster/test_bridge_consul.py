@@ -345,3 +345,40 @@ def test_the_permissions_of_the_manual_suffice_and_losing_them_removes_nothing(t
             assert (copies(), bridge.get("/readyz").status_code) == ((1, 1, 1), 503)
             put(sides.old, f"acl/policy/{sides.policy}", Name="bridge", Rules=old_servers.BRIDGE_RULES)
             until(lambda: bridge.is_ready() and "config/b" in keys_of(sides, "config/"), "it recovers")
+
+
+def test_a_declared_host_keeps_its_name_beside_the_copies_of_its_node(sides):
+    """Of two services on one of Consul's nodes, one moves to Artemis, and the other stays a copy."""
+    address, node = "127.0.0.77", {"Node": "db-host-1", "Address": "127.0.0.77", "NodeMeta": {"rack": "r7"}}
+    for name in "moving", "staying":
+        put(sides.old, "catalog/register", **node, Service={"Service": name, "Port": 5432})
+
+    def located(side, service):
+        return [(row["Node"]["Node"], row["Node"]["Meta"].get("rack")) for row in health(side, service)]
+
+    def instances():
+        rows = [sides.new.get(f"/api/instances?service={name}").json()["instances"] for name in ("moving", "staying")]
+        return [[(row["instance_id"], row["lease_epoch"]) for row in each] for each in rows]
+
+    until(lambda: all(instances()), "both are copied")
+    declaration = {"name": "db-host-1", "address": address, "metadata": node["NodeMeta"]}
+    sides.new.post("/api/hosts/declare", json=declaration).raise_for_status()
+    with httpx.Client(base_url=sides.new.base_url, transport=httpx.HTTPTransport(local_address=address)) as host:
+        assert host.get("/v1/agent/services").json() == {}, "a copy is not the host's registration"
+        put(host, "agent/service/register", Name="moving", Port=5432, Check=PASSING)
+        put(sides.old, "catalog/deregister", Node="db-host-1", ServiceID="moving")
+        until(lambda: [name.startswith("artemis-") for name, _ in located(sides.old, "moving")], equals=[True])
+        sides.pass_through()
+        settled = instances()
+        assert [[instance_id for instance_id, _ in each] for each in settled] == [["moving"], ["staying"]]
+        assert located(sides.new, "moving") == located(sides.new, "staying") == [("db-host-1", "r7")]
+        assert list(host.get("/v1/agent/services").json()) == ["moving"]
+        sides.pass_through()
+        assert instances() == settled, "the bridge and the node do not keep rewriting the copy"
+
+        # The end of the node in Consul removes its copies, but neither the declaration nor the moved service.
+        put(sides.old, "catalog/deregister", Node="db-host-1")
+        until(lambda: health(sides.new, "staying"), equals=[])
+        assert located(sides.new, "moving") == [("db-host-1", "r7")]
+    put(sides.new, "catalog/deregister", Node="db-host-1")
+    until(lambda: health(sides.old, "moving"), equals=[])

@@ -15,6 +15,7 @@ from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.sample_writes import (
     HOLDER,
+    OF_HOSTS,
     Write,
     consul,
     coordinate,
@@ -45,6 +46,7 @@ OF_ALL_SERVICES = [
     manage("operate-server", serverKey={"regionId": "local", "serverId": "10.0.0.1"}),
     consul("agent/maintenance?enable=true"),
     consul("agent/maintenance?enable=false"),
+    *OF_HOSTS,
     DEBUG,
 ]
 OF_ONE_SERVICE = [

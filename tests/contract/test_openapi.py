@@ -252,6 +252,9 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         "setTeam",
         "listTeams",
         "deleteTeam",
+        "declareHost",
+        "listHosts",
+        "undeclareHost",
         "changeMembers",
         "listListeners",
     ):

@@ -13,7 +13,7 @@ from artemis.health.commands import CheckedRegistration, RegisterChecked
 from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance, identity
 from artemis.nodes import part
-from artemis.nodes.model import CheckReport, DeleteNode, Description, EditNode, NodeCheck, ReportChecks
+from artemis.nodes.model import CheckReport, DeclareHost, DeleteNode, Description, EditNode, NodeCheck, ReportChecks
 from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from artemis.outcomes import Refused
 from artemis.transactions import Transaction
@@ -159,3 +159,32 @@ def test_a_removal_takes_exactly_what_was_on_the_node_before_it(node, service, n
     later = instance(service, name, machine_name=node)
     replica.propose(Transaction((), (*ON_N1, DeleteNode("n1"), register(later))))
     assert [record.instance for view in replica.registry.frozen_services() for record in view] == [later]
+
+
+HOST_ADDRESSES = st.sampled_from(["10.0.0.3", "10.0.0.44"])
+DECLARATIONS = st.builds(DeclareHost, NAMES, HOST_ADDRESSES | st.none())
+DESCRIPTIONS = st.builds(
+    lambda name, address: EditNode(name, description=Description(CatalogNode(name, address), address)),
+    NAMES,
+    HOST_ADDRESSES,
+)
+
+
+@given(st.lists(st.lists(DECLARATIONS | DESCRIPTIONS | STEPS, min_size=1, max_size=3), min_size=4, max_size=12))
+def test_a_declared_node_always_has_its_address_to_itself(transactions):
+    replica, restarting = Replica(), Replica()
+    described = [EditNode(f"n{n}", description=Description(CatalogNode("n", "10.0.0.3"), None)) for n in (1, 2)]
+    for steps in ([*described, DeclareHost("n1", "10.0.0.3")], *transactions):
+        restarting.registry = snapshot.decode(frozen_bytes(restarting.registry))
+        for each in (replica, restarting):
+            each.propose(Transaction((), tuple(steps)))
+        assert frozen_bytes(replica.registry) == frozen_bytes(restarting.registry)
+        assert replica.registry.state_digest() == restarting.registry.state_digest()
+
+        nodes = replica.registry.nodes
+        declared = nodes.hosts.address_by_name
+        assert sorted(declared.values()) == sorted(nodes.hosts.name_by_address)
+        for name, address in declared.items():
+            assert nodes.get(name).listed.address == nodes.get(name).agent.address == address
+            assert nodes.hosts.ever_declared(address) == restarting.registry.nodes.hosts.ever_declared(address)
+            assert name in nodes.hosts.ever_declared(address)

@@ -46,6 +46,7 @@ def registry_reads(service):
     yield "tokens", None
     yield "issuers", None
     yield f"teams?name={service}", None
+    yield "hosts", None
     yield "failover", None
     yield f"discovery/service?service_id={service}-elected", None
     yield f"checks?service={service}-checked", None

@@ -107,6 +107,8 @@ class Writer:
             self.identities(service)
         if self.node.installation.has_command("team set"):
             self.teams(service)
+        if self.node.installation.has_command("host declare"):
+            self.hosts(service, number)
         self.members(number)
         if self.node.installation.has_command("checks"):
             self.checks(service)
@@ -490,6 +492,12 @@ class Writer:
             team = {"name": name, "services": [f"{name}-c"], "exact_services": [name], "keys": [f"{name}/"]}
             self.send("POST", "/api/teams/set", team | {"share": share})
         self.send("POST", "/api/teams/delete", {"name": f"{service}-gone"})
+
+    def hosts(self, service, number):
+        for last, name in enumerate((f"{service}-host", f"{service}-host-gone"), 1):
+            host = {"name": name, "address": f"127.7.{number % 250}.{last}", "metadata": {"rack": "r7"}}
+            self.send("POST", "/api/hosts/declare", host)
+        self.send("POST", "/api/hosts/undeclare", {"name": f"{service}-host-gone"})
 
     def members(self, number):
         (port,) = free_ports(1)  # the learner never starts

@@ -118,6 +118,7 @@ SETUP = [
     post("tokens/create", {"id": "ci", "right": "read"}),
     post("issuers/add", issuer("corp"), since_format=9),
     post("teams/set", {"name": "shop", "services": ["shop"], "share": "50%"}, since_format=11),
+    post("hosts/declare", {"name": "old-host", "address": "10.0.7.1"}, since_format=12),
     post("regions/export", {"name": "eu", "all": True}),
     post("regions/import", invitation("eu")),
     post("regions/import", invitation("asia")),
@@ -185,6 +186,11 @@ MANAGEMENT = [
     manage("zone/operate-zone-operations", zoneOperationsList=[{"zoneKey": group(""), "operations": ["deploy"]}]),
     manage("canary/update-canary-ips", serviceId="orders", appId="1", canaryIps=["10.0.0.1"]),
 ]
+OF_HOSTS = [
+    post("hosts/declare", {"name": "db-host", "address": "10.0.7.2", "metadata": {"rack": "r7"}}, since_format=12),
+    post("hosts/undeclare", {"name": "old-host"}, since_format=12),
+]
+
 ADMINISTRATION = [
     post("tokens/create", {"id": "new", "right": "read"}),
     post("tokens/create", {"id": "ci", "right": "operate"}, note="again"),
@@ -196,6 +202,7 @@ ADMINISTRATION = [
     post("teams/set", {"name": "orders", "exact_services": ["orders"], "keys": ["config/"]}, since_format=11),
     post("teams/set", {"name": "shop", "share": "1%"}, since_format=11, note="share"),
     post("teams/delete", {"name": "shop"}, since_format=11),
+    *OF_HOSTS,
     post("regions/export", {"name": "us", "all": True}),
     post("regions/export", {"name": "eu", "services": ["orders"], "update": True}, note="update"),
     post("regions/export", {"name": "eu", "rotate": True}, since_format=7, note="rotate"),

@@ -8,7 +8,7 @@ from functools import partial
 from starlette.routing import BaseRoute
 
 from artemis.api.http.routing import GET, POST
-from artemis.api.protocols.admin import apply, history, issuers, losses, mirror, reports, rules, teams
+from artemis.api.protocols.admin import apply, history, hosts, issuers, losses, mirror, reports, rules, teams
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.export import get_export
@@ -74,6 +74,9 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/teams", partial(teams.list_teams, deps), operations.LIST_TEAMS),
         route(POST, "/teams/set", partial(teams.set_team, deps), operations.SET_TEAM),
         route(POST, "/teams/delete", partial(teams.delete_team, deps), operations.DELETE_TEAM),
+        route(GET, "/hosts", partial(hosts.list_hosts, deps), operations.LIST_HOSTS),
+        route(POST, "/hosts/declare", partial(hosts.declare, deps), operations.DECLARE_HOST),
+        route(POST, "/hosts/undeclare", partial(hosts.undeclare, deps), operations.UNDECLARE_HOST),
         route(GET, "/export", partial(get_export, deps), operations.READ_EXPORT),
         route(GET, "/regions", regions.regions, operations.LIST_REGIONS),
         route(POST, "/regions/export", regions.export, operations.EXPORT_REGION),

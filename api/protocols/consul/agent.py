@@ -16,7 +16,7 @@ from artemis.api.http.response_cache import uncached
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.consul import selectors
-from artemis.api.protocols.consul.encoding import NODE_META, VERSION, Entry, Json, node_id
+from artemis.api.protocols.consul.encoding import API_VERSION, NODE_META, Entry, Json, node_id
 from artemis.api.protocols.consul.filtering import Filters, RowFilter
 from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
@@ -50,6 +50,7 @@ class AgentRoutes:
     ) -> None:
         self._catalog = deps.layer.catalog
         self._nodes = deps.layer.consul.nodes
+        self._host_nodes = deps.layer.consul.host_nodes
         self._queries = queries
         self._rows = rows
         self._filters = filters
@@ -57,21 +58,33 @@ class AgentRoutes:
         self._agents = agents
 
     async def describe_self(self, request: ApiRequest) -> ApiResponse:
-        """Describe this member. Many clients call this first."""
+        """Describe the calling host if the catalog has its node, or else this member. Many clients call this first."""
         result, encoder = await self._queries.local(request), self._rows.current().encoder
-        name = result.read.status.node_id
+        host = self._hosts.identified(request)
+        known = None if host is None else self._host_nodes.known(host.address, request.grant.read_scope)
+        members = {each.node_id: encoder.gossip_member(each) for each in encoder.members}
+        own_name = result.read.status.node_id
+        node = known or CatalogNode(own_name, "", is_agent=True)
+        is_member = known is None or known.name in members
+
+        if is_member:
+            member, uuid, meta = members.get(node.name), node_id(node), self._nodes.member_meta(node.name)
+        else:
+            # Ignore what a token for only some services has written about the node.
+            entry = self._nodes.get(node.name)
+            written = node if entry is None or entry.unlimited_description is None else entry.unlimited_description.node
+            uuid, meta = written.id or node_id(node), written.meta
+            member = _as_gossip_member(node, uuid, members.get(own_name))
         config = {
             "Datacenter": encoder.datacenter,
             "PrimaryDatacenter": encoder.datacenter,
-            "NodeName": name,
-            "NodeID": node_id(CatalogNode(name, "", is_agent=True)),
+            "NodeName": node.name,
+            "NodeID": uuid,
             "Revision": "",
-            "Server": True,
-            "Version": VERSION,
+            "Server": is_member,
+            "Version": API_VERSION,
         }
-        member = next((encoder.gossip_member(each) for each in encoder.members if each.node_id == name), None)
-        meta = NODE_META | self._nodes.member_meta(name)
-        return result.response(orjson.dumps({"Config": config, "Member": member, "Meta": meta}))
+        return result.response(orjson.dumps({"Config": config, "Member": member, "Meta": NODE_META | meta}))
 
     async def members(self, request: ApiRequest) -> ApiResponse:
         """The members of the cluster. There is no WAN pool."""
@@ -155,6 +168,14 @@ class AgentRoutes:
         service = self._catalog.whole_service(record.service_id)
         # Route rules do not adjust the weights here: an agent shows its services as they were registered.
         return self._rows.current().encoder.entry(record, EMPTY_TABLE if service is None else RoutingTable(service))
+
+
+def _as_gossip_member(node: CatalogNode, uuid: str, server: Json | None) -> Json | None:
+    """The ``Member`` of a host's agent. Its port and versions are those of ``server``, the responding member."""
+    if server is None:
+        return None
+    tags = {name: value for name, value in server["Tags"].items() if name != "port"} | {"role": "node", "id": uuid}
+    return server | {"Name": node.name, "Addr": node.address, "Tags": tags, "Status": 1}
 
 
 def _local(checks: list[Json]) -> list[Json]:

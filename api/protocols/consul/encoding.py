@@ -39,6 +39,8 @@ from artemis.nodes.model import NodeCheck, NodeEntry
 
 Json = dict[str, Any]
 VERSION = version("artemis-registry")
+API_VERSION = f"1.14.0+artemis.{VERSION}"
+"""The level of Consul's API that we serve. Clients such as Nomad compare it with the version that they require."""
 NODE_META = {"consul-network-segment": ""}
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 
@@ -147,8 +149,9 @@ class Encoder:
         ``service_id``: show only the description and checks that apply to this service. ``scope``: show only the checks
         that apply to a service in this scope.
         """
-        checks = [_serf_health(is_alive=is_alive)] if node.is_agent else []
         entry = None if region else self._entry_of(node.name)
+        is_declared = entry is not None and self._nodes is not None and self._nodes.is_declared(entry.name)
+        checks = [_serf_health(is_alive=is_alive)] if node.is_agent or is_declared else []
         if entry is not None:
             if service_id is None:
                 node = entry.listed
@@ -224,14 +227,18 @@ class RemoteEncoder(Encoder):
 
 
 def encode_node(node: CatalogNode, datacenter: str, revision: int) -> Json:
-    family = "ipv6" if ":" in node.address else "ipv4"
-    addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
+    if node.is_agent:
+        family = "ipv6" if ":" in node.address else "ipv4"
+        addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
+    else:
+        # Java clients fail to parse a whole response in which one node has an empty object here.
+        addresses = node.tagged_addresses or dict.fromkeys(("lan", "wan"), node.address)
     return {
         "ID": node_id(node),
         "Node": node.name,
         "Address": node.address,
         "Datacenter": datacenter,
-        "TaggedAddresses": addresses if node.is_agent else node.tagged_addresses,
+        "TaggedAddresses": addresses,
         "Meta": NODE_META if node.is_agent else node.meta,
         **_indexes(revision),
     }

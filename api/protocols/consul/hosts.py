@@ -36,6 +36,24 @@ class Hosts:
             current = _parse(hops.pop().strip())
         return Host(str(current))
 
+    def silent_proxy(self, request: ApiRequest) -> str | None:
+        """The caller's address if it is a trusted proxy that does not say for which host it calls."""
+        if not self._trusted or b"x-forwarded-for" in request.raw_headers:
+            return None
+        with suppress(HTTPException):
+            if self._trusts(address := _parse(request.address or "")):
+                return str(address)
+        return None
+
+    def identified(self, request: ApiRequest) -> Host | None:
+        """The calling host, unless its address may be that of a proxy, or is unknown."""
+        with suppress(HTTPException):
+            host = self.of(request)
+            _parse(host.address)
+            if not host.behind_unknown_proxy and self.silent_proxy(request) is None:
+                return host
+        return None
+
     def forwarded_address(self, request: ApiRequest) -> str | None:
         """The address that the history shows for a deregistration: behind a trusted proxy, that of its client.
 

@@ -27,6 +27,7 @@ from artemis.api.service.errors import NotFound
 from artemis.api.service.native.consul import CHECK_PREFIX, Status
 from artemis.api.service.registration.checks import NOTE_BYTES_MAX, truncated_note
 from artemis.api.service.registration.input_warnings import InputWarning
+from artemis.api.service.text import shown
 from artemis.api.service.writes.retries import idempotency_key
 
 _PARAMETERS = ("dc", "enable", "note", "reason", "replace-existing-checks")
@@ -55,8 +56,12 @@ class WriteRoutes:
             replace_checks = _replaces_checks(request)
         write, host = self._agent_write(request, warnings, body, service.id)
         revision = await self._agents.register(write, host, service, checks, replace_checks=replace_checks)
-        hidden = self._deps.layer.hiding_nodes.warnings([(self._agents.node_of(host).name, service.name)])
-        return written(self._deps, revision, warnings=[*hidden, *warnings])
+        name = self._agents.node_of(host).name
+        former_name = self._deps.layer.consul.host_nodes.former_node_of(host.address, service.id)
+        if former_name is not None:
+            warnings.add(f"The service stays on its former node: its ID or a CheckID is taken on {shown(name)}.")
+        hidden = self._deps.layer.hiding_nodes.warnings([(former_name or name, service.name)])
+        return written(self._deps, revision, warnings=[*hidden, *await self._proxy_warnings(request), *warnings])
 
     async def deregister(self, request: ApiRequest) -> ApiResponse:
         service_id = path_name(request, "a service id")
@@ -72,7 +77,16 @@ class WriteRoutes:
         service_id, check = decoding.agent_check(_parsed(body), self._deps.settings, warnings)
         write, host = self._agent_write(request, None, body, service_id)
         revision = await self._agents.add_check(write, host, service_id, check)
-        return written(self._deps, revision, warnings=warnings)
+        return written(self._deps, revision, warnings=[*await self._proxy_warnings(request), *warnings])
+
+    async def _proxy_warnings(self, request: ApiRequest) -> list[InputWarning]:
+        """Warn the client and the operator if a trusted proxy has not named the host of a registration."""
+        proxy = self._hosts.silent_proxy(request)
+        if proxy is None:
+            return []
+        await self._deps.layer.silent_proxies.note(proxy)
+        text = f"The trusted proxy {proxy} sent no X-Forwarded-For, so all hosts behind it count as one agent."
+        return [InputWarning("adjusted", text)]
 
     async def deregister_check(self, request: ApiRequest) -> ApiResponse:
         check_id = path_name(request, "a check id")

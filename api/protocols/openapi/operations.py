@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from artemis.api.protocols.admin import failover, issuers, regions, teams, tokens
+from artemis.api.protocols.admin import failover, hosts, issuers, regions, teams, tokens
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.losses import Dismissal
@@ -19,6 +19,7 @@ from artemis.api.protocols.admin.rules import RollBackRule, RuleChange, SetRule
 from artemis.api.protocols.admin.traffic import BringBack, PullOut
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
+from artemis.api.service.consul.declarations import DeclaredHost
 from artemis.api.service.reports.inventory import ServiceCounts
 from artemis.api.service.reports.lost_services import LostService
 from artemis.api.service.reports.machines import MachineCounts
@@ -81,6 +82,7 @@ _TOKEN = {
     "created_by": {"token": "tests"},
     "created_at": 1_700_000_000_000,
 }
+_HOST: dict[str, object] = {"name": "db-host-1", "address": "10.0.0.2", "metadata": {"rack": "r7"}}
 _TEAM = {"name": "shop", "services": ["shop-"], "exact_services": ["cart"], "keys": ["config/shop/"], "share": "10%"}
 _QUOTAS = {"instances": 500_000, "bytes": 2**28, "checks": 50_000, "probes": 3_000, "keys": 200_000, "key_bytes": 2**26}
 _USAGE = [{"quota": name, "used": 0, "cluster_limit": most, "limit": most // 10} for name, most in _QUOTAS.items()]
@@ -784,6 +786,36 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             ("x-artemis-timeout-ms",),
             tokens.TokenName,
             {"id": "ci"},
+        ),
+    ),
+    "hosts": (
+        DocumentedOperation(
+            "declareHost",
+            "Declare that a Consul node is the host with its address",
+            "Creates the node if necessary. The host's agent registrations then belong to it.",
+            response("DeclaredHostResponse", host=described(DeclaredHost, "Absent if undeclared since.")),
+            {"host": _HOST | {"unmoved": 0}},
+            _WRITE,
+            hosts.NewHost,
+            _HOST,
+        ),
+        DocumentedOperation(
+            "listHosts",
+            "List the declared hosts",
+            "In pages, by name.",
+            response("HostList", hosts=list[DeclaredHost], next=schemas.Next),
+            {"hosts": [_HOST | {"unmoved": 0}]},
+            ("after", "limit", *_READ),
+        ),
+        DocumentedOperation(
+            "undeclareHost",
+            "End the declaration of a host",
+            "The node stays in the catalog. 404 if it is not declared.",
+            response("UndeclaredHost"),
+            {},
+            _WRITE,
+            hosts.HostName,
+            {"name": "db-host-1"},
         ),
     ),
     "teams": (

@@ -12,14 +12,13 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from artemis.api.config.addresses import Url
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.draft import Draft, Write
+from artemis.api.service.consul.host_nodes import HostNodes, NodeMatch
 from artemis.api.service.consul.reading import Entry, Reading
 from artemis.api.service.consul.store import RegistrationStore
-from artemis.api.service.consul.unowned import is_unowned
 from artemis.api.service.consul.upgrade import leased_status, stores_nodes_as_instances
-from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, StateConflict
+from artemis.api.service.errors import NotFound, Rejected, StateConflict
 from artemis.api.service.native.consul import CheckRequest
 from artemis.api.service.registration.checks import truncated_note
 from artemis.api.service.registration.missed import MissedRenewals
@@ -65,28 +64,22 @@ class Match(NamedTuple):
     """The service id or check id of the call, without ``@HOST``."""
 
 
-class NodeMatch(NamedTuple):
-    """The check of a node that a call names."""
-
-    node: str
-    check: NodeCheck
-
-
 class AgentService:
     """The agent API. Writes return the revision or raise ``ArtemisError``."""
 
-    def __init__(self, node: ReplicatedRegistry, store: RegistrationStore, missed: MissedRenewals) -> None:
+    def __init__(
+        self, node: ReplicatedRegistry, store: RegistrationStore, hosts: HostNodes, missed: MissedRenewals
+    ) -> None:
         self._node = node
         self._store = store
+        self._hosts = hosts
         self._missed = missed
 
     # Reading
 
     def node_of(self, host: Host) -> CatalogNode:
-        """The node of a host: that of a member on the same machine, or else one that is named after the address."""
-        members = self._node.registry.members.values()
-        names = [each.node_id for each in members if Url(each.url).address.host == host.address]
-        return CatalogNode(min(names, default=host.address), host.address, is_agent=True)
+        """The node of a host's new registrations."""
+        return self._hosts.current(host.address)
 
     def records_of(self, host: Host, scope: ServiceScope | None) -> list[Record]:
         """The services that a host has registered, the least recently registered first."""
@@ -131,22 +124,6 @@ class AgentService:
             raise StateConflict(f"{kind} {shown(name)}: is ambiguous for {host.address}. {advice}")
         return Match(others[0], name) if others else self._require(reading, host, kind, name)
 
-    def _node_check(self, draft: Draft, host: Host, check_id: str) -> NodeMatch | None:
-        """The check of the host's node with this id, or of the node that ``ID@HOST`` names."""
-        bare, _, owner = check_id.rpartition("@")
-        for address, wanted in ((host.address, check_id), (owner, bare)):
-            if not wanted:
-                continue
-            # A node is named after the member on its host, or after its address if there is none. Try both.
-            for name in dict.fromkeys((self.node_of(Host(address)).name, address)):
-                found = draft.node_checks(name, [wanted]) if draft.node(name).agent is not None else []
-                writable = [each for each in found if is_unowned(each) or each.is_writable(draft.scope)]
-                if writable:
-                    return NodeMatch(name, writable[-1])
-                if found:
-                    raise PermissionDenied(f"check {shown(wanted)}: applies to services that the token does not cover")
-        return None
-
     # Services
 
     async def register(
@@ -158,7 +135,7 @@ class AgentService:
             if not may_read(draft.read_scope, service.name):
                 # Authorize first, because other errors would reveal whether the service exists.
                 draft.authorize(service.name)
-            node = self.node_of(host)
+            node = self._hosts.current(host.address, draft)
             former = _former(draft, host, node, service)
             draft.about(None if former is None else former.record)
             new_checks = [each.check for each in requests]
@@ -172,8 +149,12 @@ class AgentService:
             if former is not None and draft.has_pull_out(former.record.key, SERVICE_MAINTENANCE):
                 maintenance = former.registration.maintenance or ""
             checks = merged(kept_checks, new_checks)
+            leaving = None if former is None else former.record.key
+            if former is not None and self._hosts.cannot_move(former, node, checks):
+                node, leaving = replace(node, name=former.registration.node.name), None
             registration = Registration(_located(draft, node, service), service, checks, host.address, maintenance)
             draft.put(former, registration, requests)
+            await self._hosts.mirrors(draft, host.address, leaving)
 
         def renewals() -> list[Renewal]:
             draft = self._store.draft(write)
@@ -223,21 +204,29 @@ class AgentService:
                 draft.edit(entry, registration, request)
 
         async def on_node(draft: Draft) -> None:
-            node = self.node_of(host)
+            node = self._hosts.current(host.address, draft)
             draft.about_node(node.name)
             _require_no_other_service(draft, host, None, [request.check.id])
             definition = draft.validated_node_check(draft.node(node.name), node.address, request)
             check = NodeCheck(request.check, definition=definition, initial=request.status)
+            # A check that a mirror gets for the first time continues the status of the one that it replaces here.
+            existing = draft.node(node.name).checks_with([request.check.id])
+            running = [each for each in existing if each.definition is not None]
+            copy = replace(check, initial=running[-1].initial_of_copy) if running else check
+            for mirror in await self._hosts.mirrors(draft, host.address):
+                draft.edit_node(EditNode(mirror.name, agent=mirror, checks=(copy,)))
             draft.edit_node(EditNode(node.name, agent=node, checks=(check,)))
 
         return (await self._store.update(write, on_service if service_id else on_node)).revision
 
     async def remove_check(self, write: Write, host: Host, check_id: str) -> int:
         async def plan(draft: Draft) -> None:
-            if _own(draft, host, "check", check_id) is None and (found := self._node_check(draft, host, check_id)):
-                draft.about_node(found.node)
-                await draft.authorize_check_removal(found.node, [found.check.check.id])
-                draft.edit_node(EditNode(found.node, dropped=(found.check.check.id,)))
+            is_of_service = _own(draft, host, "check", check_id) is not None
+            if not is_of_service and (found := self._hosts.find_check(draft, host.address, check_id)):
+                draft.about_node(found[0].node)
+                for name, stored in reversed(found):
+                    await draft.authorize_check_removal(name, [stored.check.id])
+                    draft.edit_node(EditNode(name, dropped=(stored.check.id,)))
                 return
             entry, bare_id = self._require(draft, host, "check", check_id)
             draft.about(entry.record)
@@ -277,9 +266,9 @@ class AgentService:
         match draft.steps:
             case [ReportTtl((result,))]:
                 return [Renewal(result.key, lease=False, checks=True, check_name=result.name)]
-            case [ReportChecks((CheckReport(running_id),))]:
-                check = self._node.registry.health.table.by_id[running_id]
-                return [Renewal(check.key, lease=False, checks=True, check_name=check.status.name)]
+            case [ReportChecks(reports)]:
+                checks = [self._node.registry.health.table.by_id[each.check_id] for each in reports]
+                return [Renewal(each.key, lease=False, checks=True, check_name=each.status.name) for each in checks]
             case [Renew(keys=(key,))]:
                 return [Renewal(key)]
         return []
@@ -312,7 +301,7 @@ class AgentService:
         self, draft: Draft, host: Host, check_id: str, status: Status, note: str, *, converts: bool
     ) -> None:
         if _own(draft, host, "check", check_id) is None:
-            if (found := self._node_check(draft, host, check_id)) is not None:
+            if found := self._hosts.find_check(draft, host.address, check_id):
                 _plan_node_report(draft, found, status, note)
                 return
             is_known = draft.is_known(("check", check_id))
@@ -368,11 +357,12 @@ class AgentService:
         """Enable or disable maintenance mode for all instances of a host, including those that register later."""
 
         async def plan(draft: Draft) -> None:
-            node, registry = self.node_of(host), self._node.registry
+            node, registry = self._hosts.current(host.address, draft), self._node.registry
             draft.about_node(node.name)
             draft.authorize_maintenance(None)
-            if (draft.node(node.name).maintenance is None) != (reason is None):
-                draft.edit_node(EditNode(node.name, agent=node, sets_maintenance=True, maintenance=reason))
+            for each in (*await self._hosts.mirrors(draft, host.address), node):
+                if (draft.node(each.name).maintenance is None) != (reason is None):
+                    draft.edit_node(EditNode(each.name, agent=each, sets_maintenance=True, maintenance=reason))
             # Log format 6 implements node maintenance as one pull-out per service. In later formats the node's own
             # verdict hides the services, so only pull-outs that the migration has not yet removed need ending.
             is_older = stores_nodes_as_instances(registry)
@@ -471,16 +461,18 @@ def _taken(check_id: str, owner: str) -> StateConflict:
     return StateConflict(f"check id {shown(check_id)} belongs to {owner}; deregister it, or choose another id")
 
 
-def _plan_node_report(draft: Draft, found: NodeMatch, status: Status, note: str) -> None:
-    check = found.check
-    draft.about_node(found.node)
+def _plan_node_report(draft: Draft, found: Sequence[NodeMatch], status: Status, note: str) -> None:
+    """Report to a node check, which is the first of ``found``, and to its mirrors."""
+    name, check = found[0]
+    draft.about_node(name)
     draft.authorize(NODES_SERVICE)
     if check.status is None or check.status.type != "ttl":
         raise NotFound(f"check {shown(check.check.id)}: is not a TTL check")
     draft.is_renewal = True
-    draft.conditions[CheckExists(check.status.id)] = None
     output = _output([check.check], check.check.id, note)
-    draft.steps.append(ReportChecks((CheckReport(check.status.id, _VERDICTS[status], output),)))
+    ids = [each.check.status.id for each in found if each.check.status is not None]
+    draft.conditions |= dict.fromkeys(map(CheckExists, ids))
+    draft.steps.append(ReportChecks(tuple([CheckReport(each, _VERDICTS[status], output) for each in ids])))
 
 
 def _how_to_reach(reading: Reading, kind: Kind, name: str) -> str | None:

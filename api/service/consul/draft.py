@@ -276,9 +276,12 @@ class Draft(Reading):
 
         locate = self._services.registration.locate
         scoped = f"{plain}@{registration.node.name}"
-        scoped_key, _ = locate(name, scoped)
         # If ``ID@NODE`` is pulled out, keep that id even if the plain id is free, so that the pull-out still applies.
-        candidates = [scoped] if self.has_pull_out(scoped_key) else [plain, scoped]
+        # Before its host was declared, the node was named after the address.
+        former_ids = [scoped]
+        if self._node.registry.nodes.hosts.name_by_address.get(registration.agent or ""):
+            former_ids.append(f"{plain}@{registration.agent}")
+        candidates = [each for each in former_ids if self.has_pull_out(locate(name, each)[0])] or [plain, scoped]
         for instance_id in candidates:
             key, holder = locate(name, instance_id)
             instance = instance_of(registration, instance_id, self._settings.region_id)

@@ -46,6 +46,10 @@ class NodeReads:
         """The metadata that the member with this name has in its settings."""
         return dict(self._node.registry.nodes.member_meta.get(canonical(name), ()))
 
+    def is_declared(self, name: str) -> bool:
+        """Whether an operator has declared that the node with this canonical name is a host."""
+        return name in self._node.registry.nodes.hosts.address_by_name
+
     def all(self) -> list[NodeEntry]:
         return self._node.registry.nodes.frozen()
 

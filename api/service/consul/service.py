@@ -5,6 +5,8 @@ from __future__ import annotations
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul.agents import AgentService
 from artemis.api.service.consul.catalog import CatalogService
+from artemis.api.service.consul.declarations import HostDeclarations
+from artemis.api.service.consul.host_nodes import HostNodes
 from artemis.api.service.consul.keys import ConsulKeys
 from artemis.api.service.consul.nodes import NodeReads
 from artemis.api.service.consul.sessions import ConsulSessions
@@ -20,8 +22,10 @@ class ConsulServices:
     def __init__(self, node: ReplicatedRegistry, settings: HttpSettings, shared: SharedServices) -> None:
         store = RegistrationStore(node, shared, settings)
         self.nodes = NodeReads(node)
-        self.agents = AgentService(node, store, shared.registration.missed)
+        self.host_nodes = hosts = HostNodes(node)
+        self.agents = AgentService(node, store, hosts, shared.registration.missed)
+        self.declarations = HostDeclarations(node, store, hosts, settings.consul_trusted_proxies)
         self.catalog = CatalogService(node, store)
         self.keys = ConsulKeys(node, shared)
-        self.sessions = ConsulSessions(node, shared, self.agents)
+        self.sessions = ConsulSessions(node, shared, hosts)
         self.transactions = ConsulTransactions(node, shared, store, self.keys, self.catalog)

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import may_read
-from artemis.api.service.consul.agents import AgentService, Host
+from artemis.api.service.consul.agents import Host
 from artemis.api.service.consul.draft import Write
+from artemis.api.service.consul.host_nodes import HostNodes
 from artemis.api.service.consul.keys import EMPTY_INDEX
 from artemis.api.service.consul.reading import instances_on
 from artemis.api.service.consul.shared import SharedServices
@@ -51,14 +52,14 @@ class SessionRequest(NamedTuple):
 class ConsulSessions:
     """The sessions as Consul's clients use them. The methods raise ``ArtemisError``."""
 
-    def __init__(self, node: ReplicatedRegistry, services: SharedServices, agents: AgentService) -> None:
+    def __init__(self, node: ReplicatedRegistry, services: SharedServices, hosts: HostNodes) -> None:
         self._node = node
         self._services = services
-        self._agents = agents
+        self._hosts = hosts
 
     async def create(self, write: Write, host: Host, request: SessionRequest) -> str:
         """Open a session, and return its id."""
-        call, own_node = write.call, self._agents.node_of(host).name
+        call, own_node = write.call, self._hosts.current(host.address).name
         call.describe = lambda: {"session_name": request.name}
         terms = replace(request.terms, node=request.terms.node or own_node)
         check_ids = [*(terms.node_checks or ()), *(terms.service_checks or ()), *(terms.checks or ())]
@@ -71,17 +72,19 @@ class ConsulSessions:
             await read_barrier(self._node, call.deadline)
             if earlier_result(self._node, write.key) is None:
                 scope = self._services.authorizer.read_scope(call.principal)
-                terms = replace(terms, ties=await self._ties(terms.node, own_node, check_ids, scope))
+                terms = replace(terms, ties=await self._ties(terms.node, host, check_ids, scope))
         return await self._services.sessions.create(call, request.name, TTL_FACTOR * request.ttl_ms, write.key, terms)
 
     async def _ties(
-        self, node: str, own_node: str, check_ids: Sequence[str], scope: ServiceScope | None
+        self, node: str, host: Host, check_ids: Sequence[str], scope: ServiceScope | None
     ) -> tuple[CheckTie, ...]:
         registry = self._node.registry
         entry, is_member = registry.nodes.get(node), canonical(node) in map(canonical, registry.members)
+        own_nodes = self._hosts.names(host.address)
+        is_own = canonical(node) in own_nodes
         has_agent = (
             is_member
-            or canonical(node) == canonical(own_node)
+            or is_own
             or (entry is not None and entry.agent is not None)
             or any(registry.nodes.index.find(("agent", node)))
         )
@@ -91,11 +94,10 @@ class ConsulSessions:
         for check_id in dict.fromkeys(check_ids):
             if check_id == AGENT_CHECK and has_agent:
                 continue
-            # ``agent/self`` returns the member's node name. A client that uses that name has registered its checks
-            # under its own node, so look there too.
-            tie = self._find_check(node, check_id, scope)
-            if tie is None and is_member:
-                tie = self._find_check(own_node, check_id, scope)
+            # ``agent/self`` may have returned a member's name, and a service may not have moved to the declared node
+            # yet. The caller then means a check on another of its nodes.
+            names = [node, *own_nodes] if is_member or is_own else [node]
+            tie = next(filter(None, (self._find_check(name, check_id, scope) for name in names)), None)
             if tie is None:
                 raise SessionRefused(f"Missing check '{check_id}' registration")
             if status_of(tie, self._node.registry) == "critical":

@@ -24,7 +24,7 @@ from artemis.api.service.writes.retries import earlier_result
 from artemis.auth.scopes import ServiceScope
 from artemis.health.commands import TtlVerdict
 from artemis.health.table import Check
-from artemis.nodes.model import CheckReport, DeleteNode, EditNode, ReportChecks
+from artemis.nodes.model import CheckReport, DeclareHost, DeleteNode, EditNode, ReportChecks
 from artemis.outcomes import Reported, Transacted
 
 _node_sweep = attrgetter("nodes.sweep")
@@ -100,7 +100,7 @@ class RegistrationStore:
 
         outcome = await commit(node, call, transaction, Transacted, write.key)
         # Later log entries propagate a node's change to its instances. Wait for them, so the client reads its write.
-        if any(isinstance(step, EditNode | DeleteNode | ReportChecks) for step in transaction.steps):
+        if any(isinstance(step, EditNode | DeleteNode | DeclareHost | ReportChecks) for step in transaction.steps):
             return Written(await wait_for_sweep(node, call.deadline, _node_sweep), outcome)
         return Written(outcome.revision, outcome)
 

@@ -90,6 +90,10 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
                 f"{OWNERSHIP_BYTES_MAX} bytes, plus {NOTES_BYTES_MAX} for shared objects and variables; "
                 "prune some first"
             )
+        case "declared-host", _:
+            return StateConflict(
+                "Address: the node is a declared host, so only `artemis host declare` can change its address"
+            )
         case "reserved", _:
             return PermissionDenied("an id is reserved: those that end in @ and an imported region are read-only")
         case "quota", _:

@@ -88,6 +88,8 @@ def _normal(value: object, *, local: bool, name: str = "") -> object:
         )
     if not isinstance(value, dict) or name in MAPS:
         return value
+    if "Node" in value and not value.get("TaggedAddresses", True) and allowed("json"):
+        value = value | {"TaggedAddresses": dict.fromkeys(("lan", "wan"), value["Address"])}
     dropped = _incomparable(value, local=local)
     fields = {key: _normal(each, local=local, name=key) for key, each in value.items() if key not in dropped}
     return {key: each for key, each in fields.items() if each not in (None, [], {}) or not allowed("json")}

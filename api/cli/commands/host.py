@@ -1,0 +1,85 @@
+"""``artemis host``: gives hosts that call Consul's agent API a node name and metadata."""
+
+from __future__ import annotations
+
+import click
+
+from artemis.api.cli.api_client import read, write
+from artemis.api.cli.options import CliGroup, not_blank, single_option
+from artemis.api.cli.output import hint, printable, show, table
+from artemis.api.service.text import counted
+
+
+@click.group("host", cls=CliGroup, short_help="Give hosts their Consul node names and metadata.")
+def host() -> None:
+    """Manage the Consul nodes that stand for hosts. The node of any other host is named after its address.
+
+    A change requires the operate permission, without a limit to services.
+
+    Example: artemis host list
+    """
+
+
+def _entry(text: str) -> tuple[str, str]:
+    key, separator, value = text.partition("=")
+    if not key or not separator:
+        raise click.BadParameter(f"must be KEY=VALUE, not {text!r}")
+    return key, value
+
+
+@host.command()
+@click.argument("name", type=not_blank)
+@single_option(
+    "--address", metavar="IP", strict=True, help="The address from which the host calls. [default: the node's]"
+)
+@click.option(
+    "--meta",
+    metavar="KEY=VALUE",
+    type=_entry,
+    multiple=True,
+    help="Replace the node's metadata with these entries. Repeatable.",
+)
+def declare(name: str, address: str | None, meta: tuple[tuple[str, str], ...]) -> None:
+    """Declare that the Consul node NAME is the host with its address, and create the node if necessary.
+
+    What that host registers through the agent API then belongs to the node. Its existing services move at their next
+    registration.
+
+    Example: artemis host declare db-host-1 --address 10.0.0.2 --meta rack=r7
+    """
+    if len(dict(meta)) < len(set(meta)):
+        raise click.UsageError("--meta has different values for one key")
+    result = write("hosts/declare", {"name": name, "address": address, "metadata": dict(meta) or None}).content
+    row = result.get("host")
+    if row is None:
+        show(result, [printable(f"declared {name}, but it has been undeclared since")])
+        return
+    show(result, [printable(f"declared {row['name']} as the host {row['address']}")])
+    if row["unmoved"]:
+        hint(f"The next registration moves each of its existing services: {counted(row['unmoved'], 'service')}.")
+
+
+@host.command("list")
+def list_hosts() -> None:
+    """List the declared hosts. UNMOVED counts the services that are on another node until they register again.
+
+    Example: artemis host list
+    """
+    result = read("hosts")
+    rows = [
+        (row["name"], row["address"], row["unmoved"], [f"{key}={value}" for key, value in row["metadata"].items()])
+        for row in result["hosts"]
+    ]
+    show(result, table(("NAME", "ADDRESS", "UNMOVED", "META"), *rows))
+
+
+@host.command()
+@click.argument("name", type=not_blank)
+def undeclare(name: str) -> None:
+    """End the declaration of the node NAME. The node stays in the catalog.
+
+    The host's services leave it at their next registration.
+
+    Example: artemis host undeclare db-host-1
+    """
+    show(write("hosts/undeclare", {"name": name}).content, [printable(f"undeclared {name}; the node stays")])

@@ -1,0 +1,67 @@
+"""``…/api/hosts``: declare, list and undeclare the Consul nodes that stand for hosts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.dialects import DataMap
+from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.consul.declarations import DeclaredHost
+from artemis.api.service.reports.inventory import ROWS_MAX
+from artemis.errors import ArtemisError
+
+
+class HostName(Struct, frozen=True, forbid_unknown_fields=True):
+    name: Annotated[str, Meta(description="The name of the Consul node.")]
+
+
+class NewHost(HostName, frozen=True, forbid_unknown_fields=True):
+    """A node that exists keeps what is left out."""
+
+    address: Annotated[str | None, Meta(description="The IP address from which the host calls.")] = None
+    metadata: Annotated[dict[str, str] | None, Meta(description="Replaces the metadata of the node.")] = None
+
+
+def _fields(host: DeclaredHost) -> Fields:
+    return {**to_fields(host), "metadata": DataMap(host.metadata)}  # a dialect must not respell these keys
+
+
+async def list_hosts(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List the declared hosts by name."""
+    given = read_parameters(request.query, ("after", "limit", *READ_PARAMETERS))
+    limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
+
+    async def query() -> Fields:
+        page, cursor = deps.layer.consul.declarations.page(given.get("after", ""), limit)
+        return {"hosts": list(map(_fields, page)), "next": cursor}
+
+    return await report(deps, request, query)
+
+
+async def declare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Declare that a node is the host with its address. Raises ``HTTPException``."""
+    body = await parse_body(request, deps.settings, NewHost)
+    call, declarations = call_context(request, deps.options.write(request)), deps.layer.consul.declarations
+    try:
+        await declarations.declare(call, body.name, body.address, body.metadata)
+    except ArtemisError as exc:
+        raise http_error(exc) from exc
+    host = declarations.get(body.name)
+    return respond(deps.node, request, {} if host is None else {"host": _fields(host)})
+
+
+async def undeclare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """End a declaration. Raises ``HTTPException``."""
+    body = await parse_body(request, deps.settings, HostName)
+    try:
+        await deps.layer.consul.declarations.undeclare(call_context(request, deps.options.write(request)), body.name)
+    except ArtemisError as exc:
+        raise http_error(exc) from exc
+    return respond(deps.node, request, {})

@@ -1,0 +1,194 @@
+"""Lets an operator declare that a Consul node is the host with its address, so that the host keeps its name."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import Annotated
+from uuid import NAMESPACE_DNS, uuid5
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from artemis import formats
+from artemis.api.config.addresses import Url
+from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
+from artemis.api.service.consul.draft import Draft, Write
+from artemis.api.service.consul.host_nodes import HostNodes
+from artemis.api.service.consul.store import RegistrationStore
+from artemis.api.service.context import CallContext
+from artemis.api.service.coordination import limits
+from artemis.api.service.errors import NotFound, Rejected, StateConflict
+from artemis.api.service.native.consul import url_host_of
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.text import is_blank, shown
+from artemis.api.service.writes.retries import idempotency_key
+from artemis.errors import InvalidInput
+from artemis.machines import canonical_address
+from artemis.model import canonical
+from artemis.nodes.model import DeclareHost, Description, EditNode, HostIs, NodeIs
+from artemis.nodes.registrations import CatalogNode
+
+PAGE_BYTES_MAX = 1024 * 1024
+"""A page of the list ends early when its nodes have this size."""
+_OF_EVERY_MACHINE = ("127.0.0.1", "::1")
+
+
+class DeclaredHost(Struct, frozen=True):
+    """A Consul node that stands for the host with its address."""
+
+    name: str
+    address: str
+    metadata: Annotated[dict[str, str], Meta(description="The metadata of the node.")]
+    unmoved: Annotated[int, Meta(description="The host's services that stay on another node until they register.")]
+
+
+class HostDeclarations:
+    """Declares, lists and undeclares hosts. Writes raise ``ArtemisError``."""
+
+    def __init__(
+        self, node: ReplicatedRegistry, store: RegistrationStore, hosts: HostNodes, trusted_proxies: Iterable[str]
+    ) -> None:
+        self._node = node
+        self._store = store
+        self._hosts = hosts
+        self._trusted = [ip_network(each) for each in trusted_proxies]
+
+    def get(self, name: str) -> DeclaredHost | None:
+        """The declaration of a node, if it has one."""
+        nodes = self._node.registry.nodes
+        address, entry = nodes.hosts.address_by_name.get(canonical(name)), nodes.get(name)
+        if address is None or entry is None:
+            return None
+        moved = len(list(nodes.index.find(("agent", address), ("node", name))))
+        return DeclaredHost(
+            entry.listed.name, address, entry.listed.meta, nodes.index.count(("agent", address)) - moved
+        )
+
+    def page(self, after: str, limit: int) -> tuple[list[DeclaredHost], str | None]:
+        """Up to ``limit`` declarations whose canonical name follows ``after``, and the cursor of the next page."""
+        nodes = self._node.registry.nodes
+        page: list[DeclaredHost] = []
+        size = 0
+        for name in nodes.hosts.names.with_prefix("", after, limit + 1):
+            if len(page) == limit or size > PAGE_BYTES_MAX:
+                return page, canonical(page[-1].name)
+            host, entry = self.get(name), nodes.get(name)
+            assert host is not None
+            assert entry is not None
+            page.append(host)
+            size += entry.size
+        return page, None
+
+    async def declare(self, call: CallContext, name: str, address: str | None, meta: Mapping[str, str] | None) -> None:
+        """Declare a node, and create it if necessary. Without ``address`` or ``meta``, it keeps what it has."""
+        call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX]}
+        _check_name(name)
+
+        async def plan(draft: Draft) -> None:
+            entry = draft.node(name)
+            stored = None if entry.unlimited_description is None else entry.unlimited_description.node
+            node = _described(name, stored, address, meta)
+            host = self._host_address(node)
+            call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX], "host_address": host}
+            self._require_free(draft, name, host)
+            former_address = self._node.registry.nodes.hosts.address_by_name.get(entry.name)
+            draft.conditions[NodeIs(name, entry.revision)] = None
+            draft.conditions[HostIs(host, entry.name if former_address == host else None)] = None
+
+            if former_address not in (None, host):  # a declared node cannot change its address
+                draft.steps.append(DeclareHost(name, None))
+            if node != stored:
+                draft.steps.append(EditNode(name, description=Description(node, url_host_of(node.address))))
+            if former_address != host:
+                draft.steps.append(DeclareHost(name, host))
+                await self._hosts.switch(draft, self._hosts.default(host), CatalogNode(node.name, host, is_agent=True))
+
+        await self._write(call, ("declare-host", name, address, meta), name, plan)
+
+    async def undeclare(self, call: CallContext, name: str) -> None:
+        """End a declaration. The node stays in the catalog, and each service on it until it registers again."""
+        call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX]}
+
+        async def plan(draft: Draft) -> None:
+            address = self._node.registry.nodes.hosts.address_by_name.get(canonical(name))
+            if address is None:
+                raise NotFound(f"the node {shown(name)} is not a declared host; see artemis host list")
+            node = self._hosts.current(address, draft)
+            draft.steps.append(DeclareHost(name, None))
+            await self._hosts.switch(draft, node, self._hosts.default(address))
+
+        await self._write(call, ("undeclare-host", name), name, plan)
+
+    async def _write(
+        self, call: CallContext, content: object, name: str, plan: Callable[[Draft], Awaitable[None]]
+    ) -> None:
+        async def plan_in_format(draft: Draft) -> None:
+            draft.about_node(name[:RESOURCE_CHARACTERS_MAX])
+            self._require_format()
+            await plan(draft)
+
+        await self._store.update(Write(call, idempotency_key(call.request_id, content)), plan_in_format)
+
+    def _require_format(self) -> None:
+        if self._node.registry.log_format >= formats.DECLARED_HOSTS:
+            return
+        if self._node.serving_status().format_cap < formats.DECLARED_HOSTS:
+            raise Rejected("hosts cannot be declared under upgrade_hold; remove it from all members first")
+        raise Rejected("declaring a host requires version 0.9.0 on every member", reason_code="older-member")
+
+    def _host_address(self, node: CatalogNode) -> str:
+        """The canonical address of a node, if it can identify a host."""
+        address = canonical_address(node.address)
+        parsed = _parsed(address)
+        if parsed is None or parsed.is_unspecified or parsed.is_multicast:
+            raise InvalidInput(
+                "address", f"must be the IP address from which the host calls, not {shown(node.address)}"
+            )
+        if address in _OF_EVERY_MACHINE:
+            raise InvalidInput("address", f"{address} is an address of every member")
+        if any(parsed in network for network in self._trusted):
+            raise InvalidInput("address", f"{address} is in consul_trusted_proxies, so it may stand for many hosts")
+        if _parsed(canonical_address(node.name)) not in (None, parsed):
+            raise InvalidInput("name", f"{shown(node.name)} is the name of the host with that address")
+        return address
+
+    def _require_free(self, draft: Draft, name: str, address: str) -> None:
+        """Raise ``StateConflict`` if the name or the address is a member's, or the address has another node."""
+        if draft.member(name) is not None:
+            raise StateConflict(f"name: {shown(name)} is a member; its metadata is the setting consul_node_meta")
+        for member in self._node.registry.members.values():
+            if canonical_address(Url(member.url).address.host) == address:
+                raise StateConflict(f"address: {address} belongs to the member {member.node_id}, which names its node")
+        if (other := self._hosts.declared(address)) is not None and canonical(other.name) != canonical(name):
+            raise StateConflict(f"address: {address} is already the host {shown(other.name)}; undeclare that first")
+
+
+def _check_name(name: str) -> None:
+    if is_blank(name):
+        raise InvalidInput("name", "must not be blank")
+    limits.check_text("name", name)
+
+
+def _described(
+    name: str, stored: CatalogNode | None, address: str | None, meta: Mapping[str, str] | None
+) -> CatalogNode:
+    """The description of a node that is being declared. ``stored``: the one that it has for all services."""
+    if stored is not None:
+        node = stored
+    elif address is not None:
+        node = CatalogNode(name, address, str(uuid5(NAMESPACE_DNS, name)))
+    else:
+        raise InvalidInput("address", f"is required, because no token for all services has written {shown(name)}")
+    if address is not None and canonical_address(address) != canonical_address(node.address):
+        # Tagged addresses that repeat the former address would lead callers to another machine.
+        tagged = {tag: each for tag, each in node.tagged_addresses.items() if each != node.address}
+        node = replace(node, address=address, tagged_addresses={"wan": address, **tagged} if tagged else {})
+    return node if meta is None else replace(node, meta=dict(meta))
+
+
+def _parsed(address: str) -> IPv4Address | IPv6Address | None:
+    try:
+        return ip_address(address)
+    except ValueError:
+        return None

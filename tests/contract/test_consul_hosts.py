@@ -1,0 +1,340 @@
+"""Declared hosts: a host's agent registrations belong to the node that an operator has named."""
+
+import asyncio
+import shlex
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from artemis import backup, snapshot
+from artemis.api.cli import api_client, tools
+from artemis.api.protocols.admin import hosts as routes
+from artemis.api.protocols.dns.consul_names import ConsulNames
+from artemis.api.service.consul import declarations
+from artemis.client.testing import registry
+from tests.support.access import Site, bearer
+from tests.support.consul_agent import PROXY, SETTINGS, WEB, A, B, Host, addresses, put
+from tests.support.examples import examples
+from tests.support.http import Api, pull_out, snake_instance
+from tests.support.loopback import LoopbackCluster
+from tests.support.name_server import name_server
+
+NAME, RACK = "db-host-1", {"rack": "r7", "powerFeed": "a"}
+DISK = {"Name": "disk", "TTL": "1m", "Status": "passing"}
+
+
+@pytest.fixture
+def cluster():
+    return LoopbackCluster("n1", "n2", url="http://10.0.9.1:808{0[1]}")
+
+
+@pytest.fixture
+def a(cluster):
+    return Host(Api(cluster["n1"], SETTINGS), A)
+
+
+def declare(host, status=200, **fields):
+    response = host.api.post("/api/hosts/declare", {"name": NAME, "address": A, "metadata": RACK, **fields})
+    assert response.status_code == status, response.text
+    return response.json()
+
+
+def undeclare(host, name=NAME):
+    assert host.api.post("/api/hosts/undeclare", {"name": name}).status_code == 200
+
+
+def nodes_of(host, query=""):
+    return {row["Service"]["ID"]: row["Node"]["Node"] for row in host.get(f"health/service/web{query}")}
+
+
+def node_names(host):
+    return {node["Node"] for node in host.get("catalog/nodes")} - {"n1", "n2"}
+
+
+def session(host, **fields):
+    response = put(host, "session/create", fields)
+    assert response.status_code == 200, response.text
+    return response.json()["ID"]
+
+
+def test_the_services_of_a_declared_host_have_its_name_and_metadata_in_filters_and_dns(a, cluster):
+    assert declare(a)["host"] == {"name": NAME, "address": A, "metadata": RACK, "unmoved": 0}
+    a.register()
+    Host(a.api, B).register(ID="other")
+    assert nodes_of(a) == {"web-1": NAME, "other": B}
+    assert nodes_of(a, "?node-meta=rack:r7") == nodes_of(a, '?filter=Node.Meta.rack=="r7"') == {"web-1": NAME}
+    assert list(a.get(f"catalog/node/{NAME}")["Services"]) == ["web-1"]
+    assert [check["CheckID"] for check in a.get(f"health/node/{NAME}")] == ["serfHealth", "service:web-1"]
+    assert node_names(a) == {NAME, B}
+    described = Host(Api(cluster["n2"], SETTINGS), A).get("agent/self")
+    assert (described["Config"]["NodeName"], described["Member"]["Addr"], described["Meta"]["rack"]) == (NAME, A, "r7")
+    assert described["Config"]["NodeID"] == a.get(f"catalog/node/{NAME}")["Node"]["ID"] != ""
+
+    async def resolve():
+        async with name_server(cluster["n1"], consul=ConsulNames(cluster["n1"], lambda: False)) as server:
+            return await server.records(f"{NAME}.node.artemis.")
+
+    assert asyncio.run(resolve()) == [A]
+
+
+def test_a_catalog_node_captures_nothing_until_it_is_declared(a):
+    written = {"Node": NAME, "Address": A, "NodeMeta": {"rack": "r1"}, "TaggedAddresses": {"wan": "10.1.0.1"}}
+    put(a, "catalog/register", written)
+    a.register()
+    assert nodes_of(a) == {"web-1": A}
+    declare(a, address=None, metadata=None)
+    a.register()
+    (row,) = a.get("health/service/web")
+    assert [row["Node"][name] for name in ("Node", "Meta", "TaggedAddresses")] == [
+        NAME,
+        {"rack": "r1"},
+        {"wan": "10.1.0.1"},
+    ]
+
+
+def test_a_service_moves_at_its_next_registration_with_its_id_checks_maintenance_and_sessions(a):
+    Host(a.api, B).register()  # takes the plain instance id
+    a.register()
+    a.put("check/register", {"Name": "more", "ServiceID": "web-1", "TTL": "1m", "Status": "warning"})
+    earlier = session(a, ServiceChecks=[{"ID": "service:web-1"}])
+    put(a, f"kv/lock?acquire={earlier}")
+    assert declare(a)["host"]["unmoved"] == 1
+    # The client has its new name from agent/self, or remembers its former one.
+    sessions = [earlier, *(session(a, Node=name, Checks=["serfHealth", "more"]) for name in (NAME, A, "n1"))]
+    assert a.put("check/pass/service:web-1").status_code == 200
+    assert a.get(f"catalog/node/{NAME}")["Services"] == {}
+
+    def instance_ids():
+        return [each["instance_id"] for each in a.api.get("/api/instances?service=web").json()["instances"]]
+
+    before = instance_ids()
+    a.put("service/maintenance/web-1?enable=true")
+    assert "warning" not in a.register(Check={"TTL": "15s"}).headers
+    statuses = {check["CheckID"]: check["Status"] for check in a.get(f"health/node/{NAME}")}
+    assert statuses == {
+        **dict.fromkeys(("serfHealth", "service:web-1"), "passing"),
+        "more": "warning",
+        "_service_maintenance:web-1": "critical",
+    }
+    assert instance_ids() == before == ["web-1", f"web-1@{A}"]
+    assert all(a.get(f"session/info/{each}") for each in sessions)
+    assert a.get("kv/lock")[0]["Session"] == earlier
+    assert a.api.get("/api/hosts").json()["hosts"][0]["unmoved"] == 0
+    assert node_names(a) == {NAME, B}
+    session(a, Node=A, Checks=["more"])
+
+    a.put("check/fail/service:web-1")
+    assert a.get(f"session/info/{earlier}") == []
+
+
+def test_a_pull_out_outlasts_a_restart_across_the_declaration(a):
+    Host(a.api, B).register()
+    a.register()
+    pull_out(a.api, "web", f"web-1@{A}")
+    a.put("service/deregister/web-1")
+    declare(a)
+    a.register()
+    assert addresses(a.api) == [B]
+
+
+def test_a_session_keeps_the_node_check_on_which_it_depends(a, cluster):
+    a.register()
+    a.put("check/register", DISK)
+    holder = session(a, NodeChecks=["disk"])
+    declare(a)
+    a.register(Check=None)
+    a.put("check/register", DISK)
+    for _ in range(4):
+        cluster.advance(50_000)
+        a.put("check/pass/disk")
+    assert a.get(f"session/info/{holder}")
+    a.put("check/fail/disk")
+    assert a.get(f"session/info/{holder}") == []
+    a.register()
+    assert node_names(a) == {NAME}
+
+
+def test_maintenance_mode_still_covers_the_instances_of_other_protocols_at_the_address(a):
+    a.api.post("/api/registry/register", {"instances": [snake_instance("web", "native", ip=A, machine_name=None)]})
+    declare(a)
+    a.register()
+    a.put("maintenance?enable=true")
+    assert addresses(a.api) == []
+    a.put("maintenance?enable=false")
+    assert addresses(a.api) == [A, A]
+
+
+CALLS = st.one_of(
+    st.tuples(st.just("declare"), st.sampled_from(["one", "two"])),
+    st.tuples(st.sampled_from(["register", "register", "deregister"]), st.sampled_from("xy")),
+    st.tuples(st.just("maintenance"), st.booleans()),
+    st.tuples(st.just("report"), st.sampled_from(["pass", "fail"])),
+    st.tuples(st.sampled_from(["undeclare", "add-check", "drop-check"]), st.none()),
+)
+
+
+@settings(max_examples=examples(150))
+@given(st.lists(CALLS, min_size=6, max_size=16))
+def test_whatever_node_a_service_is_on_it_follows_the_checks_and_maintenance_mode_of_its_host(calls):
+    cluster = LoopbackCluster("n1", "n2")
+    a = Host(Api(cluster["n1"], SETTINGS), A)
+    current, services, check, in_maintenance = A, {}, None, False
+    for call, value in calls:
+        if call in ("declare", "undeclare") and current != A:
+            undeclare(a, current)
+            current = A
+        if call == "declare":
+            current = declare(a, name=value)["host"]["name"]
+        elif call == "register":
+            a.register(ID=value).raise_for_status()
+            services[value] = current
+        elif call == "deregister":
+            assert a.put(f"service/deregister/{value}").is_success == bool(services.pop(value, None))
+        elif call == "maintenance":
+            a.put(f"maintenance?enable={value}").raise_for_status()
+            in_maintenance = value
+        elif call == "add-check":
+            a.put("check/register", DISK).raise_for_status()
+            check = check or "pass"
+        elif call == "drop-check":
+            assert a.put("check/deregister/disk").is_success == bool(check)
+            check = None
+        elif call == "report":
+            assert a.put(f"check/{value}/disk").is_success == bool(check)
+            check = check and value
+
+        assert nodes_of(a) == services
+        assert len(addresses(a.api)) == (0 if in_maintenance or check == "fail" else len(services))
+        own = {"disk": check, "_node_maintenance": in_maintenance}
+        assert a.get("agent/checks").keys() & own.keys() == {name for name in own if own[name]}
+
+    # Once every service has moved, nothing is left on the former nodes.
+    for name in (*services, "z"):
+        a.register(ID=name)
+    assert {row["Node"] for row in a.get("health/state/any") if row["CheckID"] != "serfHealth"} == {current}
+    assert cluster["n1"].registry.state_digest() == cluster["n2"].registry.state_digest()
+
+
+@pytest.mark.parametrize("taken", [{"Service": "db", "ID": "web-1"}, {"Service": "db", "ID": "db"}])
+def test_a_service_whose_id_is_taken_on_the_declared_node_stays_where_it_is(a, taken):
+    a.register()
+    declare(a)
+    check = {"CheckID": "service:web-1" if taken["ID"] == "db" else "c", "ServiceID": taken["ID"]}
+    put(a, "catalog/register", {"Node": NAME, "SkipNodeUpdate": True, "Service": taken, "Check": check})
+    assert "stays on its former node" in a.register(Port=81).headers["warning"]
+    assert (nodes_of(a), len(a.get("health/service/db"))) == ({"web-1": A}, 1)
+    put(a, "catalog/deregister", {"Node": NAME, "ServiceID": taken["ID"]})
+    assert "warning" not in a.register().headers
+    assert nodes_of(a) == {"web-1": NAME}
+
+
+@pytest.mark.parametrize(
+    ("fields", "status", "cause"),
+    [
+        ({"name": "second"}, 409, "already the host 'db-host-1'"),
+        ({"name": "second", "address": f"::ffff:{A}"}, 409, "already the host"),
+        ({"name": "x", "address": "10.0.9.1"}, 409, "belongs to the member n1"),
+        ({"name": "N2", "address": B}, 409, "is a member"),
+        ({"name": "x", "address": PROXY}, 400, "consul_trusted_proxies"),
+        ({"name": "x", "address": "127.0.0.1"}, 400, "every member"),
+        ({"name": "x", "address": "db.example"}, 400, "must be the IP address"),
+        ({"name": "x", "address": "0.0.0.0"}, 400, "must be the IP address"),
+        ({"name": "x", "address": None}, 400, "address: is required"),
+        ({"name": "10.0.0.77", "address": B}, 400, "is the name of the host with that address"),
+        ({"name": " ", "address": B}, 400, "must not be blank"),
+        ({"name": "x", "address": B, "metadata": {"large": "x" * 70_000}}, 400, "quota_instance_bytes"),
+    ],
+)
+def test_a_declaration_that_would_be_ambiguous_is_refused_and_changes_nothing(a, cluster, fields, status, cause):
+    declare(a)
+    revision = cluster["n1"].registry.revision
+    assert cause in declare(a, status, **fields)["message"]
+    assert cluster["n1"].registry.revision == revision
+
+
+def test_only_a_declaration_changes_the_address_of_a_declared_node(a):
+    declare(a)
+    a.register()
+    as_verb = [{"Node": {"Verb": "set", "Node": {"Node": NAME, "Address": B}}}]
+    for path, body in ("catalog/register", {"Node": NAME.upper(), "Address": B}), ("txn", as_verb):
+        response = put(a, path, body)
+        assert (response.is_success, "declared host" in response.text) == (False, True)
+    assert put(a, "catalog/register", {"Node": NAME, "Address": A, "NodeMeta": {"rack": "r8"}}).is_success
+    assert nodes_of(a, "?node-meta=rack:r8") == {"web-1": NAME}
+
+    declare(a, address=B, metadata=None)
+    Host(a.api, B).register()
+    a.register(ID="left")
+    assert (nodes_of(a, "?node-meta=rack:r8"), addresses(a.api)) == ({"web-1": NAME}, [B, A])
+
+
+def test_an_ipv6_host_is_recognized_in_any_spelling(a):
+    declare(a, address="FD00:0::2")
+    Host(a.api, "fd00::2").register()
+    Host(a.api, PROXY, x_forwarded_for="[fd00:0:0::2]:5").register(ID="forwarded")
+    assert nodes_of(a) == {"web-1": NAME, "forwarded": NAME}
+
+
+def test_a_declaration_ends_with_its_node_and_leaves_nothing_behind(a, cluster):
+    for number in range(20):
+        declare(a, name=f"host-{number}")
+        a.register()
+        put(a, "catalog/deregister", {"Node": f"host-{number}"})
+    hosts = cluster["n1"].registry.nodes.hosts
+    assert (hosts.address_by_name, hosts.name_by_address, hosts.ever_declared(A), hosts.digest) == ({}, {}, [], 0)
+    assert a.api.post("/api/hosts/undeclare", {"name": "host-0"}).status_code == 404
+    a.register()
+    assert nodes_of(a) == {"web-1": A}
+
+
+def test_declaring_requires_operate_without_a_limit_and_a_limited_token_cannot_end_it():
+    site = Site(http=SETTINGS)
+    body = {"name": NAME, "address": A, "metadata": RACK}
+    limited = bearer(site.token("operate", "web", "_consul-nodes", token_id="limited"))
+    for token in limited, bearer(site.token("register")):
+        assert site.ask("/api/hosts/declare", body, **token).status_code == 403
+    assert site.ask("/api/hosts/declare", body, **bearer(site.token("operate"))).status_code == 200
+
+    def send(path, content, token=limited):
+        return site.ask(f"/v1/{path}", content, method="PUT", address=A, **token)
+
+    assert send("catalog/deregister", {"Node": NAME}).is_success
+    assert send("agent/service/register", WEB, bearer(site.token("register", "web", token_id="web"))).is_success
+    (row,) = site.ask("/v1/health/service/web", method="GET", **limited).json()
+    assert (row["Node"]["Node"], row["Node"]["Meta"]) == (NAME, RACK)
+
+
+def test_a_host_cannot_be_declared_before_format_12():
+    a = Host(Api(LoopbackCluster("n1", log_format=11)["n1"], SETTINGS), A)
+    assert "0.9.0 on every member" in declare(a, 400)["message"]
+    a.register()
+    assert (nodes_of(a), a.api.get("/api/hosts").json()["hosts"]) == ({"web-1": A}, [])
+
+
+def test_a_restored_backup_keeps_the_declarations(a, cluster):
+    declare(a)
+    saved = b"".join(backup.encode(backup.Label("lab", "n1", "0.9.0", 1), cluster["n1"].registry.freeze()))
+    restored = LoopbackCluster("n1")
+    restored.restore(snapshot.decode(b"".join(snapshot.encode(backup.initial_state(backup.decode(saved)).state))), 1)
+    host = Host(Api(restored["n1"], SETTINGS), A)
+    host.register()
+    assert nodes_of(host, "?node-meta=rack:r7") == {"web-1": NAME}
+
+
+@pytest.mark.parametrize(("limit", "value"), [("rows", 2), ("bytes", 1)])
+def test_the_commands_declare_list_and_undeclare_beyond_one_page(monkeypatch, capsys, limit, value):
+    monkeypatch.setattr(*{"rows": (routes, "ROWS_MAX"), "bytes": (declarations, "PAGE_BYTES_MAX")}[limit], value)
+
+    def run(line):
+        return tools.main(["host", *shlex.split(line)]), *capsys.readouterr()
+
+    with registry() as memory:
+        monkeypatch.setattr(api_client, "_new_client", lambda *_, **__: memory.client())
+        for number in range(5):
+            done = run(f"declare Host-{number} --address 10.0.0.{number + 1} --meta 'rack=r {number}' --meta aB=c=d")
+            assert done == (0, f"declared Host-{number} as the host 10.0.0.{number + 1}\n", "")
+        assert run("undeclare host-2")[0] == 0
+        rows = [line.split(maxsplit=3) for line in run("list")[1].splitlines()[1:]]
+        assert rows == [[f"Host-{n}", f"10.0.0.{n + 1}", "0", f"rack=r {n},aB=c=d"] for n in (0, 1, 3, 4)]
+        assert [run(line)[0] for line in ("undeclare host-2", "declare x --meta rack", "declare x")] == [1, 2, 2]
