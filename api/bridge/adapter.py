@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from artemis.client import AsyncArtemisClient
 from artemis.model import Instance, NativeRegistration, canonical
 
 MARKER = "artemis_bridge"
@@ -167,6 +168,10 @@ class Adapter(ABC):
 
     async def other_users(self) -> list[str]:
         """Describe what uses the registry without registering, as far as it can tell."""
+        return []
+
+    async def leftovers(self, client: AsyncArtemisClient) -> list[str]:
+        """Describe what would stop working when the applications move. Called after a ``fetch``."""
         return []
 
     @abstractmethod

@@ -324,6 +324,13 @@ class Bridge:
         for job in self.jobs:
             await job.run_once(show)
 
+    async def leftovers(self) -> list[str]:
+        """After ``dry_run``: what would stop working when the applications move. Never raises ``SourceError``."""
+        try:
+            return await self._adapter.leftovers(self._client)
+        except SourceError as exc:
+            return [f"cannot tell what would stop working without the old registry: {exc}"]
+
     async def check(self) -> Report:
         """Compare both sides, and find what still depends on the old registry."""
         report = await self._compare()

@@ -242,6 +242,8 @@ class MockConsul(MockRegistry):
             return self._transact(body)
         if api in ("catalog", "health") and request.method == "GET":
             return self._read_catalog(rest, request.url.params)
+        if api == "query":
+            return self._respond([])
         if api == "session":
             visible = [each for each in self._state.sessions if self._may_read("session", each["Node"])]
             return self._respond(visible, is_filtered=visible != self._state.sessions)

@@ -28,6 +28,7 @@ node_prefix "artemis-" { policy = "write" }
 key_prefix "config/" { policy = "read" }
 session_prefix "" { policy = "read" }
 acl = "read"
+query_prefix "" { policy = "read" }
 """
 """The permissions that ``docs/reference/bridge.md`` names."""
 

@@ -14,12 +14,14 @@ from msgspec import Raw
 from artemis.api.bridge.adapter import Adapter, Copy, Entry, Key, Listing, SourceError
 from artemis.api.bridge.consul.catalog import Catalog
 from artemis.api.bridge.consul.copies import CatalogWrite, Copies, Json, Unsupported
+from artemis.api.bridge.consul.leftovers import declared_hosts, find_leftovers
 from artemis.api.bridge.consul.originals import identify
 from artemis.api.bridge.consul.permissions import Permissions
 from artemis.api.bridge.consul.restores import RestoreWatch
 from artemis.api.bridge.consul.visibility import Visibility
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
 from artemis.api.bridge.settings import Settings
+from artemis.client import AsyncArtemisClient
 from artemis.model import Instance
 
 OPERATIONS_MAX = 64
@@ -42,6 +44,7 @@ class ConsulAdapter(Adapter):
 
     def __init__(self, http: Http, settings: Settings) -> None:
         self._http = http
+        self._settings = settings
         self._key_prefixes = tuple(prefix.lstrip("/") for prefix in settings.key_prefixes)
         self._copies = Copies(settings.name)
         self._catalog = Catalog(http, self._copies)
@@ -223,6 +226,17 @@ class ConsulAdapter(Adapter):
             return []
         named = ", ".join(repr(key[:100]) for key in keys[:NAMED_KEYS_MAX]) + (", …" if keys[NAMED_KEYS_MAX:] else "")
         return [f"Consul has keys that --keys does not select, or only in part: {named}"]
+
+    async def leftovers(self, client: AsyncArtemisClient) -> list[str]:
+        settings = self._settings
+        nodes_in_use = {
+            original.node_name
+            for name, service in self._catalog.services.items()
+            if settings.selects(name)
+            for original in service.originals
+        }
+        selects = settings.selects if settings.services else None
+        return await find_leftovers(self._http, selects, nodes_in_use, await declared_hosts(client))
 
     async def close(self) -> None:
         await self._http.close()

@@ -162,6 +162,8 @@ async def _dry_run(opened: Bridge, status: Status) -> int:
         await opened.dry_run(writes.append)
     problems = status.describe()
     show({"writes": writes, "problems": problems}, map(printable, [*writes, *problems] or ["Both sides agree."]))
+    for text in await opened.leftovers():
+        warn(text)
     return 0 if status.is_ready else EXIT_NO
 
 
