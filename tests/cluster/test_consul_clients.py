@@ -157,8 +157,6 @@ def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redep
     heartbeat = {
         "spring.cloud.consul.discovery.heartbeat.enabled": "true",
         "spring.cloud.consul.discovery.heartbeat.ttl": "6s",
-        # Spring compares statuses by identity, and sends no report for the one that the application makes itself.
-        "spring.cloud.consul.discovery.heartbeat.use-actuator-health": "false",
     }
     properties = dict(zip(free_ports(2), (defaults, defaults | heartbeat), strict=True))
 

@@ -61,6 +61,7 @@ public class Application {
 
     @Bean
     HealthIndicator switchable() {
-        return () -> Health.status(health).build();
+        // Spring Cloud Consul compares the status with Status.UP by identity before it reports to a TTL check.
+        return () -> (health.equals("UP") ? Health.up() : Health.status(health)).build();
     }
 }

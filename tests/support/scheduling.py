@@ -48,7 +48,7 @@ MOSTLY_WAITING = (
         for name in (
             *("failover", "paging", "client_servers", "changing_credentials", "capacity", "partitions", "java_sdk"),
             *("programs", "overloaded_member", "slow_links", "health_checks", "primary_scenario", "slow_disks"),
-            *("workload_recipes", "lease_ends", "protection", "patroni", "bridge_eureka"),
+            *("workload_recipes", "lease_ends", "protection", "patroni", "bridge_eureka", "consul_programs"),
         )
     ),
     *(release.version for release in releases()[1:-1]),

@@ -68,8 +68,13 @@ EUREKA_SERVER = {
 
 def class_path(profile: str) -> str:
     """Build the program of a Maven profile, unless it is cached. Skips the test without Java or Maven."""
+    return build(PROJECT, profile, MAIN_CLASSES[profile])
+
+
+def build(project: Path, profile: str, main_class: str) -> str:
+    """As ``class_path``, for a program in any folder with a ``pom.xml``."""
     require("java", "javac", "mvn")
-    pom, source = PROJECT / "pom.xml", PROJECT / f"{MAIN_CLASSES[profile]}.java"
+    pom, source = project / "pom.xml", project / f"{main_class}.java"
     digest = hashlib.sha256(pom.read_bytes() + source.read_bytes()).hexdigest()[:12]
     directory = Path(sys.prefix) / "spring" / f"{profile}-{digest}"
     directory.mkdir(parents=True, exist_ok=True)

@@ -117,7 +117,7 @@ class Scenario:
             "eureka.instance.ip-address": HOST,
             "spring.cloud.consul.discovery.hostname": HOST,
             "spring.cloud.consul.discovery.ip-address": HOST,
-            # Spring sends no report for the health status that this application makes itself.
+            # The reports in this test do not depend on Actuator's health.
             "spring.cloud.consul.discovery.heartbeat.use-actuator-health": "false",
         }
         if with_recipe:

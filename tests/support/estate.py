@@ -1,0 +1,137 @@
+"""Hosts in network namespaces around a cluster of Artemis, for programs that expect a Consul agent.
+
+No route leads out of the namespaces.
+"""
+
+import json
+import re
+
+import httpx
+
+from jepsen_lite.waiting import until
+from tests.support.paths import ROOT
+
+DOCS = ROOT / "docs"
+START_S = 180
+
+
+def blocks(page, heading, language):
+    """The fenced blocks in one language below a heading of the manual, up to the next heading."""
+    section = re.search(rf"^#+ {re.escape(heading)}\n(.*?)(?=^#+ |\Z)", (DOCS / page).read_text("utf-8"), re.M | re.S)
+    assert section is not None, f"{page} has no heading {heading!r}"
+    return re.findall(rf"^```{language}\n(.*?)^```$", section[1], re.M | re.S)
+
+
+class Estate:
+    """Members on machines of their own, and an address for a load balancer, which they trust unless told otherwise."""
+
+    def __init__(self, network, size, *, trusts_proxy=True):
+        self.network = network
+        self.proxy = network.new_address()
+        self.members = {f"n{number}": network.new_address() for number in range(1, size + 1)}
+        self.url = f"http://{self.members['n1']}:8080"
+        self.trusts_proxy = trusts_proxy
+        self._running = {}
+        for name in self.members:
+            self.start(name)
+        self.wait_until_ready()
+
+    def start(self, name, *further_flags):
+        peers = ",".join(f"{each}={address}:9080" for each, address in self.members.items())
+        address = self.members[name]
+        flags = [
+            *(f"--node-id={name}", f"--listen={address}:8080", f"--raft-listen={address}:9080", f"--peers={peers}"),
+            *(f"--data-dir={self.network.directory / name}", "--insecure", "--access=warn", "--consul"),
+            *("--check-networks=10.0.0.0/24", f"--dns-listen={address}:8600", "--dns-allowed=10.0.0.0/24"),
+            "--dns-domain=consul",
+        ]
+        if self.trusts_proxy:
+            (settings,) = blocks("load-balancers.md", "HAProxy", "toml")
+            file = self.file(f"{name}.toml", settings.replace("10.0.0.9", self.proxy))
+            flags.append(f"--config={file}")
+        self._running[name] = self.network.run(["artemis-node", *flags, *further_flags], at=address)
+
+    def kill(self, name):
+        self._running.pop(name).remove()
+
+    def wait_until_ready(self):
+        for name, container in self._running.items():
+            container.wait_until(lambda name=name: self.responds(f"{self.members[name]}:8080/readyz"), "is ready", 60)
+
+    def responds(self, target, **options):
+        try:
+            return self.network.request(f"http://{target}", **options).is_success
+        except httpx.HTTPError:
+            return False
+
+    def file(self, name, text):
+        path = self.network.directory / name
+        path.write_text(text)
+        return path
+
+    def get(self, path, **options):
+        return self.network.request(self.url + path, **options).json()
+
+    def run_haproxy(self, config, at, ready_at):
+        """Run a configuration of the manual, with the addresses of these members."""
+        head = re.sub(r"^ +server n\d .*\n", "", config, flags=re.M)
+        server = re.search(r"^ +server n1 10.0.0.1:8080(.*)$", config, re.M)
+        servers = "".join(f"    server {name} {each}:8080{server[1]}\n" for name, each in self.members.items())
+        file = self.file(f"haproxy-{len(self.network.containers)}.cfg", head + servers)
+        container = self.network.run(["haproxy", "-db", "-f", str(file)], at=at)
+        container.wait_until(lambda: self.responds(f"{ready_at}/readyz", at=at), "passes requests on", 60)
+        return container
+
+    def run_load_balancer(self, edit=lambda config: config):
+        (config,) = blocks("load-balancers.md", "HAProxy", "haproxy")
+        return self.run_haproxy(edit(config), self.proxy, f"{self.proxy}:8080")
+
+    def passing(self, service):
+        """The sorted (node, service id) of the instances that get traffic."""
+        rows = self.get(f"/v1/health/service/{service}?passing")
+        return sorted((row["Node"]["Node"], row["Service"]["ID"]) for row in rows)
+
+    def findings(self):
+        reports = (self.network.request(f"http://{each}:8080/api/status/report") for each in self.members.values())
+        return {finding["code"] for report in reports for finding in report.json()["findings"]}
+
+    def shell(self, script, at, environment=None, directory=None):
+        """Run a script on a host until it ends, and return its output."""
+        container = self.network.run(["sh", "-ec", script], environment, at=at, directory=directory)
+        assert container.wait(START_S) == 0, container.log
+        return container.log
+
+    def run_nomad(self, address, consul, *, is_server):
+        """Run a Nomad client, which finds its server through Consul's API."""
+        (recipe,) = blocks("integrations.md", "Nomad", "hcl")
+        directory = self.network.directory / f"nomad-{address}"
+        settings = {
+            "name": f"nomad-{address}",
+            "data_dir": str(directory),
+            "bind_addr": address,
+            "disable_update_check": True,
+            "disable_anonymous_signature": True,
+            "server": {"enabled": is_server, "bootstrap_expect": 1 if is_server else 0},
+            "client": {
+                "enabled": True,
+                "network_interface": "eth0",
+                "cpu_total_compute": 2000,
+                "options": {
+                    # These would probe the metadata addresses of clouds.
+                    "fingerprint.denylist": "env_aws,env_gce,env_azure,env_digitalocean",
+                    "driver.allowlist": "raw_exec",
+                    "driver.raw_exec.enable": "1",
+                },
+            },
+        }
+        files = (
+            self.file(f"nomad-{address}.json", json.dumps(settings)),
+            self.file(f"nomad-{address}.hcl", recipe.replace("127.0.0.1:8081", consul)),
+        )
+        command = ["nomad", "agent", *(f"-config={file}" for file in files)]
+        return self.network.run(command, {"CHECKPOINT_DISABLE": "1"}, at=address)
+
+
+def until_passing(estate, service, count):
+    until(lambda: len(estate.passing(service)), equals=count, seconds=START_S)
+    return estate.passing(service)
