@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from artemis.api.protocols.consul.encoding import NODE_META
 from jepsen_lite.waiting import until
 from tests.differential.consul import servers
 from tests.support.containers import container_network
@@ -52,6 +53,7 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
             "bind_addr": host,
             "client_addr": "0.0.0.0",
             "enable_script_checks": True,
+            "checks": [{"id": "disk", "name": "disk", "args": ["/bin/true"], "interval": "1s"}],
             "server": True,
             "bootstrap_expect": 1,
             "data_dir": str(tmp_path / "consul"),
@@ -85,13 +87,14 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
             "the prepared query 'nearest-db' has no counterpart",
         ]
         found = preview()
+        assert "check 'disk' on 'db-host-1'" in found.pop(0)
         assert f"the node 'db-host-1' at '{host}' loses its name" in found[3]
         assert "'rack=r7'" in found.pop(3)
         assert [line.partition(";")[0] for line in found] == remaining
 
         (declarations,) = blocks(GUIDE, "Node names and metadata", "sh")
         run(f"{declarations}sh hosts.sh")
-        assert [line.partition(";")[0] for line in preview()] == remaining
+        assert [line.partition(";")[0] for line in preview()[1:]] == remaining
 
         run("consul leave")
         agent.wait(START_S)
@@ -102,9 +105,9 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
         run(register.replace("/etc/consul.d", shlex.quote(str(files))))
         assert until_passing(estate, "public", 1) == [("db-host-1", "public")]
         (node,) = estate.get("/v1/catalog/nodes?node-meta=rack:r7")
-        assert (node["Node"], node["Address"], node["Meta"]) == ("db-host-1", host, settings["node_meta"])
+        assert (node["Node"], node["Address"], node["Meta"]) == ("db-host-1", host, settings["node_meta"] | NODE_META)
 
-        (script,) = blocks(GUIDE, "Script checks", "sh")
+        script, node_check = blocks(GUIDE, "Script checks", "sh")
         estate.file("report-check", script.replace("sleep 10", "sleep 0.2")).chmod(0o755)
         estate.file("check-db", "printf 'a&b #%0244dü' 0; exit $(cat status)")  # the note ends within a character
         estate.file("status", "0")
@@ -119,6 +122,11 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
         for status, expected in (0, "passing"), (1, "warning"), (2, "critical"):
             estate.file("status", str(status))
             until(db_check, equals=(expected, "a&b #0"))
+
+        run(node_check)
+        assert estate.passing("public") == []
+        network.run(["./report-check", "disk", "true"], at=host, directory=tmp_path)
+        until_passing(estate, "public", 1)
 
 
 @pytest.mark.needs("haproxy", "jq", "curl")

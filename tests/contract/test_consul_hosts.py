@@ -2,6 +2,7 @@
 
 import asyncio
 import shlex
+from itertools import permutations
 
 import pytest
 from hypothesis import given, settings
@@ -88,7 +89,7 @@ def test_a_catalog_node_captures_nothing_until_it_is_declared(a):
     (row,) = a.get("health/service/web")
     assert [row["Node"][name] for name in ("Node", "Meta", "TaggedAddresses")] == [
         NAME,
-        {"rack": "r1"},
+        {"rack": "r1", "consul-network-segment": ""},
         {"wan": "10.1.0.1"},
     ]
 
@@ -128,13 +129,20 @@ def test_a_service_moves_at_its_next_registration_with_its_id_checks_maintenance
     assert a.get(f"session/info/{earlier}") == []
 
 
-def test_a_pull_out_outlasts_a_restart_across_the_declaration(a):
+@pytest.mark.parametrize(("before", "after"), list(permutations([A, NAME, "renamed"], 2)))
+def test_a_pull_out_outlasts_a_restart_across_a_change_of_the_declaration(a, before, after):
     Host(a.api, B).register()
+    if before != A:
+        declare(a, name=before)
     a.register()
-    pull_out(a.api, "web", f"web-1@{A}")
+    pull_out(a.api, "web", f"web-1@{before}")
     a.put("service/deregister/web-1")
-    declare(a)
+    if before != A:
+        undeclare(a, before)
+    if after != A:
+        declare(a, name=after)
     a.register()
+    assert nodes_of(a)["web-1"] in (B, after)
     assert addresses(a.api) == [B]
 
 
@@ -155,11 +163,17 @@ def test_a_session_keeps_the_node_check_on_which_it_depends(a, cluster):
     assert node_names(a) == {NAME}
 
 
-def test_maintenance_mode_still_covers_the_instances_of_other_protocols_at_the_address(a):
-    a.api.post("/api/registry/register", {"instances": [snake_instance("web", "native", ip=A, machine_name=None)]})
-    declare(a)
-    a.register()
-    a.put("maintenance?enable=true")
+@pytest.mark.parametrize("order", list(permutations(["native", "declare", "register", "maintenance"])))
+def test_maintenance_mode_still_covers_the_instances_of_other_protocols_at_the_address(a, order):
+    native = {"instances": [snake_instance("web", "native", ip=A, machine_name=None)]}
+    steps = {
+        "native": lambda: a.api.post("/api/registry/register", native),
+        "declare": lambda: declare(a),
+        "register": a.register,
+        "maintenance": lambda: a.put("maintenance?enable=true"),
+    }
+    for name in order:
+        steps[name]()
     assert addresses(a.api) == []
     a.put("maintenance?enable=false")
     assert addresses(a.api) == [A, A]
@@ -210,6 +224,7 @@ def test_whatever_node_a_service_is_on_it_follows_the_checks_and_maintenance_mod
         assert a.get("agent/checks").keys() & own.keys() == {name for name in own if own[name]}
 
     # Once every service has moved, nothing is left on the former nodes.
+    a.put("maintenance?enable=false")
     for name in (*services, "z"):
         a.register(ID=name)
     assert {row["Node"] for row in a.get("health/state/any") if row["CheckID"] != "serfHealth"} == {current}
@@ -240,6 +255,9 @@ def test_a_service_whose_id_is_taken_on_the_declared_node_stays_where_it_is(a, t
         ({"name": "x", "address": "127.0.0.1"}, 400, "every member"),
         ({"name": "x", "address": "db.example"}, 400, "must be the IP address"),
         ({"name": "x", "address": "0.0.0.0"}, 400, "must be the IP address"),
+        ({"name": "x", "address": "255.255.255.255"}, 400, "must be the IP address"),
+        ({"name": "x ", "address": B}, 400, "white space"),
+        ({"name": "x", "address": B, "metadata": {"": "x"}}, 400, "must not be blank"),
         ({"name": "x", "address": None}, 400, "address: is required"),
         ({"name": "10.0.0.77", "address": B}, 400, "is the name of the host with that address"),
         ({"name": " ", "address": B}, 400, "must not be blank"),
@@ -263,10 +281,23 @@ def test_only_a_declaration_changes_the_address_of_a_declared_node(a):
     assert put(a, "catalog/register", {"Node": NAME, "Address": A, "NodeMeta": {"rack": "r8"}}).is_success
     assert nodes_of(a, "?node-meta=rack:r8") == {"web-1": NAME}
 
-    declare(a, address=B, metadata=None)
+    assert "former_address" not in declare(a, metadata=None)
+    assert declare(a, address=B, metadata=None)["former_address"] == A
     Host(a.api, B).register()
     a.register(ID="left")
     assert (nodes_of(a, "?node-meta=rack:r8"), addresses(a.api)) == ({"web-1": NAME}, [B, A])
+
+
+@pytest.mark.parametrize(("spelled", "address"), [("[FD00:0::2]", "fd00::2"), (f"::ffff:{A}", A), (A, A)])
+def test_a_declared_node_looks_like_that_of_an_agent_however_its_address_was_spelled(a, spelled, address):
+    host = Host(a.api, address)
+    host.register()
+    (before,) = a.get("health/service/web")
+    declare(a, address=spelled, metadata=None)
+    host.register()
+    (after,) = a.get("health/service/web")
+    for field in "Address", "TaggedAddresses", "Meta":
+        assert after["Node"][field] == before["Node"][field]
 
 
 def test_an_ipv6_host_is_recognized_in_any_spelling(a):
@@ -302,7 +333,7 @@ def test_declaring_requires_operate_without_a_limit_and_a_limited_token_cannot_e
     assert send("catalog/deregister", {"Node": NAME}).is_success
     assert send("agent/service/register", WEB, bearer(site.token("register", "web", token_id="web"))).is_success
     (row,) = site.ask("/v1/health/service/web", method="GET", **limited).json()
-    assert (row["Node"]["Node"], row["Node"]["Meta"]) == (NAME, RACK)
+    assert (row["Node"]["Node"], row["Node"]["Meta"]["rack"]) == (NAME, "r7")
 
 
 def test_a_host_cannot_be_declared_before_format_12():

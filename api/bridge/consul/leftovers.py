@@ -7,7 +7,7 @@ therefore taken from its output.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import TypeVar
@@ -28,8 +28,13 @@ META_SHOWN_MAX = 8
 
 T = TypeVar("T")
 
-_RUN_BY_MEMBERS = ("", "http", "tcp", "grpc", "ttl", "maintenance", "session")
-"""The types of checks that need no agent. Consul before 1.6 sends no type."""
+Declared = Mapping[tuple[str, str], Mapping[str, str]]
+"""The metadata of each host that is declared in Artemis, by its canonical name and its address."""
+
+_RUN_BY_MEMBERS = ("http", "tcp", "grpc", "ttl", "maintenance", "session")
+"""The types of checks that need no agent."""
+_BUILT_IN = ("serfHealth", "_node_maintenance", "_service_maintenance:")
+_OTHER_METHOD = re.compile(r'(?:HTTP )?(POST|PUT|PATCH|DELETE|OPTIONS) "?https?://', re.IGNORECASE)
 _TARGET = re.compile(
     r"""(?:HTTP\ \w+\ https?://(?:[^/\s]*@)?  # an HTTP check that got a response
     |\w+\ "?https?://(?:[^/\s]*@)?            # one that got none, in the words of Go's client
@@ -56,12 +61,12 @@ async def find_leftovers(
     http: Http,
     selects: Callable[[str], bool] | None,
     nodes_in_use: Container[str],
-    declared: Container[tuple[str, str]],
+    declared: Declared,
 ) -> list[str]:
     """Describe what needs an agent or Consul itself. Raises ``SourceError``.
 
     ``selects``: whether a service is being moved, or None if all are. ``nodes_in_use``: the names of the nodes with
-    such a service. ``declared``: the canonical name and the address of each host that is declared in Artemis.
+    such a service.
     """
     responses = [await _get(http, path) for path in ("/v1/health/state/any", "/v1/catalog/nodes", "/v1/query")]
     checks = _decoded(responses[0], _Check)
@@ -74,14 +79,12 @@ async def find_leftovers(
             for each in checks
             if (selects(canonical(each.service_name)) if each.service_name else each.node in nodes_in_use)
         ]
-    nodes = [node for node in nodes if (canonical(node.node), node.address) not in declared]
+    losses = [_loss(node, declared) for node in sorted(nodes, key=lambda node: node.node)]
 
     found = [
-        *_bounded("checks need an agent", _agent_checks(checks)),
+        *_bounded("checks need an agent", _agent_checks(checks, with_agent)),
         *_bounded("checks probe a loopback address", _loopback_checks(checks)),
-        *_bounded(
-            "nodes lose their names", [_describe_node(node) for node in sorted(nodes, key=lambda node: node.node)]
-        ),
+        *_bounded("nodes lose their names or metadata", list(filter(None, losses))),
         *_bounded("prepared queries have no counterpart", _queries(_decoded(responses[2], _Query))),
     ]
     if any(response.status != 200 or is_filtered(response) for response in responses):
@@ -89,14 +92,14 @@ async def find_leftovers(
     return found
 
 
-async def declared_hosts(client: AsyncArtemisClient) -> set[tuple[str, str]]:
-    """The canonical name and the address of each declared host. Empty if the node is older, or refuses the token."""
-    found: set[tuple[str, str]] = set()
+async def declared_hosts(client: AsyncArtemisClient) -> Declared:
+    """The declared hosts. Empty if the node is older, or refuses the token."""
+    found: dict[tuple[str, str], Mapping[str, str]] = {}
     query: dict[str, str] = {}
     with suppress(ArtemisError):
         while True:
             page = (await client.request("/api/hosts", query)).content
-            found |= {(canonical(host["name"]), host["address"]) for host in page["hosts"]}
+            found |= {(canonical(host["name"]), host["address"]): host["metadata"] for host in page["hosts"]}
             if not page.get("next"):
                 break
             query = {"after": page["next"]}
@@ -127,12 +130,22 @@ def _name(check: _Check) -> str:
     return f"{shown(check.id)}{of_service} on {shown(check.node)}"
 
 
-def _agent_checks(checks: Sequence[_Check]) -> list[str]:
-    return sorted(
-        f"the {check.type[:20]} check {_name(check)} needs an agent; replace it with a TTL check"
-        for check in checks
-        if check.type not in _RUN_BY_MEMBERS
-    )
+def _agent_checks(checks: Sequence[_Check], nodes_with_agent: Container[str]) -> list[str]:
+    found = []
+    for check in checks:
+        if check.type in ("", "http") and (match := _OTHER_METHOD.match(check.output)):
+            found.append(f"the check {_name(check)} uses {match[1].upper()}; use GET or HEAD, or a TTL check")
+        elif check.type and check.type not in _RUN_BY_MEMBERS:
+            found.append(f"the {check.type[:20]} check {_name(check)} needs an agent; replace it with a TTL check")
+        elif not check.type and check.node in nodes_with_agent and not _is_recognized(check):
+            # Consul before 1.6 sends no type at all, and 1.7 none for a node's checks from the agent's files.
+            found.append(f"the check {_name(check)} may be a script; if so, replace it with a TTL check")
+    return sorted(found)
+
+
+def _is_recognized(check: _Check) -> bool:
+    """Whether the id or the output of a check shows that it is no script."""
+    return check.id.startswith(_BUILT_IN) or _TARGET.match(check.output[:2_048]) is not None
 
 
 def _loopback_checks(checks: Sequence[_Check]) -> list[str]:
@@ -166,10 +179,15 @@ def loopback_target(output: str) -> str | None:
     return f"{host}:{match['port']}" if match["port"] else host
 
 
-def _describe_node(node: NodeJson) -> str:
+def _loss(node: NodeJson, declared: Declared) -> str | None:
+    """Describe what the node of an agent would lose, if anything."""
+    kept = declared.get((canonical(node.node), node.address))
     # Agents add the entries that begin with ``consul-`` themselves.
-    meta = [f"{key}={value}" for key, value in sorted((node.meta or {}).items()) if not key.startswith("consul-")]
+    own = {key: value for key, value in (node.meta or {}).items() if not key.startswith("consul-")}
+    meta = [f"{key}={value}" for key, value in sorted(own.items()) if (kept or {}).get(key) != value]
     listed = ", ".join(map(shown, meta[:META_SHOWN_MAX])) + (", …" if meta[META_SHOWN_MAX:] else "")
+    if kept is not None:
+        return f"the node {shown(node.node)} is declared without its metadata {listed}" if meta else None
     return (
         f"the node {shown(node.node)} at {shown(node.address)} loses its name"
         f"{f' and its metadata {listed}' if meta else ''}, unless you run `artemis host declare`"

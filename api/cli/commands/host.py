@@ -6,7 +6,7 @@ import click
 
 from artemis.api.cli.api_client import read, write
 from artemis.api.cli.options import CliGroup, not_blank, single_option
-from artemis.api.cli.output import hint, printable, show, table
+from artemis.api.cli.output import hint, printable, show, table, warn
 from artemis.api.service.text import counted
 
 
@@ -56,7 +56,12 @@ def declare(name: str, address: str | None, meta: tuple[tuple[str, str], ...]) -
         return
     show(result, [printable(f"declared {row['name']} as the host {row['address']}")])
     if row["unmoved"]:
-        hint(f"The next registration moves each of its existing services: {counted(row['unmoved'], 'service')}.")
+        hint(f"Not on this node yet: {counted(row['unmoved'], 'service')}. Each moves when it registers again.")
+    if former := result.get("former_address"):
+        warn(
+            f"the services and checks that {former} has on this node now count as those of {row['address']}. If that is"
+            f" another running host, register them again there"
+        )
 
 
 @host.command("list")

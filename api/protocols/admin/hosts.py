@@ -50,11 +50,14 @@ async def declare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     body = await parse_body(request, deps.settings, NewHost)
     call, declarations = call_context(request, deps.options.write(request)), deps.layer.consul.declarations
     try:
-        await declarations.declare(call, body.name, body.address, body.metadata)
+        former_address = await declarations.declare(call, body.name, body.address, body.metadata)
     except ArtemisError as exc:
         raise http_error(exc) from exc
     host = declarations.get(body.name)
-    return respond(deps.node, request, {} if host is None else {"host": _fields(host)})
+    fields: Fields = {} if host is None else {"host": _fields(host)}
+    if former_address is not None:
+        fields["former_address"] = former_address
+    return respond(deps.node, request, fields)
 
 
 async def undeclare(deps: Dependencies, request: DialectRequest) -> ApiResponse:

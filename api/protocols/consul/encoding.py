@@ -165,6 +165,9 @@ class Encoder:
                 checks.append(_maintenance("Node", "_node_maintenance", entry.maintenance))
         revision = 1 if entry is None else entry.revision
         encoded = encode_node(node, region or self.datacenter, revision)
+        if is_declared:  # it has what an agent adds to its node
+            encoded["Meta"] = NODE_META | encoded["Meta"]
+            encoded["TaggedAddresses"] = node.tagged_addresses or _agent_addresses(node.address)
         if self._nodes is not None and not region and (meta := self._nodes.member_meta(node.name)):
             encoded["Meta"] = encoded["Meta"] | meta
         return encoded, [encode_check(node.name, check, None, revision) for check in checks]
@@ -226,10 +229,14 @@ class RemoteEncoder(Encoder):
         return describe(without_region(record, in_instance_id=True))
 
 
+def _agent_addresses(address: str) -> dict[str, str]:
+    family = "ipv6" if ":" in address else "ipv4"
+    return dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), address)
+
+
 def encode_node(node: CatalogNode, datacenter: str, revision: int) -> Json:
     if node.is_agent:
-        family = "ipv6" if ":" in node.address else "ipv4"
-        addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
+        addresses = _agent_addresses(node.address)
     else:
         # Java clients fail to parse a whole response in which one node has an empty object here.
         addresses = node.tagged_addresses or dict.fromkeys(("lan", "wan"), node.address)

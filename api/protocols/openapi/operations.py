@@ -793,7 +793,11 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "declareHost",
             "Declare that a Consul node is the host with its address",
             "Creates the node if necessary. The host's agent registrations then belong to it.",
-            response("DeclaredHostResponse", host=described(DeclaredHost, "Absent if undeclared since.")),
+            response(
+                "DeclaredHostResponse",
+                host=described(DeclaredHost, "Absent if undeclared since."),
+                former_address=described(str, "Only if the address of the node has changed."),
+            ),
             {"host": _HOST | {"unmoved": 0}},
             _WRITE,
             hosts.NewHost,

@@ -360,7 +360,8 @@ class AgentService:
             node, registry = self._hosts.current(host.address, draft), self._node.registry
             draft.about_node(node.name)
             draft.authorize_maintenance(None)
-            for each in (*await self._hosts.mirrors(draft, host.address), node):
+            nodes = (*await self._hosts.mirrors(draft, host.address), self._hosts.default(host.address), node)
+            for each in {canonical(each.name): each for each in nodes}.values():
                 if (draft.node(each.name).maintenance is None) != (reason is None):
                     draft.edit_node(EditNode(each.name, agent=each, sets_maintenance=True, maintenance=reason))
             # Log format 6 implements node maintenance as one pull-out per service. In later formats the node's own

@@ -26,12 +26,14 @@ from artemis.api.service.writes.retries import idempotency_key
 from artemis.errors import InvalidInput
 from artemis.machines import canonical_address
 from artemis.model import canonical
+from artemis.nodes.hosts import described_address
 from artemis.nodes.model import DeclareHost, Description, EditNode, HostIs, NodeIs
 from artemis.nodes.registrations import CatalogNode
 
 PAGE_BYTES_MAX = 1024 * 1024
 """A page of the list ends early when its nodes have this size."""
 _OF_EVERY_MACHINE = ("127.0.0.1", "::1")
+_BROADCAST = "255.255.255.255"
 
 
 class DeclaredHost(Struct, frozen=True):
@@ -80,16 +82,26 @@ class HostDeclarations:
             size += entry.size
         return page, None
 
-    async def declare(self, call: CallContext, name: str, address: str | None, meta: Mapping[str, str] | None) -> None:
-        """Declare a node, and create it if necessary. Without ``address`` or ``meta``, it keeps what it has."""
+    async def declare(
+        self, call: CallContext, name: str, address: str | None, meta: Mapping[str, str] | None
+    ) -> str | None:
+        """Declare a node, and create it if necessary. Without ``address`` or ``meta``, it keeps what it has.
+
+        Returns the node's former address, if that has changed.
+        """
         call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX]}
         _check_name(name)
+        if meta is not None and any(map(is_blank, meta)):
+            raise InvalidInput("metadata", "a key must not be blank")
+        left_address: str | None = None
 
         async def plan(draft: Draft) -> None:
+            nonlocal left_address
             entry = draft.node(name)
             stored = None if entry.unlimited_description is None else entry.unlimited_description.node
             node = _described(name, stored, address, meta)
             host = self._host_address(node)
+            left_address = None if described_address(entry) == host else described_address(entry)
             call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX], "host_address": host}
             self._require_free(draft, name, host)
             former_address = self._node.registry.nodes.hosts.address_by_name.get(entry.name)
@@ -105,6 +117,7 @@ class HostDeclarations:
                 await self._hosts.switch(draft, self._hosts.default(host), CatalogNode(node.name, host, is_agent=True))
 
         await self._write(call, ("declare-host", name, address, meta), name, plan)
+        return left_address
 
     async def undeclare(self, call: CallContext, name: str) -> None:
         """End a declaration. The node stays in the catalog, and each service on it until it registers again."""
@@ -134,14 +147,14 @@ class HostDeclarations:
         if self._node.registry.log_format >= formats.DECLARED_HOSTS:
             return
         if self._node.serving_status().format_cap < formats.DECLARED_HOSTS:
-            raise Rejected("hosts cannot be declared under upgrade_hold; remove it from all members first")
+            raise Rejected("there are no declared hosts under upgrade_hold; remove it from all members first")
         raise Rejected("declaring a host requires version 0.9.0 on every member", reason_code="older-member")
 
     def _host_address(self, node: CatalogNode) -> str:
         """The canonical address of a node, if it can identify a host."""
         address = canonical_address(node.address)
         parsed = _parsed(address)
-        if parsed is None or parsed.is_unspecified or parsed.is_multicast:
+        if parsed is None or parsed.is_unspecified or parsed.is_multicast or address == _BROADCAST:
             raise InvalidInput(
                 "address", f"must be the IP address from which the host calls, not {shown(node.address)}"
             )
@@ -167,6 +180,8 @@ class HostDeclarations:
 def _check_name(name: str) -> None:
     if is_blank(name):
         raise InvalidInput("name", "must not be blank")
+    if name != name.strip():
+        raise InvalidInput("name", f"{shown(name)} begins or ends with white space")
     limits.check_text("name", name)
 
 
@@ -174,12 +189,14 @@ def _described(
     name: str, stored: CatalogNode | None, address: str | None, meta: Mapping[str, str] | None
 ) -> CatalogNode:
     """The description of a node that is being declared. ``stored``: the one that it has for all services."""
+    if address is not None and _parsed(canonical_address(address)) is not None:
+        address = canonical_address(address)  # URLs and DNS records are derived from it
     if stored is not None:
         node = stored
     elif address is not None:
         node = CatalogNode(name, address, str(uuid5(NAMESPACE_DNS, name)))
     else:
-        raise InvalidInput("address", f"is required, because no token for all services has written {shown(name)}")
+        raise InvalidInput("address", f"is required, because {shown(name)} is a new node")
     if address is not None and canonical_address(address) != canonical_address(node.address):
         # Tagged addresses that repeat the former address would lead callers to another machine.
         tagged = {tag: each for tag, each in node.tagged_addresses.items() if each != node.address}

@@ -277,11 +277,13 @@ class Draft(Reading):
         locate = self._services.registration.locate
         scoped = f"{plain}@{registration.node.name}"
         # If ``ID@NODE`` is pulled out, keep that id even if the plain id is free, so that the pull-out still applies.
-        # Before its host was declared, the node was named after the address.
-        former_ids = [scoped]
-        if self._node.registry.nodes.hosts.name_by_address.get(registration.agent or ""):
-            former_ids.append(f"{plain}@{registration.agent}")
-        candidates = [each for each in former_ids if self.has_pull_out(locate(name, each)[0])] or [plain, scoped]
+        # The same holds for the other names that declarations have given to the node of this host.
+        declared = self._node.registry.nodes.hosts.ever_declared(registration.agent or "")
+        former_ids = [f"{plain}@{node}" for node in (*declared, registration.agent)] if declared else []
+        if self.has_pull_out(locate(name, scoped)[0]):
+            candidates = [scoped]
+        else:
+            candidates = [*(each for each in former_ids if self.has_pull_out(locate(name, each)[0])), plain, scoped]
         for instance_id in candidates:
             key, holder = locate(name, instance_id)
             instance = instance_of(registration, instance_id, self._settings.region_id)

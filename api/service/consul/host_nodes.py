@@ -3,7 +3,8 @@
 New registrations go to the host's *current* node: the one that an operator has declared, or else its *default* node.
 When a declaration begins or ends, each service stays on the *former* node until it registers again. The node checks and
 the maintenance mode of the host must apply to all its services meanwhile, so they are *mirrored* on every former node
-that is still in use.
+that is still in use. Instances of other protocols stay on the default node, and may register at any time. So that node
+always mirrors the maintenance mode.
 """
 
 from __future__ import annotations
@@ -165,13 +166,13 @@ class HostNodes:
         await self._keep_or_clear(draft, former, None)
 
     async def _keep_or_clear(self, draft: Draft, node: CatalogNode, leaving: InstanceKey | None) -> bool:
-        """Return whether a former node is in use. If not, remove the host's checks and maintenance mode from it."""
+        """Return whether a former node is in use. If not, remove what it mirrors."""
         if await self._is_in_use(node, leaving):
             return True
         # These steps need no permission: they remove only duplicates of what the current node has.
         entry = draft.node(node.name)
         steps = [EditNode(node.name, _scope_of(each), dropped=(each.check.id,)) for each in _agent_checks(entry)]
-        if entry.maintenance is not None:
+        if entry.maintenance is not None and not self._is_default(node):
             steps.append(EditNode(node.name, sets_maintenance=True))
         if steps:
             draft.conditions[NodeIs(node.name, entry.revision)] = None
@@ -185,8 +186,10 @@ class HostNodes:
         if any(key != leaving for key in registry.nodes.index.find(("agent", node.address), ("node", node.name))):
             return True
         # The default node also has the instances of other protocols at the host's address.
-        is_default = canonical(node.name) == canonical(self.default(node.address).name)
-        return is_default and any(each.key != leaving for each in await instances_on(registry, node.name))
+        return self._is_default(node) and any(each.key != leaving for each in await instances_on(registry, node.name))
+
+    def _is_default(self, node: CatalogNode) -> bool:
+        return canonical(node.name) == canonical(self.default(node.address).name)
 
 
 def _agent_checks(entry: NodeEntry) -> list[NodeCheck]:

@@ -33,12 +33,13 @@ def test_only_the_target_of_a_probe_counts_as_loopback(output, target):
     assert loopback_target(output) == target
 
 
-def check(node, service="", kind="", check_id="c"):
-    return {"Node": node, "CheckID": check_id, "ServiceName": service, "Type": kind}
+def check(node, service="", kind="", check_id="c", output=""):
+    return {"Node": node, "CheckID": check_id, "ServiceName": service, "Type": kind, "Output": output}
 
 
-def leftovers(checks, selects=None, nodes_in_use=(), queries=None):
-    nodes = [{"Node": name, "Address": "10.0.0.2"} for name in dict.fromkeys(each["Node"] for each in checks)]
+def leftovers(checks, selects=None, nodes_in_use=(), queries=None, declared=None):
+    names = dict.fromkeys(each["Node"] for each in checks)
+    nodes = [{"Node": name, "Address": "10.0.0.2", "Meta": {"rack": "r7"}} for name in names]
     bodies = {"/v1/health/state/any": checks, "/v1/catalog/nodes": nodes}
 
     def respond(request):
@@ -47,13 +48,40 @@ def leftovers(checks, selects=None, nodes_in_use=(), queries=None):
         return httpx.Response(found.status_code, stream=httpx.ByteStream(found.content))
 
     http = Http(["http://old"], transport=httpx.MockTransport(respond))
-    return asyncio.run(find_leftovers(http, selects, nodes_in_use, ()))
+    return asyncio.run(find_leftovers(http, selects, nodes_in_use, declared or {}))
 
 
 def test_nodes_without_an_agent_and_checks_that_members_run_are_not_named():
     assert (
         leftovers([check("external", "web", kind) for kind in ("", "http", "tcp", "grpc", "ttl", "maintenance")]) == []
     )
+
+
+DECLARED = {("a", "10.0.0.2"): {"rack": "r7", "more": "x"}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({}, "may be a script"),
+        ({"output": "DISK OK"}, "may be a script"),
+        ({"output": "TCP connect 10.0.0.2:22: Success"}, None),
+        ({"check_id": "_node_maintenance"}, None),
+        ({"kind": "http", "output": "HTTP POST http://10.0.0.2/: 200 OK Output: "}, "uses POST"),
+        ({"kind": "http", "output": 'Put "http://10.0.0.2/": EOF'}, "uses PUT"),
+        ({"kind": "http", "output": "HTTP GET http://10.0.0.2/: 200 OK Output: POST http://x"}, None),
+        ({"kind": "ttl", "output": "POST http://10.0.0.2/"}, None),
+    ],
+)
+def test_the_output_tells_what_the_type_of_a_check_does_not(fields, text):
+    found = leftovers([check("a", check_id="serfHealth"), check("a", **fields)], declared=DECLARED)
+    assert [text in each for each in found] == ([] if text is None else [True])
+
+
+@pytest.mark.parametrize("meta", [{}, {"rack": "r1"}])
+def test_a_declaration_without_the_metadata_is_named(meta):
+    found = leftovers([check("a", check_id="serfHealth")], declared={("a", "10.0.0.2"): meta})
+    assert found == ["the node 'a' is declared without its metadata 'rack=r7'"]
 
 
 def test_a_long_list_says_how_much_it_omits():
