@@ -15,8 +15,11 @@ from pathlib import Path
 from urllib.parse import quote
 
 SUFFIX = ".artemis"
+_KEYS_SUFFIX = ".keys" + SUFFIX
 DIRECTORY_BYTES_MAX = 64 * 1024 * 1024
 """Limit on the total size of the cache files. The oldest are evicted."""
+SERVICE_FILES_MAX = 10_000
+"""Limit on the number of files of services. A gateway may call ever new ones, and each write lists the directory."""
 
 
 class CacheFile:
@@ -31,7 +34,7 @@ class CacheFile:
         self._holds_keys = holds_keys
         # Long names are truncated, and a checksum keeps them distinct.
         stem = f"{quote(name, safe='')[:100]}-{zlib.crc32(name.encode()):08x}"
-        self.path = Path(directory) / f"{stem}{'.keys' if holds_keys else ''}{SUFFIX}"
+        self.path = Path(directory) / (stem + (_KEYS_SUFFIX if holds_keys else SUFFIX))
 
     def read(self) -> tuple[bytes, float]:
         """Return the content and its age in seconds. Raises ``OSError``, or ``ValueError`` if the file is damaged."""
@@ -68,10 +71,12 @@ class CacheFile:
     def _remove_oldest(self) -> None:
         with suppress(FileNotFoundError):  # another process removed it first
             files = [(path.stat(), path) for path in self.path.parent.glob("*" + SUFFIX)]
-            remaining_bytes = DIRECTORY_BYTES_MAX
+            remaining_bytes, remaining_services = DIRECTORY_BYTES_MAX, SERVICE_FILES_MAX
             for found, path in sorted(files, key=lambda file: file[0].st_mtime, reverse=True):
+                is_service = not path.name.endswith(_KEYS_SUFFIX)
                 remaining_bytes -= found.st_size
-                if remaining_bytes < 0:
+                remaining_services -= is_service
+                if remaining_bytes < 0 or (is_service and remaining_services < 0):
                     path.unlink()
 
 

@@ -43,6 +43,7 @@ from artemis.client.discovery.outliers import (
     address_of,
     address_of_url,
 )
+from artemis.client.discovery.usage import ServiceUsage
 from artemis.client.discovery.views import ServiceView
 from artemis.client.errors import ClientClosed, NoInstance
 from artemis.client.sync import ArtemisClient
@@ -129,7 +130,7 @@ class ServiceRouter:
     def begin(self, service_id: str, scheme: str) -> ServiceCall | None:
         """Begin a call, or return None if the service has to be followed first. Raises ``NoInstance``."""
         service = self._views.get(service_id)
-        if service is None:
+        if service is None or service.usage.is_evicted:
             return None
         try:
             return ServiceCall(service, self, scheme)
@@ -143,10 +144,15 @@ class ServiceRouter:
             # package upgrade and SIGHUP: a new Gunicorn worker imports this module, but inherits the old client from
             # its master. With these stand-ins, calls work and are retried, but eject no address.
             vars(service).update(failures=FailureTracker(), clock=monotonic, peers_of=lambda address, rule: ())
+        if not hasattr(service, "usage"):  # likewise, a client before version 0.9.0, which evicts no service
+            vars(service).update(usage=ServiceUsage(), release=lambda: None)
         if len(self._views) >= PARSED_MAX:
             self.forget_views()
         self._views[service_id] = service
-        return ServiceCall(service, self, scheme)
+        try:
+            return ServiceCall(service, self, scheme)
+        finally:
+            service.release()  # only now, because the call keeps the service from here on
 
     def forget_views(self) -> None:
         """Drop the cached views, so that the next request to each service calls ``follow`` again.
@@ -229,6 +235,7 @@ class ServiceCall:
         self._service = service
         self._options = options
         self._needs_tls = scheme in _TLS_SCHEMES
+        service.usage.note_use()
         instance = service.pick_untried(options.prefer_zone, options.strategy, (), options.rule)
         if instance is None:  # ``pick`` raises an error with the reason
             instance = service.pick(prefer_zone=options.prefer_zone, strategy=options.strategy, rule=options.rule)
@@ -251,6 +258,7 @@ class ServiceCall:
                 self._attempt_began = monotonic()
                 health = self._health = self._service.failures.by_address[endpoint.address]
                 health.calls.add(id(self))
+                self._service.usage.calls.add(id(self))
                 if health.trial_s:
                     self._is_trial = self._service.failures.begin_trial(health, self._service.clock())
                 return True
@@ -316,12 +324,14 @@ class ServiceCall:
 
     __del__ = abandoned  # a response that is dropped unread would otherwise stay in flight for ever
 
-    def _end_attempt(self, *, is_conclusive: bool = True) -> AddressHealth | None:
+    def _end_attempt(self, *, is_conclusive: bool = True, may_retry: bool = False) -> AddressHealth | None:
         """Return the record of the attempt's address, or None if the attempt has already ended."""
         health = self._health
         if health is not None:
             self._health = None
             health.calls.discard(id(self))
+            if not may_retry:
+                self._service.usage.calls.discard(id(self))
             if self._is_trial:
                 self._is_trial = False
                 self._service.failures.end_trial(health, is_conclusive=is_conclusive)
@@ -339,8 +349,15 @@ class ServiceCall:
         if failure is Failure.LOCAL:
             self.abandoned()
             return False
-        if health := self._end_attempt():
+        if health := self._end_attempt(may_retry=True):
             self._service.failures.record_failure(health, self._service.clock(), monotonic() - self._attempt_began)
+        try:
+            return await self._begin_next_attempt(failure, method, can_replay_body=can_replay_body)
+        finally:
+            if self._health is None:  # no attempt follows
+                self._service.usage.calls.discard(id(self))
+
+    async def _begin_next_attempt(self, failure: Failure, method: str, *, can_replay_body: bool) -> bool:
         is_safe_to_repeat = failure is Failure.MISDIRECTED or (failure is Failure.BROKEN and method in _SAFE_METHODS)
         if failure is not Failure.NOT_SENT and not (is_safe_to_repeat and can_replay_body):
             return False

@@ -17,7 +17,9 @@ from artemis.errors import InvalidInput
 STALE_BUDGET_S = 1.0
 """Timeout of the stale read that follows a failed linearizable one."""
 WATCHED_CHARACTERS_MAX = 60_000
-"""Limit on the URL-encoded service IDs of a watch. Nodes and httpx accept URLs up to 64 KiB."""
+"""Limit on the URL-encoded service IDs of a watch. httpx accepts URLs up to 64 KiB, and nodes may refuse them
+from 32 KiB on."""
+SERVICES_PARAMETER = "&services="
 WATCHING = {"x-artemis-watching": "true"}
 """Marks a read from which a watch starts, so that the node does not report the client as a slow poller."""
 
@@ -74,10 +76,9 @@ class ServiceCalls:
 
         ``reloads`` includes changes to their route rules.
         """
-        filtered = "" if names is None else f"&services={quote(','.join(names), safe=',')}"
+        filtered = "" if names is None else f"{SERVICES_PARAMETER}{quote(','.join(names), safe=',')}"
         if len(filtered) > WATCHED_CHARACTERS_MAX:
-            rule = f"must fit into {WATCHED_CHARACTERS_MAX} characters of a URL, not {len(filtered)}"
-            raise InvalidInput("services", f"{rule}; use None to watch all services")
+            raise url_too_long(len(filtered))
         path = f"{wire.WATCH_PATH}?since={revision}&wait={WAIT}{filtered}"
         headers = {"x-artemis-reloads": "true"} if reloads else {}
         return self.factory.poll(_describe_watch(names), path, responses.parse_poll, wait_ms, headers)
@@ -100,6 +101,16 @@ class ServiceCalls:
             budget_s=STALE_BUDGET_S if consistency == "stale" else math.inf,
             interruptible=True,
         )
+
+
+def url_too_long(characters: int) -> InvalidInput:
+    rule = f"must fit into {WATCHED_CHARACTERS_MAX} characters of a URL, not {characters}"
+    return InvalidInput("services", f"{rule}; use None to watch all services")
+
+
+def watched_characters(name: str) -> int:
+    """What a service adds to the part of a watch's URL that ``WATCHED_CHARACTERS_MAX`` limits, with its separator."""
+    return len(quote(name, safe=",")) + 1
 
 
 def _describe_watch(names: Sequence[str] | None) -> str:

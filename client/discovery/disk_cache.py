@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Mapping
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -31,8 +32,8 @@ class DiskCache:
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self._directory = directory
-        self._written: dict[str, tuple[Balancer, object]] = {}
-        """The instances and the routes in the file of each service."""
+        self._written = WeakKeyDictionary[CachedService, tuple[Balancer, object]]()
+        """The instances and the routes in the file of each service that is still cached."""
         self._is_failing = False
 
     def load(self, cached: CachedService, now: float) -> None:
@@ -58,11 +59,11 @@ class DiskCache:
             for cached in services:
                 balancer, routes = cached.balancer, cached.routes
                 file = CacheFile(self._directory, cached.name)
-                if self._written.get(cached.name) == (balancer, routes):
+                if self._written.get(cached) == (balancer, routes):
                     file.touch()
                 else:
                     file.write(_encode(cached, balancer))
-                    self._written[cached.name] = balancer, routes
+                    self._written[cached] = balancer, routes
         except OSError as exc:
             self._written.clear()
             if not self._is_failing:

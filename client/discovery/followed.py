@@ -41,12 +41,33 @@ class FollowedServices:
         self._runtime.on_reset(self._cache.on_reset)
 
     async def follow(self, service_id: str, *, any_status: bool) -> ServiceView:
-        """Return a view once a node has responded, or has failed to. Raises ``InvalidInput`` or ``ClientClosed``."""
+        """Return a view once a node has responded, or has failed to. Raises ``InvalidInput`` or ``ClientClosed``.
+
+        The service is never evicted, unless an adapter takes the view over with ``ServiceView.release``.
+        """
         runtime = self._runtime
         runtime.check_usable()
         with runtime.lock:
             is_first = not self._cache
             cached = self._cache.get_or_add(service_id)
+            cached.usage.follow_count += 1
+        try:
+            await self._make_current(cached, is_first=is_first)
+        except BaseException:
+            self._release(cached)
+            raise
+        recheck, release = partial(self._recheck, cached), partial(self._release, cached)
+        return ServiceView(
+            cached, self._cache, self._follower, recheck, any_status=any_status, clock=runtime.clock, release=release
+        )
+
+    def _release(self, cached: CachedService) -> None:
+        with self._runtime.lock:
+            cached.usage.follow_count -= 1
+
+    async def _make_current(self, cached: CachedService, *, is_first: bool) -> None:
+        """Read a service if necessary, and have the watch cover it."""
+        runtime = self._runtime
         is_new = not cached.is_initialized
         while not cached.is_initialized:
             await self._initialize(cached)
@@ -59,8 +80,6 @@ class FollowedServices:
                     self._cache.postpone(now, REQUEST_INTERVAL_S_MIN)
                 self._follower.refresh_request(may_wait=self._cache.poll_deadline <= now + FIRST_WAIT_S)
         await self._follower.catch_up()
-        recheck = partial(self._recheck, cached)
-        return ServiceView(cached, self._cache, self._follower, recheck, any_status=any_status, clock=runtime.clock)
 
     async def reload(self, connection: Connection) -> None:
         """Read all services now, through the ``connection`` of another client."""
@@ -84,7 +103,7 @@ class FollowedServices:
             if is_due and self._cache.last_error is None:
                 cached.rechecked_at = now
                 cached.is_initialized = False
-        await self.follow(cached.service_id, any_status=False)
+        (await self.follow(cached.service_id, any_status=False)).release()
 
     async def _initialize(self, cached: CachedService) -> None:
         """Read a newly followed service, or wait for the caller that is already reading it: a thousand concurrent

@@ -22,14 +22,23 @@ from artemis.client.connection.call import is_other_cluster
 from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN, WAIT_S, Cursor, WatchRequest
 from artemis.client.connection.responses import Compacted, WatchResult
 from artemis.client.discovery.balancer import Balancer, RouteBalancer
-from artemis.client.discovery.calls import ServiceCalls
+from artemis.client.discovery.calls import (
+    SERVICES_PARAMETER,
+    WATCHED_CHARACTERS_MAX,
+    ServiceCalls,
+    url_too_long,
+    watched_characters,
+)
 from artemis.client.discovery.outliers import FailureTracker
+from artemis.client.discovery.usage import ServiceUsage
 from artemis.client.errors import Refused, ServiceDenied
 from artemis.client.results import Consistency, RoutedGroup, Service, Services, WatchChanges, WatchedChange
 from artemis.client.runtime.base import Event
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, key_of
 from artemis.region_ids import suffix_of
+
+_URL_TOO_LONG = ("http-414", "http-431")
 
 logger = logging.getLogger("artemis.client")
 
@@ -72,6 +81,7 @@ class CachedService:
         self.denial: str | None = None
         """Why the token may not read the service, until a read succeeds."""
         self.failures = FailureTracker()
+        self.usage = ServiceUsage()
         self.is_initialized = False
         """True after the first attempt to read the service, even if it failed."""
         self.first_read: Event | None = None
@@ -84,6 +94,7 @@ class CachedService:
         """Prepare the entry for its first use in a forked child."""
         self._is_inherited = True
         self.failures.on_fork()
+        self.usage.calls.clear()
         # Restart round robin at a random position. Otherwise all short-lived workers would pick the same instance.
         self.balancer.reset_rotations()
         self._build_rules()
@@ -192,6 +203,9 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         super().__init__()
         self._calls = calls
         self._services: dict[str, CachedService] = {}
+        self._url_characters = len(SERVICES_PARAMETER) - 1  # the first service has no separator
+        self._accepted_characters = WATCHED_CHARACTERS_MAX
+        """The length at which services are evicted. Lower once a watch was refused as too long."""
         self._wait_s = FIRST_WAIT_S
         self.poll_deadline = -math.inf
         """When the current long poll ends. Until then it misses changes to newly followed services."""
@@ -209,19 +223,53 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         return list(self._services.values())
 
     def get_or_add(self, service_id: str) -> CachedService:
-        """Return the cache entry of a service, creating it if necessary. Raises ``InvalidInput``."""
+        """Return the cache entry of a service, creating it if necessary. Raises ``InvalidInput``.
+
+        If the cache is full, the least recently called services that nothing else needs make room.
+        """
         if not isinstance(service_id, str) or not service_id.strip() or "," in service_id:
             raise InvalidInput("service_id", f"must be a service ID without commas, not {service_id!r}")
         cached = self._services.get(canonical(service_id))
         if cached is None:
-            if len(self._services) >= FOLLOWED_SERVICES_MAX:
-                raise InvalidInput(
-                    "service_id", f"{service_id!r} is one too many: a client follows up to {FOLLOWED_SERVICES_MAX}"
-                )
             cached = CachedService(service_id)
-            self._calls.poll((*self._services, cached.name), 0, 1)  # raises if the URL gets too long
+            characters = self._url_characters + watched_characters(cached.name)
+            is_full = len(self._services) >= FOLLOWED_SERVICES_MAX
+            evicted = self._least_recent(characters - self._accepted_characters, at_least=int(is_full))
+            if is_full and not evicted:
+                rule = f"{service_id!r} is one too many: a client follows up to {FOLLOWED_SERVICES_MAX}"
+                raise InvalidInput("service_id", rule)
+            if (remaining := characters - _characters_of(evicted)) > WATCHED_CHARACTERS_MAX:
+                raise url_too_long(remaining)
+            self._evict(evicted)
             self._services[cached.name] = cached
+            self._url_characters += watched_characters(cached.name)
         return cached
+
+    def _least_recent(self, characters: int, *, at_least: int = 0) -> list[CachedService]:
+        """The least recently called services whose eviction shortens the URL by ``characters``, or all evictable."""
+        found: list[CachedService] = []
+        if characters > 0 or at_least:
+            for cached in sorted(self._services.values(), key=lambda each: each.usage.last_use):
+                if cached.usage.is_evictable and (characters > 0 or len(found) < at_least):
+                    found.append(cached)
+                    characters -= watched_characters(cached.name)
+        return found
+
+    def _evict(self, services: Sequence[CachedService]) -> None:
+        for cached in services:
+            cached.usage.is_evicted = True
+            del self._services[cached.name]
+        self._url_characters -= _characters_of(services)
+
+    def _shorten_url(self) -> bool:
+        """Evict a quarter of a URL that a node or a proxy has refused, and keep it that short. False if impossible."""
+        excess = self._url_characters // 4
+        evicted = self._least_recent(excess)
+        if not evicted or _characters_of(evicted) < excess or len(evicted) == len(self._services):
+            return False
+        self._accepted_characters = self._url_characters - excess
+        self._evict(evicted)
+        return True
 
     def reset_poll_wait(self, now: float) -> None:
         """Return to short polls: applications often follow several services in a row, and a pending poll covers only
@@ -312,8 +360,8 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
     def _apply_stale_read(self, result: Services, cluster_id: str | None, now: float) -> None:
         age_s = math.inf if result.age_ms is None else result.age_ms / 1000
         for service in result:
-            cached = self._services[canonical(service.service_id)]
-            if cached.revision is None and service.instances:
+            cached = self._services.get(canonical(service.service_id))  # it may have been evicted
+            if cached is not None and cached.revision is None and service.instances:
                 cached.note_cluster(cluster_id)
                 cached.add_failover_regions(service.imports)
                 cached.set_routes(service.routes)
@@ -356,6 +404,8 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         # Read everything again: the cluster may have lost its data and reached the cached revision again, and nodes
         # before 0.5.0 send no cluster id that would reveal this.
         self._invalidate_all(now)
+        if request.is_poll and isinstance(error, Refused) and error.code in _URL_TOO_LONG and self._shorten_url():
+            return False
         if request.is_poll and isinstance(error, Refused | InvalidInput):
             self._poll_refusal = error
             return False
@@ -363,6 +413,10 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         self.postpone(now, self._calls.factory.pause_s())
         self.last_error = error
         return True
+
+
+def _characters_of(services: Iterable[CachedService]) -> int:
+    return sum(watched_characters(cached.name) for cached in services)
 
 
 def _by_key(instances: Iterable[Instance]) -> dict[InstanceKey, Instance]:

@@ -31,12 +31,16 @@ class ServiceView:
         *,
         any_status: bool,
         clock: Callable[[], float],
+        release: Callable[[], None] | None = None,
     ) -> None:
         self._service = service
         self._cache = services
         self._follower = follower
         self.recheck = recheck
         """For the adapters: updates the view from a node, after all known instances have failed."""
+        self._release = release
+        self.usage = service.usage
+        """For the adapters, which record each call in it."""
         self._any_status = any_status
         self.failures = service.failures
         """The health of the service's addresses.
@@ -85,7 +89,7 @@ class ServiceView:
     @property
     def stale(self) -> bool:
         """True while the instances cannot be updated, as in an outage, and are the last known ones."""
-        return self._follower.is_stale(self.age_s) or self._service.denial is not None
+        return self._follower.is_stale(self.age_s) or self._service.denial is not None or self.usage.is_evicted
 
     def pick(
         self, *, prefer_zone: str | None = None, strategy: Strategy = "round-robin", rule: str | None = CANARY
@@ -134,6 +138,12 @@ class ServiceView:
         # Match by address too, because another worker at that address may have replaced the one that was called.
         if key_of(instance) in listed or address_of(instance) in map(address_of, listed.values()):
             self._service.failures.report(instance, self.clock(), took_s)
+
+    def release(self) -> None:
+        """For the adapters: let a full cache evict the service, unless the application has followed it too."""
+        release, self._release = self._release, None
+        if release is not None:
+            release()
 
     def peers_of(self, address: Address, rule: str | None) -> Collection[Address]:
         """For the adapters: return the addresses among which ``address`` may be an outlier."""

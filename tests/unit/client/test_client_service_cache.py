@@ -38,7 +38,7 @@ class Story:
         self.now = 1_000.0
         self.services = ServiceCache(Builders(["http://n1.test"]).services)
         for service_id in services:
-            self.services.get_or_add(service_id)
+            self.services.get_or_add(service_id).usage.follow_count += 1
 
     def next_request(self) -> tuple[str, CacheRequest]:
         """The next call in short, with what it needs to be answered."""
