@@ -160,3 +160,5 @@ FAILURE_ORDER: Final = 11
 
 DECLARED_HOSTS: Final = 12
 """A Consul node may be declared to be the host with its address (``nodes.hosts``)."""
+FORGETTING: Final = 12
+"""Unused groups and deleted route rules are forgotten, with their empty services (``management.retention``)."""

@@ -172,7 +172,7 @@ class RegistryState(State):
     def is_remnant(self, view: ServiceView) -> bool:
         """Whether a service has no instance, logical instance or route rule left.
 
-        Deleted rules and their groups are never forgotten, so lookups keep returning such a service.
+        Lookups keep returning such a service until its deleted rules and its groups are forgotten.
         """
         if len(view):
             return False

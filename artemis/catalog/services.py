@@ -104,12 +104,12 @@ class ServiceView:
 
     @property
     def routed(self) -> bool:
-        """Whether the service has or had routes."""
+        """Whether the service has groups, rules or static instances, counting deleted ones that are not forgotten."""
         return self._routes is not None
 
     @property
     def routes(self) -> Routes | None:
-        """Route rules and static instances, with canary members not filled in. None if the service never had any."""
+        """Route rules and static instances, with canary members not filled in. None unless it is ``routed``."""
         return self._routes
 
     def frozen(self) -> ServiceView:
@@ -271,6 +271,12 @@ class ServiceIndex:
         service = self._owned(service_id)
         service._revision = revision
         service._routes = routes
+
+    def drop_if_empty(self, service_id: str) -> None:
+        """Remove a service (canonical id) if it has neither records nor routes."""
+        service = self._services.get(service_id)
+        if service is not None and not service._by_name and service._routes is None:
+            del self._services[service_id]
 
     def move_routes(self, service_id: str, target: ServiceIndex) -> None:
         """Move a service (canonical id) that has no records to another index."""

@@ -18,6 +18,8 @@ from artemis.changes import ChangeHistory
 from artemis.management.edits import (
     Begin,
     DeleteGroup,
+    DeleteLink,
+    DeleteLogical,
     End,
     Manage,
     ManageWithMinimum,
@@ -44,8 +46,9 @@ from artemis.management.model import (
 )
 from artemis.management.operation_log import LogState, OperationLog
 from artemis.management.operations import ENDS_MAX, OperationTable
+from artemis.management.retention import Retention
 from artemis.management.routes import Routes, routes_of
-from artemis.management.routing import Routing, ScopedName
+from artemis.management.routing import Routing, RoutingEdit, ScopedName, row_key_of
 from artemis.management.sweep import Sweep
 from artemis.members import Members
 from artemis.model import Instance, InstanceKey, canonical
@@ -54,19 +57,37 @@ from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.worker_ids import configured_id
 
 SIZE_BYTES_MAX = 64 * 1024 * 1024
-"""Limit for all rows except the operation log. A command that might exceed it is refused."""
+"""Limit for all rows except the operation log. A command that might exceed it is refused.
+
+Since ``formats.FORGETTING``, deleted rows do not count: they are forgotten when their room is needed.
+"""
 
 
 class Effects:
     """What a command may have changed for lookups, in canonical form and in order."""
 
-    __slots__ = ("services", "targets")
+    __slots__ = ("groups", "rules", "services", "targets")
 
     def __init__(self) -> None:
         self.targets: dict[Target, None] = {}
         """Targets whose instances may have to be hidden or shown."""
         self.services: dict[str, None] = {}
         """Services whose routes may have changed."""
+        self.groups: dict[GroupKey, None] = {}
+        """Groups that were edited or unlinked."""
+        self.rules: dict[ScopedName, None] = {}
+        """Rules that were edited."""
+
+    def note_row(self, edit: RoutingEdit) -> None:
+        if isinstance(edit, PutLogical | DeleteLogical):
+            return
+        key = row_key_of(edit)
+        if isinstance(key, GroupKey):
+            self.groups[key] = None
+        else:
+            self.rules[key] = None
+        if isinstance(edit, DeleteLink):
+            self.groups[edit.group.canonical] = None
 
 
 class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -87,7 +108,7 @@ class _GrowthLedger(Ledger):
     growth = 0
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
-        is_full = self.growth > 0 and state.part(Management).size_bytes + self.growth > SIZE_BYTES_MAX
+        is_full = self.growth > 0 and state.part(Management).used_bytes + self.growth > SIZE_BYTES_MAX
         return "management-quota" if is_full else None
 
 
@@ -104,6 +125,7 @@ class Management(Part):
         self.log = OperationLog()
         self.routing = Routing(self.log, {})
         self.operations = OperationTable()
+        self.retention = Retention(self.routing, self.operations, self.log)
         self._reserved = state.reserved
         self._wide_targets = self._aliases = False
         self.home_regions: tuple[str, ...] = ()
@@ -114,6 +136,11 @@ class Management(Part):
     def size_bytes(self) -> int:
         """Size of all encoded rows except the operation log."""
         return self.operations.size_bytes + self.routing.size_bytes
+
+    @property
+    def used_bytes(self) -> int:
+        """The part of ``size_bytes`` that counts towards ``SIZE_BYTES_MAX``."""
+        return self.size_bytes - self.retention.deleted_bytes
 
     @property
     def checksum(self) -> int:
@@ -220,7 +247,7 @@ class Management(Part):
         by = command.by.with_actor(state.actor)
         growth = sum(growth_max(edit, by) for edit in command.edits)
         counted_growth = growth if state.log_format >= formats.MANAGEMENT_LIMIT_OF_RESULT else 0
-        if growth and self.size_bytes + counted_growth > SIZE_BYTES_MAX:
+        if growth and self.used_bytes + counted_growth > SIZE_BYTES_MAX:
             return Refused(state.revision, "quota")
         return self.perform(command, state)
 
@@ -244,6 +271,7 @@ class Management(Part):
     def perform(self, step: Manage, state: State) -> Managed:
         self._follow_format(state)
         effects, by = Effects(), step.by.with_actor(state.actor)
+        size_before = self.size_bytes
         for edit in step.edits:
             match edit:
                 case Begin():
@@ -253,13 +281,33 @@ class Management(Part):
                     self._end_everywhere(edit, by, effects)
                 case _:
                     effects.services[self.routing.edit(edit, by)] = None
+                    effects.note_row(edit)
                     if isinstance(edit, PutGroup | DeleteGroup) and edit.key.canonical.target in self.operations:
                         # Operations on a group are in effect only while the group exists.
                         self._touch(edit.key.canonical.target, effects)
+        # Only Java's API names a token in its requests. Make room last, because an edit may need a deleted row.
+        self._forget(effects, is_java=bool(by.token), has_grown=self.size_bytes > size_before)
         self._publish(effects, state)
         return Managed(state.revision)
 
+    def _forget(self, effects: Effects, *, is_java: bool = False, has_grown: bool = False) -> None:
+        """Forget the rows that are unnecessary after ``effects``, and add their services to them."""
+        if not self.retention.is_active:
+            return
+        of_targets = [
+            GroupKey(each.service_id, each.region_id, each.zone_id, each.name)
+            for each in effects.targets
+            if each.kind == "group"
+        ]
+        self.retention.review(effects.rules, [*effects.groups, *of_targets], is_java=is_java)
+        if has_grown:
+            self.retention.make_room(SIZE_BYTES_MAX)
+        effects.services |= self.retention.take_affected()
+
     def has_work(self, clock_ms: int) -> bool:
+        return self.retention.has_work or self._has_expired_operations(clock_ms)
+
+    def _has_expired_operations(self, clock_ms: int) -> bool:
         end_ms = self.operations.next_end_ms if self.operations else None
         return end_ms is not None and end_ms <= clock_ms
 
@@ -267,15 +315,21 @@ class Management(Part):
         return bool(self.operations) and self.operations.next_end_ms is not None
 
     def advance(self, state: State) -> None:
-        """End the operations that have expired."""
+        """Review rows of earlier formats, and end the operations that have expired."""
         self._follow_format(state)
-        if not self.operations or not self.has_work(state.clock_ms):
+        if self.retention.has_work:
+            state.work += self.retention.review_earlier_rows()
+            reviewed = Effects()
+            reviewed.services = self.retention.take_affected()
+            self._publish(reviewed, state)
+        if not self._has_expired_operations(state.clock_ms):
             return
         effects = Effects()
         ends_max = ENDS_MAX if state.log_format >= formats.BATCHED_PULL_OUT_EXPIRY else None
         for target, operation in self.operations.due(state.clock_ms, ends_max):
             by = Author(operator_id=operation.by.operator_id, reason="its time was up", at_ms=state.at_ms)
             self._end(target, operation.name, by, effects)
+        self._forget(effects)
         self._publish(effects, state)
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
@@ -289,6 +343,10 @@ class Management(Part):
             members = state.part(Members)
             if not self._aliases or (members.regions != self.home_regions and members.by_id):
                 self._set_home_regions(members.regions, state)
+        if not self.retention.is_active and state.log_format >= formats.FORGETTING:
+            # In earlier formats, a service also outlived its last logical instance.
+            empty = [canonical(view.service_id) for view in state.part(Catalog).index if not len(view)]
+            self.retention.activate([*self.routing.services(), *empty])
 
     def _set_home_regions(self, regions: tuple[str, ...], state: State) -> None:
         self._aliases, self.home_regions = True, regions
@@ -315,6 +373,8 @@ class Management(Part):
             index, routes = copies.index_of(service_id), self.routes_of(service_id)
             if routes != index.routes_of(service_id):
                 index.set_routes(service_id, routes, state.part(ChangeHistory).routes_changed(service_id, state))
+            if routes is None and self.retention.is_active:
+                index.drop_if_empty(service_id)
         state.part(Sweep).start(effects.targets, state)
 
     def _begin(self, target: Target, operation: TrafficOperation, effects: Effects) -> None:
@@ -377,7 +437,8 @@ class Management(Part):
 
     def digest(self, state: State) -> Mapping[str, object]:
         regions = {"home_regions": self.home_regions} if self._aliases else {}
-        return {"management": self.checksum, **regions}
+        retention = {"retention": self.retention.digest()} if self.retention.is_active else {}
+        return {"management": self.checksum, **regions, **retention}
 
     def freeze(self, state: State) -> Section:
         routing = self.routing
@@ -390,7 +451,8 @@ class Management(Part):
         ]
         head = _SectionHead(dict(sorted(routing.next_ids.items())), self.log.state(), *map(len, tables))
         regions = [self.home_regions] if state.log_format >= formats.TARGET_ALIASES else []
-        return Section([head, *chain.from_iterable(tables), *regions])
+        retained = self.retention.rows() if state.log_format >= formats.FORGETTING else ()
+        return Section([head, *chain.from_iterable(tables), *regions, *retained])
 
     def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(_SectionHead)
@@ -415,6 +477,9 @@ class Management(Part):
             self.log.append(reader.row(LogRow))
         if state.log_format >= formats.TARGET_ALIASES:
             self._aliases, self.home_regions = True, reader.row(tuple[str, ...])
+        self.retention = Retention(routing, self.operations, self.log)
+        if state.log_format >= formats.FORGETTING:
+            self.retention.restore(reader)
 
     def after_restore(self, state: State) -> None:
         """Recompute what the snapshot omits: each service's routes and, in older formats, the hidden flags."""

@@ -17,6 +17,8 @@ from artemis.model import Instance, canonical, encode_instance
 from artemis.weights import CANARY, Rule, WeightedGroup
 
 ACTIVE = "active"
+WEIGHTED = "weighted-round-robin"
+"""The strategy of the rules that Artemis creates."""
 CANARY_RULE = "canary-route-rule"
 """Lookups also list the instances in the groups of this rule, because callers may not know them otherwise."""
 

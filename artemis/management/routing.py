@@ -1,7 +1,7 @@
 """Groups, route rules and logical instances of all services, and how edits change them.
 
-Groups and rules are never forgotten. A deleted one keeps its id, tags, members and links, and comes back with them when
-it is created again, as in the Java and Rust servers.
+A deleted group or rule keeps its id, tags, members and links, and comes back with them when it is created again, as in
+the Java and Rust servers, unless ``retention`` has forgotten it.
 
 A *logical instance* is a static instance that an operator has added.
 """
@@ -41,7 +41,7 @@ from artemis.management.model import (
     StaticMember,
 )
 from artemis.management.operation_log import OperationLog
-from artemis.management.table import Table
+from artemis.management.table import Table, TableWithDeletions
 from artemis.model import canonical
 
 GroupEdit = PutGroup | DeleteGroup | PutTags | DeleteTags | PutMembers | DeleteMembers
@@ -62,14 +62,17 @@ class ScopedName(NamedTuple):
 
 
 class Routing:
-    """The tables of groups, route rules and logical instances, in order of creation. Only ``edit`` changes them."""
+    """The tables of groups, route rules and logical instances, in order of creation.
+
+    Only ``edit`` and ``Retention`` change them.
+    """
 
     __slots__ = ("_log", "groups", "logical", "next_ids", "rules")
 
     def __init__(self, log: OperationLog, next_ids: Mapping[str, int]) -> None:
         self._log = log
-        self.groups: Table[GroupKey, Group] = Table()
-        self.rules: Table[ScopedName, RouteRule] = Table()
+        self.groups = TableWithDeletions[GroupKey, Group]()
+        self.rules = TableWithDeletions[ScopedName, RouteRule]()
         self.logical: Table[ScopedName, LogicalInstance] = Table()
         self.next_ids = dict(next_ids)
         """The next id of each kind of row."""
@@ -230,6 +233,19 @@ class Routing:
         number = self.next_ids.get(kind, 1)
         self.next_ids[kind] = number + 1
         return number
+
+
+def row_key_of(edit: GroupEdit | RuleEdit) -> GroupKey | ScopedName:
+    """The canonical key of the group or the rule that an edit changes. A link is a part of its rule."""
+    match edit:
+        case PutRule() | DeleteRule():
+            return ScopedName(canonical(edit.service_id), canonical(edit.name))
+        case PutLink() | ReleaseLink() | DeleteLink():
+            return ScopedName(canonical(edit.group.service_id), canonical(edit.rule))
+        case PutGroup() | DeleteGroup():
+            return edit.key.canonical
+        case _:
+            return edit.group.canonical
 
 
 def _put_again(row: R, edit: PutGroup | PutRule, **fields: str | None) -> R:

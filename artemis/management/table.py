@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Set
 from typing import Generic, Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
+
+from artemis.management.model import Group, RouteRule
 
 
 class RowKey(Protocol):
@@ -19,6 +22,7 @@ class RowKey(Protocol):
 
 K = TypeVar("K", bound=RowKey)
 R = TypeVar("R", bound=msgspec.Struct)
+D = TypeVar("D", bound=Group | RouteRule)
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -71,3 +75,30 @@ class Table(dict[K, R], Generic[K, R]):
             checksum = sign * crc32(encoded)
             self.digest += checksum
             self.service_digests[key.service_id] = self.service_digests.get(key.service_id, 0) + checksum
+
+
+class TableWithDeletions(Table[K, D]):
+    """A table whose rows may be marked as deleted."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.deleted_bytes = 0
+        """Size of the deleted rows. Read only."""
+        self._deleted_ids: list[int] = []
+        """Sorted."""
+        self._deleted_keys: dict[int, K] = {}
+
+    def first_deleted(self) -> K | None:
+        """The key of the deleted row with the lowest id."""
+        return self._deleted_keys[self._deleted_ids[0]] if self._deleted_ids else None
+
+    def _count(self, key: K, row: D | None, sign: int) -> None:
+        size_before = self.size_bytes
+        super()._count(key, row, sign)
+        if row is not None and row.deleted:
+            self.deleted_bytes += self.size_bytes - size_before
+            if sign > 0:
+                insort(self._deleted_ids, row.id)
+                self._deleted_keys[row.id] = key
+            else:
+                del self._deleted_ids[bisect_left(self._deleted_ids, row.id)], self._deleted_keys[row.id]

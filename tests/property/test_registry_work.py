@@ -5,12 +5,9 @@ Bytecodes show loops in Python; memory shows copies and sorts that run in C, whe
 
 from __future__ import annotations
 
-import gc
-import sys
 import tracemalloc
 from collections.abc import Callable
 from itertools import pairwise
-from types import FrameType
 
 import pytest
 
@@ -32,6 +29,7 @@ from artemis.management.operations import ENDS_MAX
 from artemis.management.sweep import SEARCHED_MAX
 from artemis.model import key_of
 from tests.support.replica import Replica, instance, register, renew_keys, unregister
+from tests.support.work import bytecodes
 
 SMALL, LARGE = 70, 7_100
 """Instances before the measured write. Neither is near a size at which a dict grows."""
@@ -102,26 +100,6 @@ EDITS: list[Edit] = [
     Begin(GROUP.target, "pull-out"),
     End(Target("zone", "lab", "s7", "z2"), "pull-out"),
 ]
-
-
-def bytecodes(action: Callable[[], object]) -> int:
-    count = 0
-
-    def trace(frame: FrameType, event: str, argument: object) -> object:
-        nonlocal count
-        frame.f_trace_opcodes = True
-        count += event == "opcode"
-        return trace
-
-    before = sys.gettrace()
-    gc.disable()  # a collection runs the callbacks that others have set, hypothesis among them
-    sys.settrace(trace)  # type: ignore[arg-type]
-    try:
-        action()
-    finally:
-        sys.settrace(before)
-        gc.enable()
-    return count
 
 
 def memory_bytes(action: Callable[[], object]) -> int:

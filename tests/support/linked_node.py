@@ -5,7 +5,7 @@ from __future__ import annotations
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.discovery.imports import CLOCK_STEP_MS
 from artemis.catalog.commands import Register, Registration, Unregister
-from artemis.commands import Proposal
+from artemis.commands import LOG_FORMAT, Proposal
 from artemis.management.model import Author
 from artemis.model import Instance, key_of
 from artemis.outcomes import Refused
@@ -37,8 +37,8 @@ def imports_in(response):
 
 
 class LinkedNode:
-    def __init__(self, *regions, settings=SETTINGS, limits=None):
-        self.cluster = LoopbackCluster("n1", limits=limits)
+    def __init__(self, *regions, settings=SETTINGS, limits=None, log_format=None):
+        self.cluster = LoopbackCluster("n1", limits=limits, log_format=log_format or LOG_FORMAT)
         self.node = self.cluster["n1"]
         self.api = Api(self.node, settings)
         self.link(*regions)

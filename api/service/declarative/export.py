@@ -35,12 +35,11 @@ from artemis.api.service.declarative.variables import secret_capable_fields, sto
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer, slices
 from artemis.api.service.teams.visibility import TeamVisibility
-from artemis.api.service.traffic.rules import WEIGHTED
 from artemis.auth.scopes import ServiceScope
 from artemis.keys.model import RECEIPTS
 from artemis.management.model import RouteRule
-from artemis.management.routes import is_active
-from artemis.management.routing import Routing
+from artemis.management.routes import WEIGHTED, is_active
+from artemis.management.routing import Routing, ScopedName
 from artemis.model import canonical
 from artemis.ownership import Kind, ObjectRef
 from artemis.registry import Registry
@@ -241,10 +240,13 @@ def _primary_or_policy(registry: Registry, ref: ObjectRef) -> Definition | None:
 
 def _rule_rows(routing: Routing, service_id: str, after: ObjectRef) -> Iterator[Row]:
     """The route rules of a service that sort after ``after``, in order."""
-    rules = {ObjectRef("rule", service_id, canonical(rule.name)): rule for rule in routing.rules.of_service(service_id)}
-    for ref in sorted(rules):
-        if ref > after and not rules[ref].deleted:
-            yield ref, _rule(rules[ref], routing)
+    for ref in sorted(
+        ObjectRef("rule", service_id, canonical(rule.name)) for rule in routing.rules.of_service(service_id)
+    ):
+        # Read each rule only now: while the caller has yielded, the groups of an earlier version may be forgotten.
+        rule = routing.rules.get(ScopedName(service_id, ref.name))
+        if ref > after and rule is not None and not rule.deleted:
+            yield ref, _rule(rule, routing)
 
 
 def _rule(rule: RouteRule, routing: Routing) -> Definition | str:

@@ -264,7 +264,7 @@ class ObjectPlanner:
         if not sizes and ref.name != CANARY and any(group.zone_id is None for group in rule.groups):
             warnings.append("its zones are unknown until it has instances; apply it again then, or give zone_id")
         edits = []
-        for edit in self._services.rules.weight_edits(rule.service_id, rule.name, weights):
+        for edit in await self._services.rules.weight_edits(rule.service_id, rule.name, weights, planned=sizes):
             # ``End`` would undrain a group. An automated apply must not undo an operator's rollback.
             if isinstance(edit, End):
                 warnings.append(f"group {shown(edit.target.name)} was rolled back; it stays out until bring-back")

@@ -120,8 +120,10 @@ class CatalogReads:
         return service is not None and service.routes is not None and service.routes.canary is not None
 
     def had_canary(self, service_id: str) -> bool:
-        """Whether a service (canonical id) has or ever had a canary rule."""
-        return self._node.registry.management.routing.rules.get(ScopedName(service_id, CANARY)) is not None
+        """Whether a service (canonical id) has a canary rule, or had one recently."""
+        management = self._node.registry.management
+        is_stored = ScopedName(service_id, CANARY) in management.routing.rules
+        return is_stored or management.retention.forgotten.has_canary_rule(service_id)
 
     async def with_canary_reloads(self, changes: Sequence[Change]) -> Sequence[Change]:
         """Adapt ``changes`` for a client whose lookups omit the instances to which the canary rule gives no traffic.

@@ -27,6 +27,7 @@ from artemis.api.service.events.model import (
 from artemis.api.service.slicing import slices
 from artemis.api.service.text import percent
 from artemis.api.service.traffic.service import PULL_OUT
+from artemis.management.forgotten import ForgottenRows
 from artemis.management.model import FailoverChange, GroupOperation, LinkChange, LogRow, RouteRule, Target
 from artemis.model import canonical
 from artemis.regions.commands import ALL_SERVICES
@@ -45,19 +46,36 @@ _WHOLE_RULE = ("reweight", "stage", "rollback")
 
 
 class RouteNames(NamedTuple):
-    """What the ids in rows about weights refer to. The state never forgets a rule or a group."""
+    """What the ids in rows about weights refer to."""
 
     rules: Mapping[int, RouteRule] = {}
     groups: Mapping[int, str] = {}
+    forgotten: ForgottenRows | None = None
+    """Part of the live state, so it also has the rows that were forgotten before the other fields were copied."""
+
+    def rule(self, rule_id: int) -> RouteRule | None:
+        """A rule, or at least its names. None if even those are gone."""
+        if rule_id in self.rules:
+            return self.rules[rule_id]
+        row = None if self.forgotten is None else self.forgotten.get("rule", rule_id)
+        return None if row is None else RouteRule(row.id, row.service_id, row.name, None, "", "", deleted=True)
+
+    def group(self, group_id: int) -> str:
+        """The name of a group, or its id if the name is gone."""
+        if group_id in self.groups:
+            return self.groups[group_id]
+        row = None if self.forgotten is None else self.forgotten.get("group", group_id)
+        return f"group {group_id}" if row is None else row.name
 
 
 async def route_names(registry: Registry) -> RouteNames:
     """Index the rules and groups of the state by their ids."""
-    routing = registry.management.routing
+    routing, forgotten = registry.management.routing, registry.management.retention.forgotten
     rules, groups = list(routing.rules.values()), list(routing.groups.values())
     return RouteNames(
         {rule.id: rule async for chunk in slices(rules) for rule in chunk},
         {group.id: group.key.name async for chunk in slices(groups) for group in chunk},
+        forgotten,
     )
 
 
@@ -111,7 +129,9 @@ def action_rows(log: Iterable[tuple[int, LogRow]], names: RouteNames) -> Iterato
         if isinstance(subject, RouteRule):
             rule = subject
         elif isinstance(subject, LinkChange):
-            rule = names.rules[subject.rule_id]
+            rule = names.rule(subject.rule_id)
+            if rule is None:  # an event needs the service of its rule
+                continue
         elif target_of(row) is None:
             continue
 
@@ -122,7 +142,7 @@ def action_rows(log: Iterable[tuple[int, LogRow]], names: RouteNames) -> Iterato
         action.numbers.append(number)
         if isinstance(subject, LinkChange):
             if subject.weight is not None:
-                action.weights[names.groups[subject.group_id], subject.group_id] = subject.weight
+                action.weights[names.group(subject.group_id), subject.group_id] = subject.weight
             else:
                 action.released.add(subject.group_id)
     yield from _rows_of(action)

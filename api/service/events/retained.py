@@ -155,7 +155,7 @@ class NewestRows:
         names = RouteNames()
         requests: list[NumberedRows] = []
         async for chunk in slices(log):
-            if not names.rules and any(isinstance(row.subject, LinkChange) for _, row in chunk):
+            if names.forgotten is None and any(isinstance(row.subject, LinkChange) for _, row in chunk):
                 names = await route_names(registry)
             # The rows of one request have the same author, which includes the time.
             for author, rows in groupby(chunk, lambda each: each[1].by):

@@ -66,7 +66,7 @@ class Batch(NamedTuple):
     listed: Mapping[str, Sequence[Record]]
     """The listed records at ``mark`` of the changed services that have not been counted yet."""
     gone: Sequence[str]
-    """The changed services that do not exist at ``mark``."""
+    """The changed services that have no instance at ``mark``."""
 
 
 class Session:
@@ -117,7 +117,7 @@ class Session:
         gone = []
         for service_id in self._changed_services:
             view = self.registry.whole_service(service_id)
-            if view is None:
+            if view is None or not len(view):
                 gone.append(service_id)
             if service_id not in self._serving:
                 listed[service_id] = () if view is None else view.records

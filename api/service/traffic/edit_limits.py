@@ -21,24 +21,18 @@ from artemis.api.service.errors import Rejected
 from artemis.management.edits import (
     REMOVING,
     Begin,
-    DeleteGroup,
-    DeleteLink,
     DeleteLogical,
     DeleteMembers,
-    DeleteRule,
     Edit,
     End,
     Manage,
-    PutGroup,
     PutLink,
     PutLogical,
     PutMembers,
-    PutRule,
-    ReleaseLink,
 )
 from artemis.management.model import Group, GroupKey, Target
 from artemis.management.part import Management
-from artemis.management.routing import ScopedName
+from artemis.management.routing import ScopedName, row_key_of
 from artemis.model import canonical
 
 ITEMS_MAX = 1_000
@@ -133,11 +127,7 @@ def _row_of(edit: Edit, management: Management) -> tuple[Target | ScopedName | G
         case PutLogical() | DeleteLogical():
             named = edit.instance if isinstance(edit, PutLogical) else edit
             return ScopedName(canonical(named.service_id), canonical(named.instance_id)), None
-        case PutRule() | DeleteRule():
-            rule = ScopedName(canonical(edit.service_id), canonical(edit.name))
-        case PutLink() | ReleaseLink() | DeleteLink():
-            rule = ScopedName(canonical(edit.group.service_id), canonical(edit.rule))
-        case _:
-            group = (edit.key if isinstance(edit, PutGroup | DeleteGroup) else edit.group).canonical
-            return group, management.routing.groups.get(group)
-    return rule, management.routing.rules.get(rule)
+    key = row_key_of(edit)
+    if isinstance(key, GroupKey):
+        return key, management.routing.groups.get(key)
+    return key, management.routing.rules.get(key)

@@ -24,6 +24,7 @@ from artemis.api.service.text import counted, percent, shown
 from artemis.api.service.traffic.availability import Assumed, Availability, availability_of, count_available, describe
 from artemis.api.service.traffic.edit_limits import bounded_edits
 from artemis.api.service.traffic.effects import WARNINGS_MAX, TrafficWarning, bounded, none_available
+from artemis.api.service.traffic.former_groups import FormerGroups, former_groups
 from artemis.api.service.traffic.rule_plans import CanaryShare, GroupWeight, Planner, Weights, previous_weights
 from artemis.api.service.traffic.service import Intent, TrafficService
 from artemis.api.service.traffic.shares import RuleShares, group_of, shares_of
@@ -45,12 +46,11 @@ from artemis.management.edits import (
 )
 from artemis.management.model import Author, GroupKey, RouteRule, Target
 from artemis.management.operation_log import OperationLog
-from artemis.management.routes import ACTIVE, Route, is_active, routes_of
+from artemis.management.routes import ACTIVE, WEIGHTED, Route, is_active, routes_of
 from artemis.management.routing import Routing, ScopedName
 from artemis.model import canonical
 from artemis.weights import CANARY, TrafficSplit
 
-WEIGHTED = "weighted-round-robin"
 ROLLBACK = "rollback"
 """Name of the pull-out that hides a canary after its rollback, and the label of rollbacks in the operation log."""
 
@@ -123,7 +123,7 @@ class RuleService:
             warnings = await self._unknown_groups(service_id, planner, names)
             if canonical(name) == CANARY and not isinstance(wanted, CanaryShare):
                 warnings += _pooled_zones(wanted)
-            edits = self.weight_edits(service_id, name, weights, stage=stage)
+            edits = await self.weight_edits(service_id, name, weights, stage=stage)
             return await self._change(call, service_id, name, _Plan(edits, warnings), intent, expected)
 
         return await self._on_current_rules(call, service_id, intent, attempt)
@@ -155,14 +155,13 @@ class RuleService:
                 weights = await previous_weights(rule, management.log.rows(), group_ids)
                 if weights is None:
                     raise Rejected(f"rule: {shown(rule.name)} has no earlier weights; set new ones, or delete it")
-                return await self._change(
-                    call, service_id, name, _Plan(self.weight_edits(service_id, name, weights)), intent, expected
-                )
+                edits = await self.weight_edits(service_id, name, weights)
+                return await self._change(call, service_id, name, _Plan(edits), intent, expected)
             planner = await self._planner(call, service_id, name, rule)
             if not (groups := planner.groups_named(group_id)):
                 similar = await suggestion(group_id, (key.name for key in (*planner.current, *planner.registered)))
                 raise Rejected(f"group_id: {shown(service_id)} has no group {shown(group_id)}.{similar}")
-            edits = [*self.weight_edits(service_id, name, planner.for_canary(CanaryShare(group_id, 0)))]
+            edits = await self.weight_edits(service_id, name, planner.for_canary(CanaryShare(group_id, 0)))
             edits += [Begin(key.target, ROLLBACK) for key in groups]
             return await self._change(call, service_id, name, _Plan(edits), intent, expected)
 
@@ -172,8 +171,10 @@ class RuleService:
         """Delete a rule, so that callers treat all instances alike. Groups that were rolled back stay out."""
 
         async def attempt(expected: RoutesAre) -> RuleEffect:
-            rule = self._find(service_id, name, deleted=self._traffic.is_retry(call, intent))
-            rule = rule or await self._require(call, service_id, name)
+            if self._traffic.is_retry(call, intent):
+                rule = self._find(service_id, name, deleted=True) or _forgotten_rule(service_id, name)
+            else:
+                rule = await self._require(call, service_id, name)
             return await self._change(
                 call, service_id, name, _Plan([DeleteRule(rule.service_id, rule.name)]), intent, expected
             )
@@ -193,8 +194,21 @@ class RuleService:
             self._node, call, lambda: attempt(self._traffic.routes_now(canonical(service_id))), any_format=True
         )
 
-    def weight_edits(self, service_id: str, name: str, weights: Weights, *, stage: bool = False) -> Iterator[Edit]:
-        """The edits after which a rule has exactly these weights. Its other groups get 0."""
+    async def weight_edits(
+        self, service_id: str, name: str, weights: Weights, *, stage: bool = False, planned: Iterable[GroupKey] = ()
+    ) -> list[Edit]:
+        """The edits after which a rule has exactly these weights. Its other groups get 0, or are unlinked.
+
+        ``planned``: groups that get instances in the same write.
+        """
+        former = FormerGroups()
+        if (rule := self._find(service_id, name)) is not None:
+            former = await former_groups(self._node.registry, rule, weights, stage=stage, planned=planned)
+        return list(self._weight_edits(service_id, name, weights, former, stage=stage))
+
+    def _weight_edits(
+        self, service_id: str, name: str, weights: Weights, former: FormerGroups, *, stage: bool
+    ) -> Iterator[Edit]:
         routing, old = self._node.registry.management.routing, self._find(service_id, name, deleted=True)
         links = () if old is None else old.links
         if old is None or old.deleted or not is_active(old.status):
@@ -203,7 +217,9 @@ class RuleService:
         if old is not None and old.deleted:  # recreating a deleted rule would restore its former groups
             yield from (DeleteLink(name, link.group) for link in links if link.group not in weights)
         else:
+            yield from (DeleteLink(name, key) for key in former.unlinked)
             weights = {link.group: 0 for link in links} | weights
+            weights = {key: weight for key, weight in weights.items() if key not in former.untouched}
         for key in weights:
             if key not in routing.groups or routing.groups[key].deleted:
                 yield PutGroup(key, "", None, ACTIVE, create_only=True)
@@ -246,18 +262,19 @@ class RuleService:
                 await self._traffic.apply(call, edits, intent.by, intent.request, [expected])
             new = _copy_of(self._node.registry.management.routing, key)
             after = await self._instances(service_id, may_refuse=False)
-        rule = await shares_of(new.rules[key], new, after)
+        stored = new.rules.get(key) or _forgotten_rule(service_id, name)
+        rule = await shares_of(stored, new, after)
         was = await shares_of(old.rules[key], old, before) if key in old.rules else None
         available = await count_available(after)
         loses_all = not available and await count_available(before) > 0
         warnings = list(plan.warnings)
         if loses_all:
             warnings.append(none_available(registry, service_id))
-        if new.rules[key].deleted:
+        if stored.deleted:
             summary = f"callers choose among the {counted(available, 'available instance')}"
         else:
             summary = _summary(was, rule)
-            route = next(iter(routes_of([new.rules[key]], new.groups, ()).rules), None)
+            route = next(iter(routes_of([stored], new.groups, ()).rules), None)
             quiet = any(each.code == "no-match" for each in plan.warnings)
             warnings += await _rule_warnings(rule, route, after, quiet=quiet)
         return RuleEffect(summary, rule, bounded(warnings), loses_all)
@@ -327,6 +344,11 @@ class RuleService:
         else:
             similar = ""
         raise Rejected(f"rule: {shown(service_id)} has no route rule named {shown(name)}.{similar}")
+
+
+def _forgotten_rule(service_id: str, name: str) -> RouteRule:
+    """Stands for a rule that was deleted, and then forgotten before the response to that request."""
+    return RouteRule(0, service_id, name, None, ACTIVE, WEIGHTED, deleted=True)
 
 
 def _pooled_zones(wanted: Sequence[GroupWeight]) -> Iterator[TrafficWarning]:

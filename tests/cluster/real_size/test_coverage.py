@@ -68,6 +68,7 @@ OFF_THE_PATH = {
     "api.cli.commands.readers api.protocols.admin.readers api.protocols.common.watchers": "clients, not contents",
     "api.protocols.admin.probes": "samples of /metrics",
     "catalog.tombstones.ROWS_MAX losses.ROWS_MAX": "limits of retention, beyond which rows are dropped by design",
+    "management.retention": "the review of rows after an upgrade",
     "formats consensus.storage.formats": "numbers of formats",
 }
 """Prefixes of the sizes that these commands do not reach."""

@@ -42,12 +42,11 @@ from artemis.management.edits import (
     ReleaseLink,
 )
 from artemis.management.model import Group, GroupKey, LogicalInstance, RouteRule, Target
-from artemis.management.routes import ACTIVE, CANARY_RULE, WEIGHT_UNSET
+from artemis.management.routes import ACTIVE, CANARY_RULE, WEIGHT_UNSET, WEIGHTED
 from artemis.management.routing import Routing
 from artemis.model import canonical
 
 CANARY_ZONE = "canary"
-WEIGHTED = "weighted-round-robin"
 
 R = TypeVar("R", Group, RouteRule, LogicalInstance)
 
@@ -278,7 +277,7 @@ def _by_id(rows: Iterable[R], wanted: Collection[int]) -> dict[int, R]:
 
 
 def _named(found: Mapping[int, R], item: JsonObject, name: str) -> R:
-    """The row whose id ``item`` has in the field ``name``. Raises ``Rejected`` if that id never existed."""
+    """The row whose id ``item`` has in the field ``name``. Raises ``Rejected`` if there is none."""
     number = required_id(item, name)
     if number not in found:
         raise Rejected(f"{item.path(name)}: nothing has the id {number}")
