@@ -43,6 +43,7 @@ from artemis.api.service.discovery.imports import import_status
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.cluster_limits import cluster_limits
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.reports.lost_services import featured
 from artemis.consensus.status import UNKNOWN_MS, DurationHistogram, NodeStatus
@@ -364,6 +365,7 @@ def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> It
     audit = deps.layer.authorizer.audit
     text = "Lines of the audit log that were not written."
     yield from _counters(("artemis_audit_lost", text, audit.lost if isinstance(audit, AuditLog) else None))
+    yield from _cluster_limits(registry)
     yield from _leases(registry, status)
     yield from _coordination(registry)
     yield from _raft(status)
@@ -434,6 +436,14 @@ def _registry(registry: Registry, lost_services: Iterable[str]) -> Iterator[Metr
     largest = GaugeMetricFamily("artemis_registry_service_instances", text, labels=("service",))
     sizes = registry.largest_services(LARGEST_SERVICES) + [(name, 0) for name in lost_services]
     yield _labelled(largest, [(name, size) for name, size in sizes if len(name) <= LABEL_CHARACTERS_MAX])
+
+
+def _cluster_limits(registry: Registry) -> Iterator[Metric]:
+    limits = cluster_limits(registry)
+    used = GaugeMetricFamily("artemis_quota_used", "Usage of a cluster-wide limit, by quota.", labels=("quota",))
+    yield _labelled(used, [(each.name, each.used) for each in limits])
+    most = GaugeMetricFamily("artemis_quota_limit", "The usage beyond which writes are refused.", labels=("quota",))
+    yield _labelled(most, [(each.name, each.limit) for each in limits])
 
 
 def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:

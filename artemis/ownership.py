@@ -213,9 +213,9 @@ class Ownership(Part):
         owner = self.owners.get(ref, set_name)
         added = 0
         if entry.role == "share" and set_name not in self.sharers.get(ref, ()):
-            added += _size(set_name, ref)
+            added += record_size(set_name, ref)
         if entry.role == "own" and owner != set_name:
-            added += _size(owner, ref)
+            added += record_size(owner, ref)
         if entry.variables is not None:
             added += _origin_size(ref, entry.variables)
             if ref in self.origins:
@@ -274,7 +274,7 @@ class Ownership(Part):
         if set_name not in sharers:
             self.sharers[ref] = sharers | {set_name}
             self.shares.setdefault(set_name, set()).add(ref)
-            self.notes_bytes += _size(set_name, ref)
+            self.notes_bytes += record_size(set_name, ref)
             self._checksum += crc32(_encoder.encode((set_name, ref)))
 
     def _unshare(self, set_name: str, ref: ObjectRef) -> None:
@@ -286,7 +286,7 @@ class Ownership(Part):
         self.shares[set_name].remove(ref)
         if not self.shares[set_name]:
             del self.shares[set_name]
-        self.notes_bytes -= _size(set_name, ref)
+        self.notes_bytes -= record_size(set_name, ref)
         self._checksum -= crc32(_encoder.encode((set_name, ref)))
 
     def _set_origin(self, ref: ObjectRef, origin: Origin | None) -> None:
@@ -302,7 +302,7 @@ class Ownership(Part):
         self._unshare(set_name, ref)
         self.sets.setdefault(set_name, {})[ref] = version
         self.owners[ref] = set_name
-        self.size_bytes += _size(set_name, ref)
+        self.size_bytes += record_size(set_name, ref)
         self._checksum += crc32(_encoder.encode((set_name, ref, version)))
 
     def _drop(self, ref: ObjectRef) -> None:
@@ -310,7 +310,7 @@ class Ownership(Part):
         version = self.sets[set_name].pop(ref)
         if not self.sets[set_name]:
             del self.sets[set_name]
-        self.size_bytes -= _size(set_name, ref)
+        self.size_bytes -= record_size(set_name, ref)
         self._checksum -= crc32(_encoder.encode((set_name, ref, version)))
 
     def digest(self, state: State) -> Mapping[str, object]:
@@ -354,7 +354,7 @@ class _OwnerLedger(Ledger):
         for ref, new_owner in self.owners.items():
             for owner, sign in (part.owners.get(ref), -1), (new_owner, 1):
                 if owner is not None:
-                    added_bytes += sign * _size(owner, ref)
+                    added_bytes += sign * record_size(owner, ref)
                     added_counts[owner] = added_counts.get(owner, 0) + sign
         if added_bytes > 0 and part.size_bytes + added_bytes > OWNERSHIP_BYTES_MAX:
             return "ownership-quota"
@@ -364,7 +364,8 @@ class _OwnerLedger(Ledger):
         return None
 
 
-def _size(set_name: str, ref: ObjectRef) -> int:
+def record_size(set_name: str, ref: ObjectRef) -> int:
+    """The bytes that it takes to record that a set owns or shares an object."""
     return _ROW_BYTES + len(set_name) + len(_encoder.encode(ref))
 
 

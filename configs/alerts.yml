@@ -128,6 +128,13 @@ groups:
         annotations:
           summary: "sessions or locks have used more than 80 % of quota_sessions; new ones will be refused"
           runbook_url: docs/troubleshooting.md#a-limit-is-near
+      - alert: ArtemisClusterLimitNearlyUsed
+        # The three alerts above cover the quotas that have a setting.
+        expr: artemis_quota_used{quota!~"instances|bytes|keys|key_bytes|sessions"} / artemis_quota_limit > 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has used more than 80 % of its limit of {{ $labels.quota }}; writes that need more will be refused"
+          runbook_url: docs/troubleshooting.md#a-limit-is-near
       - alert: ArtemisNoPrimary
         expr: artemis_primaries_vacant > 0
         for: 1m

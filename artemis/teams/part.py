@@ -54,6 +54,7 @@ class Teams(Part):
     def __init__(self, state: State) -> None:
         self.by_name: Mapping[str, Team] = {}
         """Sorted by name, and never modified. It has ``NO_TEAM`` only while that has a share."""
+        self.name_count = 0
         self.checksum = 0
 
     # Transactions
@@ -90,6 +91,7 @@ class Teams(Part):
     def _replace_all(self, teams: Mapping[str, Team], state: State) -> None:
         state.accounts = state.part(Health).table.accounts = self.accounts_for(teams, state) if teams else None
         self.by_name = teams
+        self.name_count = sum([team.name_count for team in teams.values()])
         self.checksum = crc32(msgspec.msgpack.encode(list(teams.values()))) if teams else 0
 
     # Counting

@@ -20,6 +20,7 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import ConfigError
+from artemis.api.http.auth import credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import ApiResponse
@@ -64,7 +65,9 @@ class NodeRoutes:
             of_services = await layer.service_health.findings(scope) + await hiding_node_findings(self._deps, scope)
         if scope is None:
             key_prefixes = layer.authorizer.visible_prefixes(request.principal, "read-keys")
-            findings = await layer.reports.quota_users.explain(self._deployment.findings(self._deps), key_prefixes)
+            is_admin = layer.authorizer.is_admin(credentials_of(request.scope))
+            findings = self._deployment.findings(self._deps)
+            findings = await layer.reports.quota_users.explain(findings, key_prefixes, is_admin=is_admin)
             state = layer.reports.status_summary()
         else:
             state, findings = await layer.reports.status_within(scope, layer.teams.visibility(request.principal))

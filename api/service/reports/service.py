@@ -11,13 +11,14 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import Router
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_checks
+from artemis.api.service.reports.cluster_limits import quota_warnings
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
 from artemis.api.service.reports.health import HealthFinding, member_findings
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.reports.lost_services import service_findings
 from artemis.api.service.reports.machines import MachineCounts, list_machines
-from artemis.api.service.reports.quotas import QuotaUsers, quota_warnings
+from artemis.api.service.reports.quotas import QuotaUsers
 from artemis.api.service.reports.region_findings import region_findings
 from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight

@@ -46,6 +46,10 @@ FIRING = {
         "artemis_lock_waiters": "0 80x30",
         "artemis_sessions_quota": "100x30",
     },
+    "ArtemisClusterLimitNearlyUsed": {
+        'artemis_quota_used{quota="elections"}': "5 85x30",
+        'artemis_quota_limit{quota="elections"}': "100x30",
+    },
     "ArtemisNoPrimary": {'artemis_primaries_vacant{kind="lock"}': "0 1x30"},
     "ArtemisUnboundedLock": {"artemis_sessions_unbounded_holders": "0 1x200"},
     "ArtemisCertificateEnds": {"artemis_tls_not_after_seconds": f"{14 * 86_400 + 10}x30"},
