@@ -16,10 +16,16 @@ from urllib.parse import quote
 
 SUFFIX = ".artemis"
 _KEYS_SUFFIX = ".keys" + SUFFIX
+_CHECKSUM_BYTES = 9
 DIRECTORY_BYTES_MAX = 64 * 1024 * 1024
 """Limit on the total size of the cache files. The oldest are evicted."""
 SERVICE_FILES_MAX = 10_000
-"""Limit on the number of files of services. A gateway may call ever new ones, and each write lists the directory."""
+"""Limit on the number of files of services. A gateway may call ever new ones."""
+_FILES_PER_WRITE = 100
+"""For each so many files in a directory, one write skips listing it. So a write costs about the same at any size."""
+
+_room: dict[Path, tuple[int, int]] = {}
+"""By directory, the writes and the bytes that this process may add before it lists the files again."""
 
 
 class CacheFile:
@@ -61,7 +67,11 @@ class CacheFile:
             temporary.replace(self.path)
         finally:
             temporary.unlink(missing_ok=True)
-        self._remove_oldest()
+        writes, free_bytes = _room.pop(self.path.parent, (0, 0))
+        if writes and (free_bytes := free_bytes - len(content) - _CHECKSUM_BYTES) >= 0:
+            _room[self.path.parent] = writes - 1, free_bytes
+        else:
+            self._remove_oldest()
 
     def touch(self) -> None:
         """Record that a node has just confirmed the content. Raises ``OSError``."""
@@ -78,6 +88,8 @@ class CacheFile:
                 remaining_services -= is_service
                 if remaining_bytes < 0 or (is_service and remaining_services < 0):
                     path.unlink()
+            if len(files) >= _FILES_PER_WRITE:
+                _room[self.path.parent] = len(files) // _FILES_PER_WRITE, remaining_bytes
 
 
 def _checksum_line(content: bytes) -> bytes:

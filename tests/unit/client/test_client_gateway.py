@@ -150,6 +150,17 @@ def test_long_names_make_room_at_the_limit_of_the_url(gateway, monkeypatch, limi
     assert gateway.watched() in (set(names[-3:]), set(names[-4:]))
 
 
+def test_a_large_cache_directory_is_listed_rarely_and_stays_near_its_bound(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache_files, "SERVICE_FILES_MAX", 50)
+    monkeypatch.setattr(cache_files, "_FILES_PER_WRITE", 5)
+    listings, remove_oldest = [], CacheFile._remove_oldest
+    monkeypatch.setattr(CacheFile, "_remove_oldest", lambda file: listings.append(remove_oldest(file)))
+    for number in range(300):
+        CacheFile(tmp_path, f"s{number}").write(b"content")
+        assert len(os.listdir(tmp_path)) <= 63
+    assert len(listings) < 50
+
+
 def test_the_cache_directory_keeps_a_bounded_number_of_services_and_all_keys(tmp_path, monkeypatch):
     monkeypatch.setattr(cache_files, "SERVICE_FILES_MAX", 2)
     files = [CacheFile(tmp_path, f"s{number}", holds_keys=not number) for number in range(5)]
