@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from artemis.api.service.traffic import former_groups
 from artemis.api.service.traffic.former_groups import KEPT_MAX
-from artemis.management.edits import Begin, Manage, PutLink, PutMembers, PutTags
+from artemis.management.edits import Begin, End, Manage, PutLink, PutMembers, PutTags
 from artemis.management.model import GroupKey
 from artemis.weights import CANARY
 from tests.support.life_cycles import ARTEMIS, JAVA, weigh
@@ -43,6 +43,10 @@ class Service:
     def canary(self, percent, **fields):
         return self.change("rules/set", canary={"group_id": group(self.number), "percent": percent}, **fields)
 
+    def staged(self, percent):
+        self.canary(percent, stage=self.number > 1)  # a new rule cannot be staged
+        self.change("release")
+
     def apply(self, percent):
         weights = {group(self.number - 1): 100 - percent, group(self.number): percent}
         groups = [{"group_id": name, "weight": weight} for name, weight in weights.items() if weight]
@@ -70,7 +74,7 @@ class Service:
         return {row["Service"]["ID"].partition("-")[0] for row in rows}
 
 
-@pytest.mark.parametrize("shift", [Service.canary, Service.apply])
+@pytest.mark.parametrize("shift", [Service.canary, Service.staged, Service.apply])
 @pytest.mark.parametrize("count", [60, pytest.param(1_000, marks=pytest.mark.slow)])
 def test_the_last_release_costs_no_more_than_the_twentieth(shift, count):
     service = Service()
@@ -92,18 +96,19 @@ def test_the_last_release_costs_no_more_than_the_twentieth(shift, count):
     assert service.linked_groups() == set(map(group, range(count - KEPT_MAX - 1, count + 1)))
 
 
+@pytest.mark.parametrize("shift", [Service.canary, Service.staged])
 @pytest.mark.parametrize("group_id", [True, False])
-def test_a_rollback_works_after_many_releases(group_id):
+def test_a_rollback_works_after_many_releases(group_id, shift):
     service = Service()
-    service.release(35)
+    service.release(20, shift)
     service.start_release()
-    service.canary(100)
-    service.canary(100)
-    assert service.serving() == {group(36)}
+    shift(service, 100)
+    shift(service, 100)
+    assert service.serving() == {group(21)}
     if group_id:
         service.canary(50)
-    service.change("rules/rollback", **({"group_id": group(36)} if group_id else {}))
-    assert service.serving() == {group(35)}
+    service.change("rules/rollback", **({"group_id": group(21)} if group_id else {}))
+    assert service.serving() == {group(20)}
 
 
 def key(zone="z2"):
@@ -152,7 +157,7 @@ def test_a_group_of_weight_0_still_gets_the_requests_when_no_other_has_an_instan
 
 @pytest.mark.parametrize("log_format", [11, None])
 @pytest.mark.parametrize("first", ["canary", "apply", "rollback"])
-@pytest.mark.parametrize("count", [40, pytest.param(250, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [40, pytest.param(120, marks=pytest.mark.slow)])
 def test_a_rule_that_is_already_too_large_can_be_changed_and_shrinks(log_format, first, count):
     service = Service(log_format)
     service.linked.remove(*instances(0))
@@ -172,5 +177,49 @@ def test_a_rule_that_is_already_too_large_can_be_changed_and_shrinks(log_format,
     else:
         service.canary(100)
     assert service.serving() == {group(count - 1 if first == "rollback" else count)}
-    service.release(count // 2)
+    service.release(count // 10)
     assert len(service.linked_groups()) <= KEPT_MAX + 4
+
+
+@pytest.fixture
+def crowded(monkeypatch, request):
+    """A rule that rolled-back groups have filled until a new one was refused. Its last canary is still live."""
+    name_length, zone_count = request.param
+    monkeypatch.setitem(globals(), "group", lambda number: f"v{number:0{name_length}}")
+    monkeypatch.setitem(globals(), "ZONES", [f"zone-{number}" for number in range(zone_count)])
+    service = Service()
+    for _ in range(1_000):
+        service.start_release()
+        try:
+            service.canary(10)
+        except AssertionError as refusal:
+            assert "bring back the groups that were rolled back" in str(refusal)  # noqa: PT017
+            service.linked.remove(*instances(service.number))
+            service.number -= 1
+            service.linked.add(*instances(service.number))
+            service.canary(10)
+            return service
+        service.change("rules/rollback", group_id=group(service.number))
+        service.linked.remove(*instances(service.number))
+    raise AssertionError("the rule has never become too large")
+
+
+SHAPES = [(200, 8), pytest.param((30, 4), marks=pytest.mark.repetition)]
+
+
+@pytest.mark.parametrize("crowded", SHAPES, indirect=True)
+@pytest.mark.parametrize("remedy", ["bring-back", "delete"])
+def test_a_rule_full_of_abandoned_releases_can_be_rolled_back_and_freed(crowded, remedy):
+    service, before = crowded, len(crowded.linked_groups())
+    assert service.serving() == {group(0), group(service.number)}
+    service.change("rules/rollback", group_id=group(service.number))
+    assert service.serving() == {group(0)}
+    service.linked.remove(*instances(service.number))
+    if remedy == "delete":
+        service.change("rules/delete")
+    else:
+        service.linked.commit(Manage(tuple(map(End, service.linked.node.registry.management.operations)), ARTEMIS))
+    service.start_release()
+    service.canary(100)
+    assert service.serving() == {group(service.number)}
+    assert len(service.linked_groups()) < before

@@ -21,6 +21,7 @@ from artemis.api.service.errors import Rejected
 from artemis.management.edits import (
     REMOVING,
     Begin,
+    DeleteLink,
     DeleteLogical,
     DeleteMembers,
     Edit,
@@ -29,8 +30,9 @@ from artemis.management.edits import (
     PutLink,
     PutLogical,
     PutMembers,
+    ReleaseLink,
 )
-from artemis.management.model import Group, GroupKey, Target
+from artemis.management.model import Group, GroupKey, RouteRule, Target
 from artemis.management.part import Management
 from artemis.management.routing import ScopedName, row_key_of
 from artemis.model import canonical
@@ -38,6 +40,9 @@ from artemis.model import canonical
 ITEMS_MAX = 1_000
 """Rows that one request may change. Every node applies them without yielding, which takes up to 40 ms."""
 WRITTEN_BYTES_MAX = 2 * 1024 * 1024
+RULE_BYTES_MAX = 4 * WRITTEN_BYTES_MAX
+"""What the commands of Artemis may write to roll a rule back, or to change it without growth. A rule grows only within
+``WRITTEN_BYTES_MAX``, so it never becomes too large for that."""
 ROUTED_BYTES = 400
 """Fixed cost of each rule, link and logical instance in the routes, in addition to its size."""
 LOGICAL_MAX = 50_000
@@ -67,12 +72,45 @@ def check_cost(command: Manage, management: Management) -> None:
     added = sum(_row_of(edit, management)[0] not in logical for edit in put)
     if added and len(logical) + added > LOGICAL_MAX:
         raise Rejected(f"serviceInstances: the registry has room for {LOGICAL_MAX} logical instances")
-    if any(written > WRITTEN_BYTES_MAX for written in accumulate(_written(command, management))):
+    if _is_change_of_weights(command):
+        _check_change_of_weights(command, management)
+    elif _exceeds(WRITTEN_BYTES_MAX, command, management):
         raise Rejected(
             f"one request must not write more than {WRITTEN_BYTES_MAX} bytes, and each change writes the reason, its "
             "whole group, rule or list of operations, and the routes of its service and of all that have logical "
             "instances at the same addresses; send fewer at once"
         )
+
+
+def _exceeds(bytes_max: int, command: Manage, management: Management) -> bool:
+    return any(written > bytes_max for written in accumulate(_written(command, management)))
+
+
+def _is_change_of_weights(command: Manage) -> bool:
+    """Whether a command of Artemis sets or releases weights. Only Java's API names a token."""
+    return not command.by.token and any(isinstance(edit, PutLink | ReleaseLink) for edit in command.edits)
+
+
+def _check_change_of_weights(command: Manage, management: Management) -> None:
+    """Such a command concerns one rule."""
+    puts = [edit for edit in command.edits if isinstance(edit, PutLink)]
+    added = {edit.group.canonical for edit in puts}
+    if puts and isinstance(rule := _row_of(puts[0], management)[1], RouteRule):
+        added -= {link.group for link in rule.links}
+    others = tuple([edit for edit in command.edits if not isinstance(edit, DeleteLink)])
+    is_rollback = any(isinstance(edit, Begin) for edit in others)
+    grows = len(added) > len(command.edits) - len(others) and not is_rollback
+    if grows and _exceeds(WRITTEN_BYTES_MAX, Manage(others, command.by), management):
+        bytes_max = WRITTEN_BYTES_MAX
+    elif _exceeds(RULE_BYTES_MAX, command, management):
+        bytes_max = RULE_BYTES_MAX
+    else:
+        return
+    raise Rejected(
+        f"one request must not write more than {bytes_max} bytes, and the weight of each group in each zone writes the "
+        "reason and the whole rule; name fewer groups, or bring back the groups that were rolled back, so that they "
+        "can leave the rule"
+    )
 
 
 def written_bytes(command: Manage, management: Management) -> int:

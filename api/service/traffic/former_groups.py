@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec.msgpack import encode
 
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.traffic.edit_limits import ROUTED_BYTES, WRITTEN_BYTES_MAX
+from artemis.api.service.traffic.edit_limits import ITEMS_MAX, ROUTED_BYTES, RULE_BYTES_MAX, WRITTEN_BYTES_MAX
 from artemis.api.service.traffic.rule_plans import Weights
 from artemis.management.model import GroupKey, RouteRule
 from artemis.management.routes import fixed_weight
@@ -25,7 +25,8 @@ from artemis.weights import group_name
 KEPT_MAX = 10
 """How many former groups a rule keeps in any case: those that were added to it last."""
 RESTATED_LINKS_MAX = 48
-"""A change writes the weight 0 of kept groups again, so that the log lists them, unless it would write more links."""
+"""A change writes the weight 0 of kept groups again, so that the log lists them, unless that is more links, or a
+large rule."""
 UNLINKED_LINKS_MAX = 120
 """How many links one change removes. Later changes remove the rest."""
 
@@ -34,7 +35,7 @@ class FormerGroups(NamedTuple):
     """What a change of a rule does with the links of its former groups."""
 
     untouched: frozenset[GroupKey] = frozenset()
-    """It writes no weight for these. They include ``unlinked``."""
+    """It writes no weight for these."""
     unlinked: tuple[GroupKey, ...] = ()
 
 
@@ -51,7 +52,8 @@ async def former_groups(
     older = list(by_name)[:-KEPT_MAX]
     untouched = {key for name in older for key in by_name[name]}
     all_keys = {link.group for link in rule.links} | weights.keys()
-    if len(all_keys) - len(untouched) > RESTATED_LINKS_MAX:
+    restated = len(all_keys) - len(untouched)
+    if restated > RESTATED_LINKS_MAX or _cost(rule, restated) > WRITTEN_BYTES_MAX // 2:
         untouched = {key for keys in by_name.values() for key in keys}
 
     # A rollback restores the weights from before the last change of weights. The groups that had one then are not
@@ -61,16 +63,32 @@ async def former_groups(
         return FormerGroups(frozenset(untouched))
 
     in_use = {key.name.strip() for key in (*weights, *planned)} | await _names_in_use(registry, rule)
-    # Each edit is charged the whole rule, and a weight takes two. Removals use only half of what the change leaves of
-    # the request's limit, so that they never cause its refusal.
-    rule_bytes = len(encode(rule))
-    needed = rule_bytes * (2 * (len(all_keys) - len(untouched)) + 1) + ROUTED_BYTES * len(all_keys)
-    room = min(UNLINKED_LINKS_MAX, (WRITTEN_BYTES_MAX - needed) // 2 // rule_bytes)
+    room = min(UNLINKED_LINKS_MAX, _removals_max(rule, len(all_keys) - len(untouched)))
     unlinked: list[GroupKey] = []
     for name in older:
         if name not in in_use and len(unlinked) + len(by_name[name]) <= room:
             unlinked += by_name[name]
     return FormerGroups(frozenset(untouched), tuple(unlinked))
+
+
+def left_behind(rule: RouteRule, weights: Weights) -> FormerGroups:
+    """Decide on the links of a deleted rule that is created again with ``weights``. All others go, if that is possible
+    in one request. Otherwise some stay as former groups."""
+    others = [link for link in rule.links if link.group not in weights]
+    weighted = [link.group for link in others if (link.weight, link.unreleased_weight) != (0, 0)]
+    former = [link.group for link in others if (link.weight, link.unreleased_weight) == (0, 0)]
+    room = min(ITEMS_MAX - 4 * len(weights) - 1, _removals_max(rule, len(weights)))
+    return FormerGroups(frozenset(former), (*weighted, *former[: max(0, room - len(weighted))]))
+
+
+def _cost(rule: RouteRule, weight_count: int) -> int:
+    """About what ``check_cost`` charges for setting so many weights. Each takes two edits of the whole rule."""
+    return len(encode(rule)) * (2 * weight_count + 1) + ROUTED_BYTES * len(rule.links)
+
+
+def _removals_max(rule: RouteRule, weight_count: int) -> int:
+    """How many links a change may remove. They get only half of what it leaves, so they never cause its refusal."""
+    return (RULE_BYTES_MAX - _cost(rule, weight_count)) // 2 // len(encode(rule))
 
 
 async def _names_in_use(registry: Registry, rule: RouteRule) -> set[str]:

@@ -24,7 +24,7 @@ from artemis.api.service.text import counted, percent, shown
 from artemis.api.service.traffic.availability import Assumed, Availability, availability_of, count_available, describe
 from artemis.api.service.traffic.edit_limits import bounded_edits
 from artemis.api.service.traffic.effects import WARNINGS_MAX, TrafficWarning, bounded, none_available
-from artemis.api.service.traffic.former_groups import FormerGroups, former_groups
+from artemis.api.service.traffic.former_groups import FormerGroups, former_groups, left_behind
 from artemis.api.service.traffic.rule_plans import CanaryShare, GroupWeight, Planner, Weights, previous_weights
 from artemis.api.service.traffic.service import Intent, TrafficService
 from artemis.api.service.traffic.shares import RuleShares, group_of, shares_of
@@ -46,7 +46,7 @@ from artemis.management.edits import (
 )
 from artemis.management.model import Author, GroupKey, RouteRule, Target
 from artemis.management.operation_log import OperationLog
-from artemis.management.routes import ACTIVE, WEIGHTED, Route, is_active, routes_of
+from artemis.management.routes import ACTIVE, WEIGHTED, Route, fixed_weight, is_active, routes_of
 from artemis.management.routing import Routing, ScopedName
 from artemis.model import canonical
 from artemis.weights import CANARY, TrafficSplit
@@ -134,7 +134,14 @@ class RuleService:
         async def attempt(expected: RoutesAre) -> RuleEffect:
             rule = await self._require(call, service_id, name)
             staged = [link for link in rule.links if link.weight != link.unreleased_weight]
-            edits: list[Edit] = [ReleaseLink(rule.name, link.group) for link in staged]
+            edits: list[Edit] = []
+            if staged:
+                weights = {
+                    link.group: weight for link in rule.links if (weight := fixed_weight(link.unreleased_weight))
+                }
+                former = await former_groups(self._node.registry, rule, weights, stage=False)
+                edits += [DeleteLink(rule.name, key) for key in former.unlinked]
+            edits += [ReleaseLink(rule.name, link.group) for link in staged]
             edits += self._end_rollbacks(link.group for link in staged if link.unreleased_weight)
             warnings = [] if staged else [TrafficWarning("unchanged", "The rule has no staged weights.")]
             effect = await self._change(call, service_id, name, _Plan(edits, warnings), intent, expected)
@@ -201,8 +208,12 @@ class RuleService:
 
         ``planned``: groups that get instances in the same write.
         """
-        former = FormerGroups()
-        if (rule := self._find(service_id, name)) is not None:
+        rule = self._find(service_id, name, deleted=True)
+        if rule is None:
+            former = FormerGroups()
+        elif rule.deleted:  # creating it again would restore its links
+            former = left_behind(rule, weights)
+        else:
             former = await former_groups(self._node.registry, rule, weights, stage=stage, planned=planned)
         return list(self._weight_edits(service_id, name, weights, former, stage=stage))
 
@@ -214,10 +225,8 @@ class RuleService:
         if old is None or old.deleted or not is_active(old.status):
             description, strategy = (None, WEIGHTED) if old is None else (old.description, old.strategy)
             yield PutRule(service_id, name, description, ACTIVE, strategy)
-        if old is not None and old.deleted:  # recreating a deleted rule would restore its former groups
-            yield from (DeleteLink(name, link.group) for link in links if link.group not in weights)
-        else:
-            yield from (DeleteLink(name, key) for key in former.unlinked)
+        yield from (DeleteLink(name, key) for key in former.unlinked)
+        if old is None or not old.deleted:
             weights = {link.group: 0 for link in links} | weights
             weights = {key: weight for key, weight in weights.items() if key not in former.untouched}
         for key in weights:
