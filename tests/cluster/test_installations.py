@@ -69,6 +69,9 @@ SCRIPT = """
 0 apply -f all.yaml --dry-run
 0 apply --schema
 0 team delete shop
+0 host declare db-host-1 --address 10.0.0.2 --meta rack=r7
+0 host list
+0 host undeclare db-host-1
 0 lock nightly -- true
 0 locks
 0 run jobs --port {free} --ip 127.0.0.1 -- true
