@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import ssl
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from websockets.sync.client import connect
+from websockets.asyncio.client import connect
 
 from artemis.api.cli import tools
 from artemis.api.cli.authority import CertificateAuthority, KeyPair
@@ -80,9 +81,9 @@ async def test_clients_of_each_kind_and_the_members_themselves_use_tls(tls_clust
             assert [one.instance_id for one in (await other.lookup("orders")).instances] == ["orders-1"]
         context = ssl.create_default_context(cafile=ca)
         url = f"{urls[1].replace('https', 'wss')}/artemis/api/watch?since=0&services=orders"
-        with connect(url, ssl=context, compression=None) as watch:
-            assert "subscribed" in str(watch.recv(timeout=10))
-            assert "orders-1" in str(watch.recv(timeout=10))
+        async with connect(url, ssl=context, compression=None) as watch:
+            assert "subscribed" in str(await asyncio.wait_for(watch.recv(), 10))
+            assert "orders-1" in str(await asyncio.wait_for(watch.recv(), 10))
 
     async def all_up() -> None:
         async with httpx.AsyncClient(verify=context) as http:
