@@ -91,6 +91,11 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     def actor(self) -> Actor | None:
         return None if isinstance(self.client, str) else self.client.actor
 
+    @property
+    def is_java(self) -> bool:
+        """Whether the change came through Java's management API, which alone has a ``token``, and requires it."""
+        return bool(self.token)
+
     def with_actor(self, actor: Actor | None) -> Author:
         """The author as it is stored for a proposal of ``actor``."""
         client = self.address if actor is None else AuthenticatedClient(self.address, actor)

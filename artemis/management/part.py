@@ -285,8 +285,8 @@ class Management(Part):
                     if isinstance(edit, PutGroup | DeleteGroup) and edit.key.canonical.target in self.operations:
                         # Operations on a group are in effect only while the group exists.
                         self._touch(edit.key.canonical.target, effects)
-        # Only Java's API names a token in its requests. Make room last, because an edit may need a deleted row.
-        self._forget(effects, is_java=bool(by.token), has_grown=self.size_bytes > size_before)
+        # Make room last, because an edit may need a deleted row.
+        self._forget(effects, is_java=by.is_java, has_grown=self.size_bytes > size_before)
         self._publish(effects, state)
         return Managed(state.revision)
 

@@ -87,19 +87,20 @@ def _exceeds(bytes_max: int, command: Manage, management: Management) -> bool:
 
 
 def _is_change_of_weights(command: Manage) -> bool:
-    """Whether a command of Artemis sets or releases weights. Only Java's API names a token."""
-    return not command.by.token and any(isinstance(edit, PutLink | ReleaseLink) for edit in command.edits)
+    """Whether a command of Artemis sets or releases weights."""
+    return not command.by.is_java and any(isinstance(edit, PutLink | ReleaseLink) for edit in command.edits)
 
 
 def _check_change_of_weights(command: Manage, management: Management) -> None:
-    """Such a command concerns one rule."""
+    """Raise ``Rejected`` if a change of one rule's weights writes too much. One that adds links has the lower limit."""
     puts = [edit for edit in command.edits if isinstance(edit, PutLink)]
     added = {edit.group.canonical for edit in puts}
     if puts and isinstance(rule := _row_of(puts[0], management)[1], RouteRule):
         added -= {link.group for link in rule.links}
     others = tuple([edit for edit in command.edits if not isinstance(edit, DeleteLink)])
     is_rollback = any(isinstance(edit, Begin) for edit in others)
-    grows = len(added) > len(command.edits) - len(others) and not is_rollback
+    removed_count = len(command.edits) - len(others)
+    grows = len(added) > removed_count and not is_rollback
     if grows and _exceeds(WRITTEN_BYTES_MAX, Manage(others, command.by), management):
         bytes_max = WRITTEN_BYTES_MAX
     elif _exceeds(RULE_BYTES_MAX, command, management):
