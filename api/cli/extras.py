@@ -6,8 +6,8 @@ from importlib.util import find_spec
 
 _CLI = ("click", "orjson", "prometheus_client", "tomli_w", "yaml")
 _NODE = (
-    *("cryptography", "dns", "google_crc32c", "h2", "httptools", "javaproperties", "jinja2", "lark", "OpenSSL"),
-    *("jwt", "pysyncobj", "re2", "starlette", "uvicorn", "uvloop", "websockets"),
+    *("cryptography", "dns", "google_crc32c", "h2", "httptools", "isal", "javaproperties", "jinja2", "lark"),
+    *("OpenSSL", "jwt", "pysyncobj", "re2", "starlette", "uvicorn", "uvloop", "websockets"),
 )
 
 MODULES = {"cli": _CLI, "server": _CLI + _NODE}
