@@ -10,6 +10,7 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 from starlette.routing import BaseRoute
 
+from artemis.api.config.machine import LINES_BYTES_MIN
 from artemis.api.config.settings import HttpSettings
 from artemis.api.console import urls as console
 from artemis.api.console.site import Console
@@ -67,6 +68,7 @@ def create_app(
     process_metrics: CollectorRegistry | None = None,
     processes: Processes | None = None,
     recorder: Recorder | None = None,
+    lines_bytes_max: int = LINES_BYTES_MIN,
 ) -> Application:
     """Create the application for ``node``.
 
@@ -79,6 +81,7 @@ def create_app(
     ``process_metrics``: on a node with worker processes, the registry for per-process metrics.
     ``processes``: reaches the other processes of a node with workers.
     ``recorder``: records the history. The default keeps it in memory.
+    ``lines_bytes_max``: the size of the cache of encoded lines, from which Eureka's lists and the views are built.
     """
     metrics, requests = metrics or CollectorRegistry(), HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
@@ -86,7 +89,7 @@ def create_app(
     deps = Dependencies(node, settings, now_ms, discovery_filters, authorizer, processes, recorder)
     deployment.job_findings += [deps.layer.credentials.findings, deps.layer.silent_proxies.findings]
     sockets = OpenSockets(deps.resources, settings.sockets_max, deps.layer.guard)
-    components = Components(deps, deployment, sockets, Views(deps, skipped or SkippedInstances()))
+    components = Components(deps, deployment, sockets, Views(deps, skipped or SkippedInstances(), lines_bytes_max))
     sessions = PushSessions(node, settings.push, deps.resources.queue)
     process_metrics = process_metrics or metrics
     _register_collectors(metrics, process_metrics, components, sessions, requests)

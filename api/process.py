@@ -23,7 +23,7 @@ from starlette.types import ASGIApp
 
 from artemis.api.app import create_app
 from artemis.api.config.addresses import Address
-from artemis.api.config.machine import RESERVED_FILES
+from artemis.api.config.machine import RESERVED_FILES, this_machine
 from artemis.api.config.permissions import write_failure
 from artemis.api.config.rules import port_mapping_warning, secret_warnings, weaknesses, xds_addresses
 from artemis.api.config.settings import Config
@@ -331,6 +331,7 @@ def _parts(
             process_metrics=process_metrics,
             processes=workers,
             recorder=recorder,
+            lines_bytes_max=this_machine().lines_bytes_max(readers=config.readers),
         )
         metrics.register(CallbackCollector(worker_metrics, workers.children if workers else (), app.resources))
         if xds_ports:

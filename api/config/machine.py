@@ -25,6 +25,10 @@ HELD_BYTES_PER_CONNECTION = 8 * KIB
 """Default ``held_bytes_max`` per connection: enough for an application with two connections to watch 30 services."""
 DERIVED_CONNECTIONS_MAX = 250_000
 """Cap on the derived ``connections_max``. On a larger machine, CPU is the limit long before memory is."""
+LINES_BYTES_MIN = 16 * MIB
+LINES_BYTES_MAX = 512 * MIB
+LINES_SHARE = 16
+"""The memory is this many times the caches of encoded lines in the processes that serve HTTP, within those limits."""
 
 
 class Machine(NamedTuple):
@@ -48,6 +52,10 @@ class Machine(NamedTuple):
         """The default of ``held_bytes_max``, which has to hold the subscriptions of all connections."""
         connections = min(connections_max, self._connections_by_memory(readers, tls))
         return max(HELD_BYTES_MAX, connections * HELD_BYTES_PER_CONNECTION)
+
+    def lines_bytes_max(self, *, readers: int) -> int:
+        """The size of each process's cache of encoded lines. A Eureka instance takes about 1 kB of it."""
+        return max(LINES_BYTES_MIN, min(LINES_BYTES_MAX, self.memory_bytes // LINES_SHARE // max(1, readers)))
 
     def _connections_by_memory(self, readers: int, tls: bool) -> int:
         # Connections get half of the free memory. The rest is for the registry, the caches and held_bytes_max.

@@ -199,12 +199,21 @@ async def framed(frame: Frame, service_id: str, parts: Sequence[bytes], routes: 
 class EncodedServices:
     """A cache of encoded services, called fragments. Encoding a large one yields to the event loop."""
 
-    def __init__(self, bytes_max: int, filters: DiscoveryFilters | None = None, router: Router | None = None) -> None:
+    def __init__(
+        self,
+        bytes_max: int,
+        filters: DiscoveryFilters | None = None,
+        router: Router | None = None,
+        *,
+        is_scanned: bool = False,
+    ) -> None:
+        """``is_scanned``: the cache serves lists of all services, which may be larger than it is."""
         self._filters = filters
         self._router = router or Router(filters)
         self._entries: BoundedCache[_Key, tuple[Hashable, bytes]] = BoundedCache(
             bytes_max, lambda key, entry: getsizeof(key[1]) + len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
+        self._store = self._entries.offer if is_scanned else self._entries.put
         self._inflight: dict[tuple[_Key, Hashable], asyncio.Task[bytes]] = {}
 
     @property
@@ -267,7 +276,7 @@ class EncodedServices:
             if fragment is None:
                 fragment = await encoder.encode_in_slices(service.service_id, some, table)
                 if wanted is None:
-                    self._entries.put(key, (version, fragment))
+                    self._store(key, (version, fragment))
             yield fragment
             await pause()  # also after a cache hit: ``chunks`` computes the weight of each record of the next part
 
@@ -298,7 +307,7 @@ class EncodedServices:
         key = (encoder, service_id)
         if total_weight(records) <= encoder.batch_size and (routes is None or not routes.lists_instances):
             fragment = encoder(service_id, records, table, await with_members(routes, listed))
-            self._entries.put(key, (version, fragment))
+            self._store(key, (version, fragment))
             return fragment
 
         async def encode_large() -> bytes:
@@ -306,7 +315,7 @@ class EncodedServices:
                 fragment = await encoder.encode_in_slices(
                     service_id, records, table, await with_members(routes, listed)
                 )
-                self._entries.put(key, (version, fragment))
+                self._store(key, (version, fragment))
                 return fragment
             finally:
                 del self._inflight[key, version]

@@ -15,6 +15,8 @@ V = TypeVar("V")
 
 ENTRY_OVERHEAD_BYTES = 400
 """Memory that an entry takes in addition to its payload: key, tuple and its share of the tables."""
+OFFERS_PER_ADMISSION = 8
+"""A full cache accepts one of this many entries that ``offer`` proposes."""
 
 
 def deep_size(value: object) -> int:
@@ -45,6 +47,7 @@ class BoundedCache(OrderedDict[K, V]):
         self._bytes_max = bytes_max
         self._size_of = size_of
         self._sizes: dict[K, int] = {}
+        self._declined = 0
         self.size_bytes = 0
 
     def put(self, key: K, value: V) -> None:
@@ -57,6 +60,18 @@ class BoundedCache(OrderedDict[K, V]):
         self.size_bytes += size
         if self.size_bytes > self._bytes_max:
             self.resize(self._bytes_max)
+
+    def offer(self, key: K, value: V) -> None:
+        """Like ``put``, but usually decline a new entry that would evict another one.
+
+        This is for entries that are read in cycles, such as the parts of a list. With ``put``, a cycle that exceeds the
+        cache by a single entry evicts each entry before it is read again. With ``offer``, most of those that fit stay.
+        """
+        if key not in self and self.size_bytes + self._size_of(key, value) > self._bytes_max:
+            self._declined = (self._declined + 1) % OFFERS_PER_ADMISSION
+            if self._declined:
+                return
+        self.put(key, value)
 
     def resize(self, bytes_max: int) -> None:
         """Set the size limit, and evict the entries that exceed it."""

@@ -17,6 +17,7 @@ class Setup(Struct, frozen=True):
 
     http: HttpSettings
     connections_max: int
+    lines_bytes_max: int
     keep_alive_s: int
     shutdown_timeout_s: int
     uses_tls: list[bool]

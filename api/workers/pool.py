@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from artemis import snapshot
+from artemis.api.config.machine import this_machine
 from artemis.api.config.settings import Config
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage, resolved
@@ -164,6 +165,7 @@ class WorkerPool(Processes):
         self.setup = Setup(
             http=config.http,
             connections_max=config.connections_max,
+            lines_bytes_max=this_machine().lines_bytes_max(readers=config.readers),
             keep_alive_s=config.keep_alive_s,
             shutdown_timeout_s=config.shutdown_timeout_s,
             uses_tls=[listener.certificates is not None for listener in self._listeners],

@@ -181,6 +181,7 @@ class Worker(Processes):
             process_metrics=metrics,
             processes=self,
             recorder=Recorder(replica, _now_ms, None),  # the consensus process records, and serves its reads
+            lines_bytes_max=setup.lines_bytes_max,
         )
         app.use(self._settings.http)
         app.before_request, app.state.repeater.is_behind = replica.catch_up, replica.is_behind

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from artemis.api.config.machine import LINES_BYTES_MIN
 from artemis.api.http.cache import EncodedServices, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
@@ -21,10 +22,6 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
 from artemis.weights import CANARY, Rule
-
-LINES_BYTES_MAX = 16 * 1024 * 1024
-"""Size of the cache of encoded lines. It is separate from the lookup cache, where the lines of 100,000 instances would
-evict everything else."""
 
 
 class View(NamedTuple):
@@ -48,9 +45,10 @@ class View(NamedTuple):
 class Views:
     """Encodes and caches the views of one node. Unlike lookups, views can include drained instances."""
 
-    def __init__(self, deps: Dependencies, skipped: SkippedInstances) -> None:
+    def __init__(self, deps: Dependencies, skipped: SkippedInstances, lines_bytes_max: int = LINES_BYTES_MIN) -> None:
         self.skipped = skipped
-        self.line_cache = EncodedServices(LINES_BYTES_MAX, deps.filters, deps.layer.router)
+        self.line_cache = EncodedServices(lines_bytes_max, deps.filters, deps.layer.router, is_scanned=True)
+        """Separate from the lookup cache, where the lines of 100,000 instances would evict everything else."""
         self._discovery = deps.layer.discovery
         self._catalog = deps.layer.catalog
         self._imports = deps.layer.imports

@@ -69,3 +69,10 @@ def test_the_lowest_limit_of_a_cgroup_and_its_ancestors_counts(tmp_path, groups,
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert min(cgroup_memory_limits(tmp_path), default=None) == least
+
+
+@pytest.mark.parametrize(
+    ("memory_mib", "readers", "lines_mib"), [(128, 0, 16), (1_024, 0, 64), (8_192, 4, 128), (65_536, 0, 512)]
+)
+def test_the_cache_of_lines_follows_the_memory(memory_mib, readers, lines_mib):
+    assert Machine(memory_mib * MIB, 10_000).lines_bytes_max(readers=readers) == lines_mib * MIB
