@@ -12,12 +12,13 @@ aborted, so that a health probe can always connect.
 
 *Memory.* Unread responses, those that are being built, and unparsed requests count towards ``held_bytes_max``. At that
 limit the oldest unread response is dropped. If that is not enough, a large read gets 503, and a client that pipelines
-further requests is disconnected.
+further requests is disconnected. A large body counts once for all its readers (``response_memory.py``).
 """
 
 from __future__ import annotations
 
 from asyncio import Transport
+from collections.abc import Collection, Sequence
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
@@ -27,6 +28,7 @@ from artemis.api.config.machine import RESERVED_FILES
 from artemis.api.load.limits import LimitReached, ResourceLimit, ResourceLimits
 from artemis.api.load.queue import Client
 from artemis.api.server.mover import ConnectionMover
+from artemis.api.server.response_memory import BodyId, SharedBodies
 from artemis.api.server.statuses import status_at
 
 REFUSED_MAX: Final = 100
@@ -70,6 +72,10 @@ class Allocation(NamedTuple):
     amount: int
 
 
+def _size_of(bodies: Collection[BodyId]) -> int:
+    return sum([body.size for body in bodies])
+
+
 class ConnectionLimiter:
     """Tracks the HTTP and WebSocket connections of one server."""
 
@@ -93,7 +99,10 @@ class ConnectionLimiter:
         self._silent: dict[Transport, Allocation] = {}
         """Served connections that have sent no request."""
         self._unread: dict[Transport, Allocation] = {}
-        """Bytes that the client has not read."""
+        """Bytes that the client has not read, apart from large bodies."""
+        self._bodies = SharedBodies(self.memory)
+        self._bodies_of: dict[Transport, Sequence[BodyId]] = {}
+        """The large bodies of the connections in ``_unread``."""
         self._refused: dict[Transport, None] = {}
         self.waiting = 0
         """Number of accepted connections that have not been passed to ``add`` yet. Each ``Acceptor`` updates it."""
@@ -146,30 +155,57 @@ class ConnectionLimiter:
             return
         # Cap the reservation plus the unread bytes at the client's limit, so that a single larger response can be sent.
         unread = self._unread.get(transport)
-        size = min(size, self.memory.client_capacity - (0 if unread is None else unread.amount))
+        unread_bytes = (0 if unread is None else unread.amount) + _size_of(self._bodies_of.get(transport, ()))
+        size = min(size, max(0, self.memory.client_capacity - unread_bytes))
         allocation = Allocation(self._resources.client_at(peer), size)
         if (reason := self._acquire(self.memory, allocation, self._unread)) is not None:
             raise LimitReached(reason, by_client=False)
         self._reserved[transport] = allocation
 
-    def stalled(self, transport: Transport, peer: Peer, response_bytes: int = 0) -> None:
-        """Record that a client reads too slowly. ``response_bytes``: the size of its responses still in memory."""
+    def stalled(
+        self, transport: Transport, peer: Peer, response_bytes: int = 0, bodies: Collection[BodyId] = ()
+    ) -> None:
+        """Record that a client reads too slowly.
+
+        ``bodies``: the large pieces of its responses that are still in memory. ``response_bytes``: the rest of them.
+        """
         self.caught_up(transport)
+        client = self._resources.client_at(peer)
         # Capped, so that a client may still receive a single response that is larger than its limit.
         reserved = self._reserved.get(transport)
-        capacity = self.memory.client_capacity - (0 if reserved is None else reserved.amount)
-        size = min(max(transport.get_write_buffer_size(), response_bytes), capacity)
-        allocation = Allocation(self._resources.client_at(peer), size)
-        if self._acquire(self.memory, allocation, self._unread) is None:
-            self._unread[transport] = allocation
+        room = self.memory.client_capacity - (0 if reserved is None else reserved.amount)
+        size = min(max(transport.get_write_buffer_size() - _size_of(bodies), response_bytes), room)
+        # Join first: making room may drop the other readers of a body, which this connection keeps in memory anyway.
+        joined = self._bodies_of[transport] = [body for body in bodies if body in self._bodies]
+        for body in joined:
+            self._bodies.join(body, transport, client)
+        room = max(0, room - size - _size_of(joined))
+        new: dict[BodyId, int] = {}
+        for body in dict.fromkeys(bodies):
+            if body not in self._bodies:
+                new[body] = min(body.size, room)
+                room -= new[body]
+
+        total = Allocation(client, size + sum(new.values()))
+        if self._acquire(self.memory, total, self._unread) is not None:
+            self._abort(transport)
+        elif transport not in self._bodies_of:  # it was dropped meanwhile, as the last reader of a body
+            self.memory.release(*total)
         else:
-            transport.abort()
+            self._unread[transport] = Allocation(client, size)
+            for body, amount in new.items():
+                self._bodies.add(body, amount)
+                self._bodies.join(body, transport, client)
+            self._bodies_of[transport] = [*joined, *new]
 
     def caught_up(self, transport: Transport) -> None:
         """Record that a client has read everything."""
         allocation = self._unread.pop(transport, None)
         if allocation is not None:
             self.memory.release(*allocation)
+        for body in self._bodies_of.pop(transport, ()):
+            for reader in self._bodies.leave(body, transport):
+                self._abort(reader)
 
     def remove(self, transport: Transport) -> None:
         """Release everything that a closed connection holds. Idempotent."""
@@ -193,13 +229,20 @@ class ConnectionLimiter:
                 limit.acquire(*wanted)
             except LimitReached as reached:
                 for transport, allocation in evictable.items():
-                    if allocation.client == wanted.client or not reached.by_client:
+                    if not reached.by_client or self._counts_towards(wanted.client, transport, allocation):
                         self._abort(transport)
                         break
                 else:
                     return reached.message
             else:
                 return None
+
+    def _counts_towards(self, client: Client, transport: Transport, allocation: Allocation) -> bool:
+        """Whether a connection belongs to ``client``, and keeps something that counts towards its share."""
+        if allocation.client != client:
+            return False
+        bodies = self._bodies_of.get(transport, ())
+        return allocation.amount > 0 or any(self._bodies.is_paid_by(body, client) for body in bodies)
 
     def _abort(self, transport: Transport) -> None:
         self.remove(transport)

@@ -33,8 +33,12 @@ class ClientConnection:
     """
 
     is_half_closed = False
+    on_gone: Callable[[], None] | None = None
+    """Called when the client closes the connection, or its sending side."""
     is_streaming = False
     """A streamed watch is in progress."""
+    stream_source: bytes | None = None
+    """The cached body from which the response in progress is streamed."""
     move_to: str | None = None
     """The URL of a member with fewer clients. If it is set, the client is asked to continue there."""
 

@@ -8,7 +8,7 @@ which an application may send a complete, already encoded response in one messag
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, cast
 
 from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
@@ -16,6 +16,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
 from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE, WholeResponse
+from artemis.api.server.response_memory import BodyId
 
 MOVE_TO: Final = b"x-artemis-move-to"
 """Response header with the URL of a member that has fewer clients (``mover.py``)."""
@@ -28,19 +29,40 @@ def status_line(status: int) -> bytes:
     return STATUS_LINE[status]
 
 
+def _memory_of(pieces: Sequence[bytes]) -> tuple[int, list[BodyId]]:
+    """The total size of the small pieces, and the large ones, which other connections may be sending too."""
+    small_bytes = sum([len(piece) for piece in pieces if len(piece) <= COPIED_BYTES_MAX])
+    return small_bytes, [BodyId.of(piece) for piece in pieces if len(piece) > COPIED_BYTES_MAX]
+
+
 class BoundedFlowControl(FlowControl):
     """Flow control that keeps reading paused while the input buffer is ``full``."""
 
     full = False
-    response_bytes = 0
-    """Length of the last long response. uvloop keeps all of it in memory until the client has read its end."""
+    _unsent: tuple[int, Sequence[BodyId]] = 0, ()
+    """The memory of the last long response: the bytes of its small pieces, and its large pieces. uvloop keeps all of it
+    until the client has read its end."""
     drains = 0
     """How many times the write buffer has drained after writing was paused."""
 
-    def __init__(self, transport: asyncio.Transport, stalled: Callable[[int], None]) -> None:
-        """``stalled(size)`` charges the response bytes that a slow client has not read to the memory limit."""
+    def __init__(self, transport: asyncio.Transport, stalled: Callable[[int, Collection[BodyId]], None]) -> None:
+        """``stalled`` charges the responses that a slow client has not read to the memory limit."""
         super().__init__(transport)
-        self.stalled = stalled
+        self._stalled = stalled
+
+    def set_response(self, pieces: Sequence[bytes]) -> None:
+        """Record the pieces that the transport is about to send without copying them."""
+        self._unsent = _memory_of(pieces) if pieces else (0, ())
+
+    def report_unread(self, waiting: Sequence[bytes] = ()) -> None:
+        """Charge the last long response, and the pieces of one that is ``waiting`` behind it, to the memory limit."""
+        small_bytes, large = self._unsent
+        more_bytes, more_large = _memory_of(waiting)
+        self._stalled(small_bytes + more_bytes, [*large, *more_large])
+
+    def report_unread_stream(self, source: bytes) -> None:
+        """Charge the buffered chunks of a streamed response, and the shared body that they are made from."""
+        self._stalled(self._transport.get_write_buffer_size(), [BodyId.of(source)])
 
     def resume_reading(self) -> None:
         if not self.full:
@@ -72,7 +94,7 @@ class RequestCycle(RequestResponseCycle):
     async def send(self, message: ASGISendEvent | WholeResponse) -> None:
         if self.flow.write_paused and not self.disconnected:
             if message["type"] == WHOLE_RESPONSE and not self.transport.is_closing():
-                self.flow.stalled(self.flow.response_bytes + len(message["body"]) + sum(map(len, message["rest"])))
+                self.flow.report_unread((message["body"], *message["rest"]))
             await self.flow.drain()
         if self.transport.is_closing():
             self.disconnected = True  # aborted by this node: uvicorn learns that one iteration later
@@ -80,7 +102,7 @@ class RequestCycle(RequestResponseCycle):
             self.keep_alive = False
             self.default_headers = [*self.default_headers, (MOVE_TO, url.encode())]
         if message["type"] != WHOLE_RESPONSE or self.response_started:
-            self.flow.response_bytes = 0
+            self.flow.set_response(())
             if self.scope["http_version"] == "1.0":
                 self._avoid_chunks(cast(dict[str, Any], message))
             await super().send(cast(ASGISendEvent, message))
@@ -95,7 +117,7 @@ class RequestCycle(RequestResponseCycle):
         parts += (message["head"], b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n")
         if rest or len(body) > COPIED_BYTES_MAX:
             self.transport.write(b"".join(parts))
-            self.flow.response_bytes = len(body) + sum(map(len, rest))
+            self.flow.set_response((body, *rest))
             self.transport.writelines((body, *rest))
         else:
             parts.append(body)

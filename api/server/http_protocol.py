@@ -435,6 +435,8 @@ class HttpProtocol(HttpToolsProtocol):
         cycle.keep_alive = False
         cycle.half_closed = self._connection.is_half_closed = True
         cycle.message_event.set()
+        if self._connection.on_gone is not None:
+            self._connection.on_gone()
         return True
 
     def _reject_head(self) -> None:
@@ -595,15 +597,21 @@ class HttpProtocol(HttpToolsProtocol):
         super().pause_writing()
         # ``low=0``: resume only when the buffer is empty, because a response stays in memory until it is fully sent.
         self.transport.set_write_buffer_limits(high=64 * 1024, low=0)
-        self.flow.stalled(self.flow.response_bytes)
+        if (source := self._connection.stream_source) is not None:
+            self.flow.report_unread_stream(source)
+        else:
+            self.flow.report_unread()
 
     def resume_writing(self) -> None:
         super().resume_writing()
         self.flow.drains += 1
+        self.flow.set_response(())
         self._limiter.caught_up(self.transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        if self._connection.on_gone is not None:
+            self._connection.on_gone()
         self._unset_keepalive_if_required()
         self._limiter.remove(self.transport)
         # The client left during a delayed TLS handshake, which may mean a missed heartbeat.

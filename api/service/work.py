@@ -33,6 +33,8 @@ class Connection(Protocol):
     """The client's connection, as far as long work needs to know it."""
 
     loop: asyncio.AbstractEventLoop
+    stream_source: bytes | None
+    """See ``hold_source``."""
 
     @property
     def is_closed(self) -> bool: ...
@@ -61,6 +63,7 @@ class RequestWork:
     _began = _resumed = -float("inf")
     _used = _reserved = 0
     _used_before_stream: int | None = None
+    _has_source = False
 
     def __init__(self, connection: Connection | None, timeout_s: float | None) -> None:
         """``timeout_s``: None for a write, which must run to its end to report its outcome."""
@@ -78,6 +81,13 @@ class RequestWork:
         self._task = None
         if self._reserved:
             self._set_used(0)
+        if self._has_source:
+            self.set_source(None)
+
+    def set_source(self, body: bytes | None) -> None:
+        self._has_source = body is not None
+        if self._connection is not None:
+            self._connection.stream_source = body
 
     def hold(self, size: int, *, is_input: bool) -> None:
         """Add ``size`` bytes to the memory that the request uses. Raises ``LimitReached``."""
@@ -147,6 +157,16 @@ def hold(size: int, *, is_input: bool = False) -> None:
     work = _current_work()
     if work is not None:
         work.hold(size, is_input=is_input)
+
+
+def hold_source(body: bytes) -> None:
+    """Record that the response of the current request is streamed from a cached ``body``, which it keeps in memory.
+
+    While the client is slow, the body counts towards the memory limit, once for all its readers.
+    """
+    work = _current_work()
+    if work is not None:
+        work.set_source(body)
 
 
 @contextmanager

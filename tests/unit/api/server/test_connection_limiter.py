@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import random
+
+import pytest
+
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.server.connection_limiter import REFUSED_MAX, ConnectionLimiter
+from artemis.api.server.response_memory import BodyId
 from tests.support.transports import ToldTransport
 
 A, B, C = ("10.0.0.1", 1), ("10.0.0.2", 1), ("10.0.0.3", 1)
@@ -98,3 +103,57 @@ def test_what_waits_for_its_turn_takes_memory() -> None:
     assert not scene.limiter.set_buffered(a, A, 501)
     scene.limiter.remove(a)
     assert scene.resources.memory.used == 0
+
+
+def download(scene, peer, *bodies):
+    transport = scene.connect(peer)
+    transport.unread = sum(body.size for body in bodies)
+    scene.limiter.stalled(transport, peer, 0, bodies)
+    return transport
+
+
+def test_a_shared_body_counts_once_and_its_next_reader_pays_for_it() -> None:
+    scene = Scene(bytes_max=1_000)
+    first, *others = [download(scene, peer, BodyId(1, 400)) for peer in (A, B, B, B, C)]
+    assert scene.resources.memory.used == 400
+    scene.limiter.caught_up(first)
+    assert scene.resources.memory.used == 400
+    assert not download(scene, A, BodyId(2, 500)).aborted
+    assert not any(each.aborted for each in others)
+
+
+def test_a_client_cannot_exceed_its_share_by_outlasting_other_readers() -> None:
+    scene = Scene(bytes_max=1_000)
+    starters = [download(scene, A, BodyId(1, 400)), download(scene, B, BodyId(2, 400))]
+    joiners = [download(scene, C, BodyId(1, 400)), download(scene, C, BodyId(2, 400))]
+    for transport in starters:
+        scene.limiter.remove(transport)
+    assert [each.aborted for each in joiners] == [False, True]
+    assert scene.resources.memory.used == 400
+
+
+def test_all_readers_of_the_oldest_body_make_room_for_a_new_one() -> None:
+    scene = Scene(bytes_max=1_000)
+    old = [download(scene, peer, BodyId(1, 400)) for peer in (A, C)]
+    kept = [download(scene, B, BodyId(2, 400)), download(scene, C, BodyId(3, 400))]
+    assert [each.aborted for each in old + kept] == [True, True, False, False]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_memory_covers_what_the_open_connections_keep_and_ends_at_zero(seed) -> None:
+    rng, scene = random.Random(seed), Scene(bytes_max=1_000)
+    bodies, memory = [BodyId(number, rng.randrange(1, 200)) for number in range(12)], scene.resources.memory
+    reading = {}
+    for _ in range(300):
+        if reading and rng.random() < 0.4:
+            transport = rng.choice(list(reading))
+            rng.choice((scene.limiter.caught_up, scene.limiter.remove))(transport)
+            del reading[transport]
+        else:
+            peer, transport = rng.choice((A, B, C)), ToldTransport()
+            reading[transport] = rng.randrange(30), rng.choices(bodies, k=rng.randrange(3))
+            scene.limiter.stalled(transport, peer, *reading[transport])
+        reading = {transport: kept for transport, kept in reading.items() if not transport.aborted}
+        distinct = {body for _, kept in reading.values() for body in kept}
+        assert memory.used == sum(own for own, _ in reading.values()) + sum(body.size for body in distinct)
+        assert memory.largest_client() <= 500
