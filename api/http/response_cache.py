@@ -29,6 +29,7 @@ from msgspec import Struct
 
 from artemis.api.http.compression import (
     COMPRESSED_BYTES_MIN,
+    DECOMPRESSOR_BYTES,
     GzipStream,
     compress,
     decompress,
@@ -40,7 +41,7 @@ from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.imports import ImportReads, ImportStatuses
-from artemis.api.service.work import WorkStopped, wait_for, with_deadline
+from artemis.api.service.work import WorkStopped, hold, hold_source, wait_for, with_deadline
 from artemis.auth.scopes import ServiceScope
 
 CACHE_BYTES_MAX = 60 * 1024 * 1024
@@ -164,10 +165,13 @@ class ResponseCache:
     def size_bytes(self) -> int:
         return self._bodies.size_bytes + self._lists.size_bytes
 
-    async def get(self, content: Content, *, gzip: bool) -> ResponseBody:
-        """Return the body of ``content`` in the current state. ``gzip``: whether the client accepts gzip."""
+    async def get(self, content: Content, *, gzip: bool, min_revision: int | None = None) -> ResponseBody:
+        """Return the body of ``content`` in the current state. ``gzip``: whether the client accepts gzip.
+
+        With ``min_revision``, a shared list that is being built is recent enough if it shows that revision.
+        """
         if content.shared is not None:
-            return await self._get_list(content, content.shared, gzip=gzip)
+            return await self._get_list(content, content.shared, min_revision, gzip=gzip)
         version = self._version(content)
         entry = self._bodies.get(content.key)
         if entry is None or entry.version != version or (entry.is_long and entry.compressed is None):
@@ -178,7 +182,7 @@ class ResponseCache:
                 return await uncached(content.build())
         if not gzip or (entry.compressed is None and len(entry.plain or b"") < COMPRESSED_BYTES_MIN):
             if entry.is_long:
-                return await uncached(decompress_in_slices(entry.compressed or b""))
+                return ResponseBody(b"", (), _decompressed(entry))
             return ResponseBody(self._plain(self._bodies, content.key, entry))
         return ResponseBody(entry.compressed or await self._compress(self._bodies, content.key, entry), (), None, True)
 
@@ -203,7 +207,7 @@ class ResponseCache:
             self._bodies.put(key, _Entry(version, compressed=compressed))
         return compressed
 
-    async def digest(self, content: Content) -> bytes | None:
+    async def digest(self, content: Content, timeout_s: float = DIGEST_S_MAX) -> bytes | None:
         """A digest of the body of ``content`` in the current state, or None if that is too expensive."""
         version = self._version(content)
         entry = (self._bodies if content.shared is None else self._lists).get(content.key)
@@ -211,23 +215,22 @@ class ResponseCache:
             try:
                 # Build under a separate deadline and memory account. A blocking query may need many digests while it
                 # waits, which would exhaust the limits of its own request.
-                entry = await with_deadline(self._build_for_digest(content), DIGEST_S_MAX)
+                entry = await with_deadline(self._build_for_digest(content, timeout_s), DIGEST_S_MAX)
             except (WorkStopped, TimeoutError):
                 return None
         if entry.digest is None and (data := _bytes_to_hash(entry)) is not None:
             entry.digest = blake2b(data, digest_size=16).digest()
         return entry.digest
 
-    async def wait_until_expired(self, content: Content) -> None:
-        """In a large registry, wait until the cached shared list of ``content`` expires, if there is one.
+    def expires_at(self, content: Content) -> float:
+        """In a large registry, the event-loop time at which the cached shared list of ``content`` expires. Else 0.
 
-        Blocking queries call this, so that they do not rebuild the list after every change.
+        Blocking queries wait until then, so that they do not rebuild the list after every change.
         """
-        if content.shared is not None and self._is_large(content.shared):
-            entry = self._lists.get(content.key)
-            delay_s = 0.0 if entry is None else entry.until - asyncio.get_running_loop().time()
-            del entry  # a newer version may replace it during the wait
-            await asyncio.sleep(delay_s)
+        if content.shared is None or not self._is_large(content.shared):
+            return 0.0
+        entry = self._lists.get(content.key)
+        return 0.0 if entry is None else entry.until
 
     def _version(self, content: Content) -> Hashable:
         return content.version() if self._filters is None else (content.version(), self._filters.generation)
@@ -291,10 +294,10 @@ class ResponseCache:
             entry = await self._builds.run((content.key, version, "long"), partial(build, is_long=True))
         return entry, unfinished
 
-    async def _build_for_digest(self, content: Content) -> _Entry:
+    async def _build_for_digest(self, content: Content, timeout_s: float) -> _Entry:
         # The timeout includes the wait for the semaphore, because that wait also delays a blocking query whose response
         # has changed.
-        async with asyncio.timeout(DIGEST_S_MAX), self._digest_builds:
+        async with asyncio.timeout(min(timeout_s, DIGEST_S_MAX)), self._digest_builds:
             if content.shared is not None:
                 return await self._list_entry(content, content.shared)
             entry, _ = await self._build(content, self._version(content))
@@ -304,9 +307,11 @@ class ResponseCache:
 
     # Shared lists
 
-    async def _get_list(self, content: Content, shared: SharedList, *, gzip: bool) -> ResponseBody:
-        at_least = 0 if shared.any_age else self._catalog.revision
-        entry = await self._list_entry(content, shared)
+    async def _get_list(
+        self, content: Content, shared: SharedList, min_revision: int | None, *, gzip: bool
+    ) -> ResponseBody:
+        at_least = 0 if shared.any_age or min_revision is not None else self._catalog.revision
+        entry = await self._list_entry(content, shared, min_revision)
         revision, imports = self._catalog.revision, None
         if entry.is_too_large:
             streamed = await uncached(content.build())
@@ -318,13 +323,12 @@ class ResponseCache:
             return ResponseBody(compressed, (), None, True, revision, imports)
         if not entry.is_long:
             return ResponseBody(self._plain(self._lists, content.key, entry), (), None, False, revision, imports)
-        streamed = await uncached(decompress_in_slices(entry.compressed or b""))
-        return ResponseBody(b"", streamed.rest, streamed.stream, False, revision, imports)
+        return ResponseBody(b"", (), _decompressed(entry), False, revision, imports)
 
     def _is_large(self, shared: SharedList) -> bool:
         return self._catalog.instance_count(shared.regions) > LARGE_REGISTRY
 
-    async def _list_entry(self, content: Content, shared: SharedList) -> _Entry:
+    async def _list_entry(self, content: Content, shared: SharedList, min_revision: int | None = None) -> _Entry:
         key, version = content.key, self._version(content)
         entry = self._lists.get(key)
         if entry is not None and shared.seconds is None and entry.version == version:
@@ -336,7 +340,9 @@ class ResponseCache:
         if build is not None and not (may_be_outdated or build.version == version):
             # The running build may be too old for this request. Let it finish first, or every change could start a
             # parallel build. The next build starts after this request arrived, so its result is recent enough.
-            await wait_for(build.task)
+            built = await wait_for(build.task)
+            if min_revision is not None and built.revision >= min_revision:
+                return built
             build = self._list_builds.get(key)
         if build is None or build.task.done():
             build = _ListBuild(asyncio.ensure_future(self._build_list(content, shared)), self._version(content))
@@ -362,6 +368,14 @@ class ResponseCache:
         entry.until = ended + (MAX_AGE_FACTOR * (ended - entry.began) if shared.seconds is None else shared.seconds)
         self._store(self._lists, content.key, entry)
         return entry
+
+
+def _decompressed(entry: _Entry) -> AsyncIterator[Piece]:
+    """Stream a long body to a client that does not accept gzip. Raises ``LimitReached``."""
+    compressed = entry.compressed or b""
+    hold(DECOMPRESSOR_BYTES)
+    hold_source(compressed)
+    return decompress_in_slices(compressed)
 
 
 async def _fill_list(entry: _Entry, pieces: AsyncIterator[Piece]) -> None:

@@ -46,7 +46,7 @@ class _WarpingSelector(selectors.DefaultSelector):
         return events
 
 
-class _WarpingLoop(asyncio.SelectorEventLoop):
+class WarpingLoop(asyncio.SelectorEventLoop):
     """Jumps to the next timer instead of waiting for it."""
 
     def __init__(self):
@@ -154,7 +154,7 @@ class World:
         """Every request between regions."""
         self.intercept = None
         """An async hook that may respond to a request between regions. If it returns None, the request is delivered."""
-        self._runner = asyncio.Runner(loop_factory=_WarpingLoop)
+        self._runner = asyncio.Runner(loop_factory=WarpingLoop)
         self.loop = self._runner.get_loop()
 
     def __enter__(self):

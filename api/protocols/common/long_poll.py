@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from artemis.api.http.requests import ApiRequest
+from artemis.api.server.extensions import CONNECTION, ClientConnection
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
 
 
@@ -13,6 +14,20 @@ async def next_changes(subscription: Subscription, request: ApiRequest, wait_ms:
 
     Such a client is probably gone. If it has only half-closed the connection, it gets a response at once.
     """
+    connection: ClientConnection | None = request.scope.get(CONNECTION)
+    if connection is None:
+        return await _next_changes_by_asgi(subscription, request, wait_ms)
+    if connection.is_closed or connection.is_half_closed:
+        subscription.interrupt()
+    connection.on_gone = subscription.interrupt
+    try:
+        return await subscription.next(wait_ms / 1000)
+    finally:
+        connection.on_gone = None
+
+
+async def _next_changes_by_asgi(subscription: Subscription, request: ApiRequest, wait_ms: int) -> ChangeBatch | Behind:
+    """``next_changes`` on another ASGI server, as in ``artemis.client.testing``. It needs a task for each wait."""
     batch = await subscription.next(wait_s=0)
     if isinstance(batch, Behind) or batch.changes or wait_ms == 0:
         return batch

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
 from hashlib import blake2b
 from http import HTTPStatus
@@ -21,6 +20,7 @@ from artemis.api.protocols.consul.filtering import Filters, RowFilter
 from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
 from artemis.api.protocols.consul.rows import RowSource, encoded, joined, line_of, pieces_of, work_of_entry
+from artemis.api.protocols.consul.waits import Wait
 from artemis.api.service.consul.agents import AgentService
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
 from artemis.api.service.native.consul import CatalogNode
@@ -48,6 +48,7 @@ class AgentRoutes:
         hosts: Hosts,
         agents: AgentService,
     ) -> None:
+        self._deps = deps
         self._catalog = deps.layer.catalog
         self._nodes = deps.layer.consul.nodes
         self._host_nodes = deps.layer.consul.host_nodes
@@ -116,8 +117,8 @@ class AgentRoutes:
 
     async def service(self, request: ApiRequest) -> ApiResponse:
         """One service. With ``?hash=`` of its current content, wait until that changes."""
-        service_id, query, clock = path_name(request, "a service id"), request.parameters, asyncio.get_running_loop()
-        deadline = clock.time() + self._queries.wait_ms(query) / 1000
+        service_id, query = path_name(request, "a service id"), request.parameters
+        wait = Wait(self._deps, request, self._queries.wait_ms(query))
         result, may_wait = await self._queries.local(request), True
         while (entry := self._resolve(request, service_id)) is not None:
             service = entry.local_service()
@@ -126,8 +127,7 @@ class AgentRoutes:
                 body = orjson.dumps({**service, "ContentHash": content_hash})
                 return result.response(body, HTTPStatus.OK, (b"x-consul-contenthash", content_hash.encode()))
             request.grant.follow((service["Service"],))
-            wait_ms = max(int((deadline - clock.time()) * 1000), 0)
-            may_wait = await self._queries.wait_for_change(request, [canonical(service["Service"])], wait_ms)
+            may_wait = await wait.for_change([canonical(service["Service"])])
             result = result._replace(read=await self._queries.read_again())
         raise self._agents.not_found(self._hosts.of(request), "service", service_id, request.grant.read_scope)
 

@@ -33,6 +33,7 @@ from artemis.api.protocols.consul.rows import (
     pieces_of,
     selected,
 )
+from artemis.api.protocols.consul.service_names import ServiceNameLists, line_of
 from artemis.api.service.consul.catalog import node_name_of
 from artemis.api.service.consul.nodes import MEMBERS_SERVICE
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
@@ -84,6 +85,7 @@ class CatalogRoutes:
         self._queries = queries
         self._rows = rows
         self._filters = filters
+        self._names = ServiceNameLists(deps, rows)
 
     def _rows_for(self, region: str | None, request: ApiRequest, scope: ServiceScope | None) -> Rows:
         return self._rows.current(region).with_rule(read_rule(request.query)).within(scope)
@@ -187,6 +189,27 @@ class CatalogRoutes:
 
     async def catalog_services(self, request: ApiRequest) -> ApiResponse:
         """All services with the tags of their instances."""
+        if not request.parameters.keys().isdisjoint(_SELECTING_PARAMETERS):
+            return await self._selected_services(request)
+        describe = partial(self._names_content, request)
+        read = await self._queries.blocking(request, describe=describe, names=self._names)
+        revision = await self._names.of(read.region).refresh(read.min_revision)
+        self._queries.region_of(read.region)  # the import may have been removed meanwhile
+        body = await self._deps.responses.get(describe(read.region, None), gzip=request.summary.accepts_gzip)
+        return self._queries.showing(read, revision).response(body)
+
+    def _names_content(self, request: ApiRequest, region: str | None, _service_id: str | None) -> Content:
+        """Describe the unfiltered list of services as of the last update of its lines."""
+        names, scope = self._names.of(region), request.grant.read_scope
+        return Content(
+            ("consul", "services", region, scope),
+            lambda: names.version,
+            lambda: joined(names.lines(scope), b"{", b"}"),
+            SharedList((region,) if region else (), has_local=not region, scope=scope),
+        )
+
+    async def _selected_services(self, request: ApiRequest) -> ApiResponse:
+        """The list of services for a request with its own conditions or route rule."""
         node_meta = _has_node_meta(request, lambda row: row["NodeMeta"])
         wanted = await self._filters.of(request, selectors.CATALOG, node_meta)
 
@@ -202,10 +225,10 @@ class CatalogRoutes:
                     hold(sum(map(getsizeof, new_tags)))
                     await slicer.spend(1 + len(row["ServiceTags"]) // 100)
             for name, tags in found.values():
-                yield [b"%b:%b" % (orjson.dumps(name), orjson.dumps(sorted(tags)))]
+                yield [line_of(name, tags)]
                 await slicer.spend(1 + len(tags) // 10)
 
-        return await self._list(request, "services", lambda rows: joined(services(rows), b"{", b"}"))
+        return await self._list(request, None, lambda rows: joined(services(rows), b"{", b"}"))
 
     async def _list(
         self,
@@ -224,8 +247,9 @@ class CatalogRoutes:
             return self._of_catalog(request, region, make, name if is_shared else None)
 
         read = await self._queries.blocking(request, describe=describe, also=also)
-        body = await self._deps.responses.get(describe(read.region, None), gzip=request.summary.accepts_gzip)
-        return read.response(body)
+        content, gzip = describe(read.region, None), request.summary.accepts_gzip
+        body = await self._deps.responses.get(content, gzip=gzip, min_revision=read.min_revision)
+        return self._queries.showing(read, body.revision).response(body)
 
     def _of_catalog(
         self, request: ApiRequest, region: str | None, make: Callable[[Rows], AsyncIterator[Piece]], name: Hashable
@@ -238,7 +262,7 @@ class CatalogRoutes:
 
         def version() -> Hashable:
             nodes = 0 if region else self._nodes.revision("any")
-            members = self._rows.version(region, with_health=name != "services")
+            members = self._rows.version(region, with_health=True)
             return self._catalog.list_version(regions), members, nodes
 
         return Content(

@@ -86,6 +86,15 @@ class Entry(NamedTuple):
         return {**shown, "Datacenter": self.node["Datacenter"]}
 
 
+class ListedService(NamedTuple):
+    """An instance's service with the tags and weights that lists show, and the registration that it comes from."""
+
+    service: Service
+    registration: Registration
+    is_stored: bool
+    """Whether the registration was made through Consul's API, and not derived from another protocol's."""
+
+
 class Encoder:
     """Encodes instances and nodes, given a snapshot of the cluster's members and their health."""
 
@@ -98,23 +107,19 @@ class Encoder:
 
     def entry(self, record: Record, table: RoutingTable) -> Entry | None:
         """Encode an instance of the service of ``table``. None if it has no usable host."""
-        region = record.imported_from
-        stored = decode(record.native) if region is None else None
-        registration = (stored or describe(record)) if region is None else self._describe_import(record)
-        if registration is None or registration.service is None:
+        listed = self.listed_service(record, table)
+        if listed is None:
             return None
-        member = None if stored is None else self._member_nodes.get(canonical(stored.node.name))
+        service, registration, is_stored = listed
+        region, instance = record.imported_from, record.instance
+        member = self._member_nodes.get(canonical(registration.node.name)) if is_stored else None
         node, node_checks = self.node(member or registration.node, region=region, service_id=record.service_id)
-        service, instance = registration.service, record.instance
         if member is not None and not service.address and registration.node.address != node["Address"]:
             # A scoped token cannot change the address of a member's node, so show the registered address on the
             # service.
             service = replace(service, address=registration.node.address)
-        if stored is not None:
-            service = with_role(service, instance)
         checks = list(_checks(record, registration, CHECK_PREFIX + service.id))
         if (share := table.share(record)) is not None:
-            service = with_share(service, share)
             checks.append(share_check(service, share))
         pulled_out = table.state(record, instance) is State.PULLED_OUT
         node_explains_it = any(check["Type"] == "maintenance" for check in node_checks)
@@ -122,6 +127,20 @@ class Encoder:
             checks.append(_maintenance("Service", f"_service_maintenance:{service.id}", registration.maintenance))
         rows = [encode_check(node["Node"], check, service, record.revision) for check in checks]
         return Entry(node, encode_service(service, record.revision), rows, node_checks, record.source == "failover")
+
+    def listed_service(self, record: Record, table: RoutingTable) -> ListedService | None:
+        """The part of ``entry`` that needs neither the node nor the checks. None if the instance has no usable host."""
+        is_local = record.imported_from is None
+        stored = decode(record.native) if is_local else None
+        registration = (stored or describe(record)) if is_local else self._describe_import(record)
+        if registration is None or registration.service is None:
+            return None
+        service = registration.service
+        if stored is not None:
+            service = with_role(service, record.instance)
+        if (share := table.share(record)) is not None:
+            service = with_share(service, share)
+        return ListedService(service, registration, stored is not None)
 
     def _describe_import(self, record: Record) -> Registration | None:
         return describe(record)

@@ -6,11 +6,12 @@ keep what they had. ``?dc=`` names this cluster's region, or an imported one, wh
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple
 
+from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.auth import verify
@@ -20,15 +21,18 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import Content, ResponseBody
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.long_poll import next_changes
 from artemis.api.protocols.common.responses import import_headers
 from artemis.api.protocols.common.selection import wait_for_read
 from artemis.api.protocols.common.targets import REGION
 from artemis.api.protocols.consul.decoding import NO_CONNECT, NO_NAMESPACES
 from artemis.api.protocols.consul.fields import nanoseconds_of
+from artemis.api.protocols.consul.service_names import ServiceNameLists, ServiceNames
+from artemis.api.protocols.consul.waits import Wait
+from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import Deadline
-from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
+from artemis.api.service.discovery.consistency import ReadOptions, ReadResult, is_current
 from artemis.api.service.discovery.feed import NodeTopic
+from artemis.api.service.discovery.rounds import SharedRounds
 from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.text import shown, whole_number
 from artemis.changes import IMPORTED, LOCAL
@@ -42,6 +46,14 @@ INDEX_FORMAT = 7
 DIGEST_INSTANCES_MAX = 5_000
 """Above this many instances, a blocking query returns on every change instead of comparing digests of its body. Most
 changes affect such a response anyway."""
+SHARED_ROUND_WAIT_S_MIN = 1.0
+"""A query with a shorter wait has its own quorum round first. A shared one might not end within the wait."""
+OUTDATED_WAIT_S_MAX = 2.0
+"""The longest wait of ``catalog/services`` for a client that has the current body, but an old index.
+
+Consul responds at once then, and programs use that to notice changes of instances. This is Spring Cloud Consul's whole
+wait, which keeps its applications from asking three times as often during a deploy.
+"""
 _READ_OPTIONS = frozenset(("index", "wait", "token", "stale", "consistent", "cached", "max_stale"))
 """Parameters that decide when and for whom a body is read, but not what it contains."""
 _LEVELS = {"linearizable": b"consistent", "stale": b"stale"}
@@ -60,6 +72,8 @@ class BlockingRead(NamedTuple):
     """The imported region that ``dc`` names."""
     service_id: str | None = None
     """The id in the registry of the service that the request names: ``orders@eu`` for ``orders?dc=eu``."""
+    min_revision: int | None = None
+    """Set if the wait has expired: a list that is being built may then be sent, if it shows at least this revision."""
 
     def response(
         self, body: bytes | ResponseBody, status_code: int = HTTPStatus.OK, *extra: tuple[bytes, bytes]
@@ -141,6 +155,8 @@ class Queries:
         self._catalog = deps.layer.catalog
         self._imports = deps.layer.imports
         self.datacenter = deps.settings.region_id or REGION
+        default = ReadOptions("linearizable", 0, None, deps.options.default_deadline, may_fall_back=True)
+        self._rounds = SharedRounds(deps.layer.consistency, default)
 
     def datacenters(self) -> list[str]:
         """This cluster's region, and then the imported ones by name."""
@@ -161,8 +177,11 @@ class Queries:
             raise PermissionDenied(f"the datacenter {region} is imported, and read-only; write to its own cluster")
 
     def require_datacenter(self, name: str | None) -> None:
-        if canonical(name) not in ("", canonical(self.datacenter)):
+        if not self._is_own_datacenter(name):
             raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
+
+    def _is_own_datacenter(self, name: str | None) -> bool:
+        return name is None or canonical(name) in ("", canonical(self.datacenter))
 
     async def local(self, request: ApiRequest) -> BlockingRead:
         """A read that an agent would serve from its own state: it ignores the datacenter, and does not block."""
@@ -180,6 +199,7 @@ class Queries:
         *,
         describe: Describe | None = None,
         also: Describe | None = None,
+        names: ServiceNameLists | None = None,
         passing: bool | None = None,
     ) -> BlockingRead:
         """A read of the catalog. If the request names the current index, it waits for a change first.
@@ -187,11 +207,18 @@ class Queries:
         ``service``: wait only for changes of this service and of nodes.
         ``describe``: keep waiting through changes that leave this body the same.
         ``also``: a body that is not sent, but whose changes end the wait too.
+        ``names``: the body is one of these lists, which report their own changes.
         ``passing``: whether the client asked only for passing instances. It is only recorded, for the list of readers.
         """
         query = request.parameters
-        wait_ms, known = self.wait_ms(query), known_index(query)
-        read = await self._wait_for_read(request)
+        wait_ms, known = request.parsed(self._wait_and_index)
+        wait = Wait(self._deps, request, wait_ms) if known else None
+
+        # Have the quorum round now, unless it can run during the wait.
+        read = None
+        if wait is None or not self._may_share_round(request, service, wait, known):
+            read = await self._wait_for_read(request)
+
         region = self.region_of(query.get("dc"))
         if service is not None and region is not None:
             service = f"{service}@{region}"
@@ -203,73 +230,105 @@ class Queries:
             request.grant.follow((service,))
             # Record the reader before the wait, which may last for minutes.
             self._deps.readers.record(request, "consul", (service,), watching=known > 0, passing=passing)
-        index = self._consul_index(service, named)
-        # Wait only if the client is up to date. An index beyond our newest revision comes from another cluster, so that
-        # client gets the current state at once.
-        if index <= known <= self._index_of(self._catalog.revision):
-            await self._wait_for_other_body(request, service, region, wait_ms, describe, also)
-            read = await self.read_again()
-            verify(request.grant)
-            self.region_of(query.get("dc"))  # the import may have been removed during the wait
-            index = self._consul_index(service, named)
-        scope = request.grant.pin_scope() if service is None else None
-        if named is not None:
-            imports = self._imports.of_regions([named], self._deps.options.read(request).max_stale_ms)
-        else:
-            imports = (
-                self._imports.of_list((), scope=scope) if service is None else self._imports.of_services([service])
-            )
-        return BlockingRead(read.with_imports(imports), index, region, service)
 
-    async def _wait_for_other_body(
+        listed = None if names is None else names.of(region)
+        if wait is None or not await self._has_to_wait(request, service, named, listed, wait, known):
+            return self._result(request, read or await self._wait_for_read(request), service, region)
+
+        earlier = read or self._rounds.join()
+        if listed is not None:
+            await wait.for_other_names(listed, region)
+        else:
+            watched = None if service is None else [canonical(service)]
+            index = partial(self._consul_index, service, named)
+            bodies = partial(self._compared_bodies, request, service, region, (describe, also))
+            await wait.for_other_body(watched, region, _node_topic(service, named), index, bodies)
+        if describe is not None:
+            await wait.for_expiry(describe(region, service))
+
+        confirmed = earlier.revision if isinstance(earlier, ReadResult) else await earlier.finish()
+        if confirmed is None:  # the shared round has failed, so the query has its own, or gets its error
+            confirmed = (await self._wait_for_read(request)).revision
+        read = await self.read_again()
+        verify(request.grant)
+        self.region_of(query.get("dc"))  # the import may have been removed during the wait
+        return self._result(request, read, service, region, confirmed if wait.has_expired else None)
+
+    def _wait_and_index(self, request: ApiRequest) -> tuple[int, int]:
+        return self.wait_ms(request.parameters), known_index(request.parameters)
+
+    def _may_share_round(self, request: ApiRequest, service: str | None, wait: Wait, known: int) -> bool:
+        """Whether a query may begin to wait on the local state, before its quorum round.
+
+        It may not if the round could decide whether it is refused: a lagging member may not know its index, its
+        datacenter or its permission yet, and a member without a leader may have to refuse at once.
+        """
+        if request.parsed(self.read_options) != self._rounds.options or wait.wait_s < SHARED_ROUND_WAIT_S_MIN:
+            return False
+        status = self._deps.node.serving_status()
+        return (
+            status.known_leader
+            and is_current(status)
+            and known <= self._index_of(self._catalog.revision)
+            and self._is_own_datacenter(request.parameters.get("dc"))
+            and (service is None or may_read(request.grant.read_scope, service))
+        )
+
+    async def _has_to_wait(
         self,
         request: ApiRequest,
         service: str | None,
+        named: str | None,
+        names: ServiceNames | None,
+        wait: Wait,
+        known: int,
+    ) -> bool:
+        """Whether the client has the current body. The result holds until the caller's next await."""
+        if known > self._index_of(self._catalog.revision):
+            return False  # the index comes from another cluster
+        is_up_to_date = self._consul_index(service, named) <= known
+        if names is None:
+            return is_up_to_date
+        if not is_up_to_date:
+            wait.wait_s = min(wait.wait_s, OUTDATED_WAIT_S_MAX)
+        await names.refresh()
+        return not names.may_differ_since(self._revision_of(known), request.grant.read_scope)
+
+    def _result(
+        self,
+        request: ApiRequest,
+        read: ReadResult,
+        service: str | None,
         region: str | None,
-        wait_ms: int,
-        describe: Describe | None,
-        also: Describe | None,
-    ) -> None:
-        """Wait until a service, or the whole catalog, has changed in a way that the body shows.
-
-        The index rises with every change of the service or catalog, but most changes do not affect a body that is
-        filtered by ``?passing`` or ``?tag=``, or the list of service names. So the wait continues while the body's
-        digest stays the same. This is only an optimization: without a digest, any change ends the wait.
-        """
+        min_revision: int | None = None,
+    ) -> BlockingRead:
+        """Describe the current state for a response."""
         named = region or self._imports.region_named_by(service)
-        watched, nodes = None if service is None else [canonical(service)], _node_topic(service, named)
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + wait_ms / 1000
+        scope = request.grant.pin_scope() if service is None else None
+        if named is not None:
+            imports = self._imports.of_regions([named], self._deps.options.read(request).max_stale_ms)
+        elif service is None:
+            imports = self._imports.of_list((), scope=scope)
+        else:
+            imports = self._imports.of_services([service])
+        index = self._consul_index(service, named)
+        return BlockingRead(read.with_imports(imports), index, region, service, min_revision)
 
-        def index() -> int:
-            return self._consul_index(service, named)
+    def showing(self, result: BlockingRead, revision: int | None) -> BlockingRead:
+        """Adapt ``result`` to a body that shows ``revision``. With a higher index, the client would miss changes."""
+        if revision is None or revision >= result.read.revision:
+            return result
+        index = min(result.consul_index, self._index_of(revision))
+        return result._replace(read=replace(result.read, revision=revision), consul_index=index)
 
-        async def digest() -> bytes | None:
-            # No digest with a filter: it may be expensive, and would run outside the request's time and memory limits.
-            if describe is None or "filter" in request.parameters:
-                return None
-            if self._size_of(service, region) > DIGEST_INSTANCES_MAX:
-                return None
-            found = await self._responses.digest(describe(region, service))
-            if found is None or also is None:
-                return found
-            other = await self._responses.digest(also(region, service))
-            return None if other is None else found + other
-
-        seen, before = index(), await digest()
-        if index() != seen:
-            before = None  # the body may mix several states
-        while True:
-            if index() == seen:  # else the state has changed while a digest was computed
-                left_ms = max(0, round((deadline - clock()) * 1000))
-                has_changes = await self.wait_for_change(request, watched, left_ms, region, nodes)
-                if not has_changes and index() == seen:
-                    break
-            seen = index()
-            if before is None or clock() >= deadline or await digest() != before:
-                break
-        if describe is not None:
-            await self._responses.wait_until_expired(describe(region, service))
+    def _compared_bodies(
+        self, request: ApiRequest, service: str | None, region: str | None, bodies: Sequence[Describe | None]
+    ) -> list[Content]:
+        """The bodies whose digests a blocking query compares. Empty if that is too expensive."""
+        # No digest with a filter: it may be expensive, and would run outside the request's time and memory limits.
+        if "filter" in request.parameters or self._size_of(service, region) > DIGEST_INSTANCES_MAX:
+            return []
+        return [describe(region, service) for describe in bodies if describe is not None]
 
     def _size_of(self, service: str | None, region: str | None) -> int:
         """An upper bound on the number of instances that a response is built from."""
@@ -280,29 +339,6 @@ class Queries:
     def wait_ms(self, query: Mapping[str, str]) -> int:
         asked_ns = nanoseconds_of("wait", query["wait"]) if query.get("wait") else 0
         return min(asked_ns // 1_000_000 if asked_ns > 0 else WAIT_MS, self._deps.settings.watch_wait_ms_max)
-
-    async def wait_for_change(
-        self,
-        request: ApiRequest,
-        services: Sequence[str] | None,
-        wait_ms: int,
-        region: str | None = None,
-        nodes: NodeTopic | None = None,
-    ) -> bool:
-        """Wait for a change of ``services``, and return whether there was one.
-
-        If ``services`` is None, watch all local services or, with ``region``, all that are imported from that region.
-
-        Changes of instances that lookups hide count too. ``nodes``: which changes of nodes also end the wait.
-        """
-        regions = () if region is None else (region,)
-        client = self._deps.resources.client_of(request.scope)
-        with self._deps.layer.feed.subscribe(
-            None, services, client, hidden=True, regions=regions, actor=request.grant.actor
-        ) as subscription:
-            if nodes is not None:
-                subscription.interrupt_on_nodes(nodes)
-            return bool(getattr(await next_changes(subscription, request, wait_ms), "changes", True))
 
     async def read_again(self) -> ReadResult:
         """Read after a wait, without another read barrier: the state was current, and has only advanced."""
@@ -345,6 +381,10 @@ class Queries:
         Members of version 0.3.0 report the revision itself, so newer members do too until all are upgraded.
         """
         return revision + 1 if self._catalog.log_format >= INDEX_FORMAT else max(revision, 1)
+
+    def _revision_of(self, index: int) -> int:
+        """The lowest revision that ``_index_of`` converts to ``index``."""
+        return index - 1 if self._catalog.log_format >= INDEX_FORMAT or index == 1 else index
 
 
 def _node_topic(service: str | None, region: str | None) -> NodeTopic | None:

@@ -17,7 +17,7 @@ import orjson
 from artemis.api.http.cache import trimmed
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
-from artemis.api.protocols.common.views import LINES_BYTES_MAX, Views
+from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.consul.encoding import Encoder, Entry, Json, RemoteEncoder
 from artemis.api.protocols.consul.filtering import RowFilter
 from artemis.api.service.access.read_limits import may_read
@@ -39,6 +39,9 @@ must not be created anew for each request."""
 Line = bytes | Json
 """An encoded element, or a dict if it is too large to encode at once. The last field of such a dict is ``Checks``."""
 Lines = list[Line]
+
+LINES_BYTES_MAX = 16 * 1024 * 1024
+"""Size of the cache of encoded lines."""
 
 CACHED_WEIGHT = LIGHT_BATCH_SIZE // HEAVY_BATCH_SIZE
 """The cost of encoding a line, as a multiple of the cost of serving a cached one."""
@@ -145,7 +148,7 @@ class Rows:
                 if rest is None:
                     encoded = [line for line in lines if isinstance(line, bytes)]
                     if len(encoded) == len(lines):
-                        self._parts.put(key, _Part(version, b"\n".join(encoded), start))
+                        self._parts.offer(key, _Part(version, b"\n".join(encoded), start))
                 yield lines
                 for row in rest or ():
                     line = line_of(row)
@@ -184,6 +187,27 @@ class Rows:
             for record in await self._views.line_cache.visible_records(view, wanted, with_hidden=True):
                 if (entry := await self._entry(table, record, slicer)) is not None:
                     yield entry
+
+    async def name_and_tags(
+        self, service_id: str, view: ServiceView | None, slicer: Slicer
+    ) -> tuple[str, set[str]] | None:
+        """The name and the tags of a service in ``catalog/services``. None if it is not listed there.
+
+        ``service_id`` is canonical. ``view`` is frozen, or None if the service has no instances.
+        """
+        name = MEMBERS_SERVICE if service_id == MEMBERS_SERVICE and self.encoder.members else None
+        tags: set[str] = set()
+        if view is not None:
+            table = await self._router.table(view, self._rule, Requirement.CONSUL_ADDRESS)
+            for record in await self._views.line_cache.visible_records(view, None, with_hidden=True):
+                listed = self.encoder.listed_service(record, table)
+                if listed is None:
+                    self._views.skipped.add("consul", "no-host", [record.instance])
+                else:
+                    name = name or listed.service.name
+                    tags.update(listed.service.tags)
+                await slicer.spend(weight(record))
+        return None if name is None else (name, tags)
 
     async def of_nodes(self) -> AsyncIterator[tuple[Json, list[Json]]]:
         """Every node once, with its own checks."""

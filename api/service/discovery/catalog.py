@@ -13,7 +13,7 @@ from artemis.api.service.discovery.imports import service_ids_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.catalog.services import ServiceView, Version
-from artemis.changes import ALL_SOURCES, LOCAL, Change, RoutesChange, Sources
+from artemis.changes import ALL_SOURCES, LOCAL, Change, Compacted, RoutesChange, Sources
 from artemis.leases.table import LeaseTerm, renewed_ms
 from artemis.management.part import Management
 from artemis.management.routing import ScopedName
@@ -143,6 +143,10 @@ class CatalogReads:
                 if is_affected:
                     result.append(RoutesChange(change.revision, change.service_id, change.clock_ms))
         return result
+
+    def changes_since(self, revision: int, sources: Sources) -> Sequence[Change] | Compacted:
+        """The changes after ``revision``, in order, including those of hidden instances."""
+        return self._node.registry.changes_since(revision, hidden=True, sources=sources)
 
     def recent_changes(self, sources: Sources, period_ms: int) -> RecentChanges:
         registry = self._node.registry

@@ -338,9 +338,9 @@ def _sources_of(services: Iterable[str]) -> Sources:
     return ALL_SOURCES if any("@" in service for service in services) else LOCAL
 
 
-def on_grid(time: float) -> float:
-    """Round a time of the event loop up to a multiple of ``GRID_SECONDS``."""
-    return ceil(time / GRID_SECONDS) * GRID_SECONDS
+def on_grid(time: float, grid_s: float = GRID_SECONDS) -> float:
+    """Round a time of the event loop up to a multiple of ``grid_s``."""
+    return ceil(time / grid_s) * grid_s
 
 
 def _size_of(services: frozenset[str] | None) -> int:
@@ -366,8 +366,10 @@ class Subscription:
         "_waiter",
         "actor",
         "client",
+        "grid_s",
         "hidden",
         "is_internal",
+        "is_passive",
         "regions",
         "services",
     )
@@ -394,6 +396,10 @@ class Subscription:
         self.hidden = hidden
         self.is_internal = False
         """True if the node itself has subscribed. Such a subscription is not listed as a watcher."""
+        self.is_passive = False
+        """True if something else follows the changes for this subscriber, and interrupts it. It gets only bookmarks."""
+        self.grid_s = 0.0
+        """If not 0, waits end at a multiple of this, so that many subscribers share one wake-up of the process."""
         self.regions = regions
         """If not empty, only changes of services imported from these regions are delivered."""
         self.services = services
@@ -414,6 +420,8 @@ class Subscription:
     @property
     def revision(self) -> int:
         """The revision up to which every matching change has been delivered."""
+        if self.is_passive:
+            return self._feed.revision
         if self._idle:
             return max(self._position, self._feed._waiters.revision)
         return self._position
@@ -449,6 +457,8 @@ class Subscription:
         self._deadline = now + self._wait_s
         if self._sink is not None and 10 * GRID_SECONDS <= self._wait_s < inf:
             self._deadline = on_grid(self._deadline)
+        elif self.grid_s and 0 < self._wait_s < inf:
+            self._deadline = on_grid(self._deadline, self.grid_s)
 
     def _set_timer(self) -> None:
         # Keep a timer that fires too early: setting a new one would make each delivery about 10% more expensive.
@@ -462,6 +472,17 @@ class Subscription:
         """End every timed wait with a bookmark from now on."""
         self._is_interrupted = True
         self._notify()
+
+    def activate(self) -> None:
+        """Let a passive subscription get the changes from now on."""
+        self.seek(self.revision)
+        self.is_passive = False
+        self._notify()
+
+    def interrupt_soon(self) -> None:
+        """Like ``interrupt``, for one of many subscriptions, whose tasks are then woken in batches."""
+        self._is_interrupted = True
+        self._feed._waiters.wake_soon(self._notify)
 
     def interrupt_on_nodes(self, topic: NodeTopic) -> None:
         """End every timed wait with a bookmark once one of Consul's nodes has changed."""
@@ -522,6 +543,8 @@ class Subscription:
         feed = self._feed
         if self not in feed.subscribers:
             raise RuntimeError("the subscription is closed")
+        if self.is_passive:
+            return None
         feed._waiters.match_now()
         if self._idle:
             return None
