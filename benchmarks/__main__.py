@@ -22,6 +22,7 @@ from benchmarks import (
     imports,
     java_clients,
     kubernetes,
+    large_lists,
     large_writes,
     overload,
     peers,
@@ -43,6 +44,7 @@ from benchmarks import (
 )
 from benchmarks.fleet import command as fleet
 from benchmarks.locks import command as locks
+from benchmarks.spring import command as spring
 from jepsen_lite.environment import isolate
 
 NAMED = {
@@ -62,6 +64,7 @@ NAMED = {
     "imports": imports.main,
     "java-clients": java_clients.main,
     "kubernetes": kubernetes.main,
+    "large-lists": large_lists.main,
     "large-writes": large_writes.main,
     "locks": locks.main,
     "overload": overload.main,
@@ -76,6 +79,7 @@ NAMED = {
     "scale": scale.main,
     "security": security.main,
     "slow-disk": slow_disk.main,
+    "spring": spring.main,
     "state": state.main,
     "summary": summary.main,
     "teams": teams.main,

@@ -199,10 +199,13 @@ def _eureka(directory: Path, options: Options) -> Iterator[Server]:
     server = old_servers.eureka(directory, EUREKA_DEFAULTS | retention, heap_mb=HEAP_MB)
     # The tests' flags trade throughput for a quick start.
     server.process.command = tuple(word for word in server.process.command if word not in spring.QUICK)
-    libraries = [Path(part).stem for part in spring.class_path("eureka-server").split(":")]
-    version = next(name.removeprefix("eureka-core-") for name in libraries if name.startswith("eureka-core-2"))
     with server.running():
-        yield Server(f"Eureka {version}", server.port, server.process.pid)
+        yield Server(f"Eureka {eureka_version()}", server.port, server.process.pid)
+
+
+def eureka_version() -> str:
+    libraries = [Path(part).stem for part in spring.class_path("eureka-server").split(":")]
+    return next(name.removeprefix("eureka-core-") for name in libraries if name.startswith("eureka-core-2"))
 
 
 def _filled(server: Server, options: Options) -> EurekaLoad:

@@ -8,12 +8,19 @@ from benchmarks.systems import content_of
 from jepsen_lite.http1 import Answer
 
 Cache = frozenset[str]
-"""The ids of the instances that a client knows. All instances of the benchmark are ``UP``."""
+"""The ids of the instances that a client knows, with ``DOWN`` appended to those that are not ``UP``."""
+DOWN = " (down)"
 
 
 class Instance(msgspec.Struct, rename="camel"):
     instance_id: str
     action_type: str = "ADDED"
+    status: str = "UP"
+
+    @property
+    def entry(self) -> str:
+        """The instance as an element of a ``Cache``."""
+        return self.instance_id if self.status == "UP" else self.instance_id + DOWN
 
 
 class Application(msgspec.Struct):
@@ -41,7 +48,8 @@ def decode(response: Answer) -> Applications:
 
 def hash_code(cache: Cache) -> str:
     """Eureka's hash code, which counts the instances by status."""
-    return f"UP_{len(cache)}_" if cache else ""
+    down = len([each for each in cache if each.endswith(DOWN)])
+    return "".join([f"{status}_{count}_" for status, count in (("DOWN", down), ("UP", len(cache) - down)) if count])
 
 
 class Reconciler:
@@ -55,7 +63,7 @@ class Reconciler:
     def load(self, full_list: Answer) -> Cache:
         """The cache of a client that has fetched ``full_list``."""
         if full_list.body not in self._full_lists:
-            self._full_lists[full_list.body] = self._intern({each.instance_id for each in decode(full_list).instances})
+            self._full_lists[full_list.body] = self._intern({each.entry for each in decode(full_list).instances})
         return self._full_lists[full_list.body]
 
     def apply(self, cache: Cache, delta: Answer) -> Cache | None:
@@ -64,10 +72,9 @@ class Reconciler:
         if key not in self._deltas:
             changes, ids = decode(delta), set(cache)
             for instance in changes.instances:
-                if instance.action_type == "DELETED":
-                    ids.discard(instance.instance_id)
-                else:
-                    ids.add(instance.instance_id)
+                ids -= {instance.instance_id, instance.instance_id + DOWN}
+                if instance.action_type != "DELETED":
+                    ids.add(instance.entry)
             updated = self._intern(ids)
             self._deltas[key] = updated if hash_code(updated) == changes.hash_code else None
         return self._deltas[key]

@@ -70,7 +70,8 @@ class EurekaLoad:
         await asyncio.gather(*(register_share(numbers) for numbers in self._shares(SENDERS)))
 
     async def register(self, connection: Connection, number: int) -> Answer | None:
-        path, body = FULL_LIST + _application(number), _registration(number, self._ids[number])
+        path = FULL_LIST + _application(number)
+        body = registration(_application(number), self._ids[number], _address(number), metadata_of(number))
         return await self._send(connection, "registrations", "POST", path, client_headers(number), body)
 
     async def poll(self, client: int, delay_s: float) -> None:
@@ -168,23 +169,24 @@ def _application(number: int) -> str:
     return service_id(number // INSTANCES_PER_SERVICE).upper()
 
 
-def _registration(number: int, instance_id: str) -> bytes:
+def registration(
+    application: str, instance_id: str, address: str, metadata: Mapping[str, str], status: str = "UP"
+) -> bytes:
     """An instance as Spring Cloud registers it, except that its lease outlives the run."""
-    address, application = _address(number), _application(number)
     url = f"http://{address}:8090"
     instance = {
         "instanceId": instance_id,
         "app": application,
         "hostName": address,
         "ipAddr": address,
-        "status": "UP",
+        "status": status,
         "overriddenStatus": "UNKNOWN",
         "port": {"$": 8090, "@enabled": "true"},
         "securePort": {"$": 443, "@enabled": "false"},
         "countryId": 1,
         "dataCenterInfo": {"@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "name": "MyOwn"},
         "leaseInfo": {"renewalIntervalInSecs": round(HEARTBEAT_S), "durationInSecs": HOUR_MS // 1000},
-        "metadata": metadata_of(number),
+        "metadata": metadata,
         "homePageUrl": f"{url}/",
         "statusPageUrl": f"{url}/actuator/info",
         "healthCheckUrl": f"{url}/actuator/health",
@@ -192,6 +194,6 @@ def _registration(number: int, instance_id: str) -> bytes:
         "secureVipAddress": application.lower(),
         "isCoordinatingDiscoveryServer": "false",
         "lastUpdatedTimestamp": str(DIRTY_TIMESTAMP),
-        "lastDirtyTimestamp": str(DIRTY_TIMESTAMP),
+        "lastDirtyTimestamp": str(DIRTY_TIMESTAMP + (0 if status == "UP" else 1)),
     }
     return orjson.dumps({"instance": instance})

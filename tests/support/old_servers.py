@@ -36,11 +36,13 @@ query_prefix "" { policy = "read" }
 class OldRegistry:
     """A server process on loopback."""
 
-    def __init__(self, kind: str, process: NodeProcess, port: int, path: str, ready_path: str) -> None:
+    def __init__(
+        self, kind: str, process: NodeProcess, port: int, path: str, ready_path: str, host: str = HOST
+    ) -> None:
         self.kind = kind
         self.process = process
         self.port = port
-        self.url = f"http://{HOST}:{port}{path}"
+        self.url = f"http://{host}:{port}{path}"
         """The address that ``artemis bridge`` takes."""
         self.http = httpx.Client(base_url=self.url, timeout=60, trust_env=False, verify=False)
         self._ready_path = ready_path

@@ -1,0 +1,1 @@
+"""Simulated Spring Cloud applications, which use a registry as Consul or as Eureka."""
