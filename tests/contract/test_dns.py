@@ -33,7 +33,7 @@ from artemis.model import Member
 from tests.support.examples import examples
 from tests.support.linked_node import at, in_failover
 from tests.support.loopback import LoopbackCluster
-from tests.support.name_server import HOST, Server, bound, instance, name_server, register
+from tests.support.name_server import HOST, Server, bound, in_order, instance, name_server, register
 
 
 def section(records: list[Any]) -> list[str]:
@@ -150,6 +150,21 @@ def test_every_name_above_an_existing_one_exists() -> None:
                     assert (await server.ask(above)).rcode() == dns.rcode.NOERROR, f"{above} above {name}"
             for name in (*missing, "2.orders.service", "3.down.service", "2.service", "c.service"):
                 assert (await server.ask(f"{name}.artemis.")).rcode() == dns.rcode.NXDOMAIN, name
+
+    asyncio.run(run())
+
+
+def test_identical_txt_records_are_sent_once() -> None:
+    async def run() -> None:
+        node = LoopbackCluster()["n1"]
+        versions = enumerate(("1", "2", "1", "1"))
+        await register(node, *(instance("orders", f"o{n}", f"10.0.0.{n}", metadata={"v": v}) for n, v in versions))
+        async with name_server(node) as server:
+            query = dns.message.make_query("orders.service.artemis.", "TXT")
+            for send in (dns.asyncquery.udp, dns.asyncquery.tcp):
+                # dnspython would otherwise merge the duplicates.
+                response = await send(query, HOST, timeout=5, port=server.port, one_rr_per_rrset=True)
+                assert sorted(in_order(response)) == ['"v=1"', '"v=2"']
 
     asyncio.run(run())
 

@@ -110,7 +110,7 @@ class Zone:
             case RdataType.SRV:
                 return self._srv_records(question, hosts, ttl_s)
             case RdataType.TXT:
-                texts = (host.text for host in hosts if host.text)
+                texts = dict.fromkeys(host.text for host in hosts if host.text)  # RFC 2181 forbids duplicates
                 return [record(QUESTION_NAME, RdataType.TXT, ttl_s, text) for text in texts], []
             case RdataType.SOA if question.name == self._name:
                 return [self._start_of_authority(question, found.revision, self._ttl_s)], []
