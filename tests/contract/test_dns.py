@@ -10,21 +10,25 @@ from subprocess import Popen
 from typing import Any
 
 import dns.asyncquery
+import dns.edns
 import dns.exception
 import dns.flags
 import dns.message
 import dns.opcode
 import dns.rcode
 import dns.rdatatype
+import dns.rrset
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.protocols.common.targets import SkippedInstances
+from artemis.api.protocols.dns.access import ClientPolicy
 from artemis.api.protocols.dns.messages import QueryBatch
 from artemis.api.protocols.dns.node_client import NodeClient
 from artemis.api.protocols.dns.process import DnsProcess
+from artemis.api.protocols.dns.wire import HEADER_BYTES, header_only, truncated_response
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
@@ -169,6 +173,31 @@ def test_identical_txt_records_are_sent_once() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("reason", ["not allowed", "rate limit", "opcode", "opcode over TCP", "other zone"])
+def test_a_rejection_has_an_opt_record_if_the_query_has_one(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Loopback is always allowed, and never limited.
+    monkeypatch.setattr(ClientPolicy, "_is_allowed", lambda *_: reason != "not allowed")
+    monkeypatch.setattr(ClientPolicy, "admits", lambda *_: reason != "rate limit")
+    rcode = {"not allowed": "REFUSED", "other zone": "REFUSED", "rate limit": "NOERROR"}.get(reason, "NOTIMP")
+    name = "example." if reason == "other zone" else "artemis."
+    send = dns.asyncquery.tcp if reason == "opcode over TCP" else dns.asyncquery.udp
+    cookie = dns.edns.GenericOption(dns.edns.COOKIE, bytes(8))
+
+    async def run() -> None:
+        async with name_server(LoopbackCluster()["n1"]) as server:
+            for options in ({}, {"use_edns": 0}, {"want_dnssec": True}, {"use_edns": 0, "options": [cookie]}):
+                query = dns.message.make_query(name, "SOA", **options)
+                if rcode == "NOTIMP":
+                    query.set_opcode(dns.opcode.NOTIFY)
+                    query.answer.append(dns.rrset.from_text(name, 0, "IN", "SOA", "ns.artemis. a.artemis. 1 2 3 4 5"))
+                response = await send(query, HOST, timeout=5, port=server.port)
+                assert dns.rcode.to_text(response.rcode()) == rcode
+                assert bool(response.flags & dns.flags.TC) == (reason == "rate limit")
+                assert (response.edns, response.ednsflags, response.options) == (query.edns, query.ednsflags, ())
+
+    asyncio.run(run())
+
+
 def test_an_instance_out_of_traffic_leaves_soon() -> None:
     async def run() -> None:
         node = LoopbackCluster()["n1"]
@@ -261,6 +290,18 @@ def test_no_datagram_stops_the_server(sent: list[bytes | list[tuple[int, int]]])
         assert failed == []
 
     asyncio.run(run())
+
+
+@settings(max_examples=examples(300))
+@given(CHANGES, st.integers(HEADER_BYTES, len(QUESTION)))
+@example([(12, 0xC0), (14, 1), (15, 1), (16, 1), (17, 1), (18, 0), (19, 0), (20, 41)], 29)  # a compressed question
+def test_no_rejection_is_longer_than_its_query(changes: list[tuple[int, int]], size: int) -> None:
+    changed = bytearray(QUESTION)
+    for position, value in changes:
+        changed[position] = value
+    message = bytes(changed[:size])
+    assert len(header_only(message, dns.rcode.REFUSED)) <= size
+    assert len(truncated_response(message)) <= size
 
 
 def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,6 +29,9 @@ TCP_BYTES_MAX = 65_535
 QR, AA, TC, RD = 0x8000, 0x0400, 0x0200, 0x0100
 _OPCODE = 0x7800
 _DNSSEC_OK = 0x8000
+_LABEL_BYTES_MAX = 63
+_RECORD_FIELDS = struct.Struct("!HHIH")
+"""Type, class, TTL and data length, which follow the name of a record."""
 
 QUESTION_NAME = b"\xc0\x0c"
 """A compression pointer to the name in the question."""
@@ -129,10 +132,7 @@ def encode_response(
     An oversized response loses the additional section first, then answer records from the end. It is cut before the
     records are rotated, so clients that use a truncated response do not see servers come and go.
     """
-    opt = b""
-    if question.edns is not None:
-        extended = (rcode >> 4) << 24 | (_DNSSEC_OK if question.wants_dnssec else 0)
-        opt = b"\0" + struct.pack("!HHIH", RdataType.OPT, EDNS_BYTES_MAX, extended, 0)
+    opt = b"" if question.edns is None else _opt_record(rcode, wants_dnssec=question.wants_dnssec)
     room = question.bytes_max - HEADER_BYTES - question.name_bytes - TYPE_AND_CLASS_BYTES - len(opt) - len(authority)
     included: list[bytes] = []
     if one_answer:
@@ -152,13 +152,53 @@ def encode_response(
 
 
 def header_only(message: bytes, rcode: Rcode) -> bytes:
-    """Return a response to ``message`` that consists of a header with ``rcode``."""
+    """Return a header with ``rcode``, and an OPT record if ``message`` has one. It is no longer than ``message``."""
     flags = int.from_bytes(message[2:4], "big")
-    return message[:2] + struct.pack("!5H", QR | flags & (_OPCODE | RD) | rcode, 0, 0, 0, 0)
+    # The OPT record of a malformed message cannot be relied on.
+    opt = b"" if rcode == Rcode.FORMERR else _opt_in_response_to(message)
+    return message[:2] + struct.pack("!5H", QR | flags & (_OPCODE | RD) | rcode, 0, 0, 0, bool(opt)) + opt
 
 
 def truncated_response(message: bytes) -> bytes:
     """Return an empty response that makes the client retry over TCP. It is no longer than ``message``."""
     end = message.find(b"\0", HEADER_BYTES) + 1 + TYPE_AND_CLASS_BYTES
     flags = int.from_bytes(message[2:4], "big")
-    return message[:2] + struct.pack("!5H", QR | TC | flags & RD, 1, 0, 0, 0) + message[HEADER_BYTES:end]
+    opt = _opt_in_response_to(message)
+    if end + len(opt) > len(message):  # the question is missing or malformed
+        opt = b""
+    head = struct.pack("!5H", QR | TC | flags & RD, 1, 0, 0, bool(opt))
+    return message[:2] + head + message[HEADER_BYTES:end] + opt
+
+
+def _opt_record(rcode: Rcode, *, wants_dnssec: bool) -> bytes:
+    extended = (rcode >> 4) << 24 | (_DNSSEC_OK if wants_dnssec else 0)
+    return b"\0" + struct.pack("!HHIH", RdataType.OPT, EDNS_BYTES_MAX, extended, 0)
+
+
+def _opt_in_response_to(message: bytes) -> bytes:
+    """Return an OPT record if ``message`` has one (RFC 6891, section 6.1.1), or else b"".
+
+    This only skips over the records. Parsing them with dnspython would make a rejected flood as costly as a served one.
+    """
+    questions, answers, authorities, additional = struct.unpack_from("!4H", message, 4)
+    offset = HEADER_BYTES
+    try:
+        for _ in range(questions):
+            offset = _end_of_name(message, offset) + TYPE_AND_CLASS_BYTES
+        for number in range(answers + authorities + additional):
+            offset = _end_of_name(message, offset)
+            rdtype, _, ttl, data_bytes = _RECORD_FIELDS.unpack_from(message, offset)
+            if rdtype == RdataType.OPT and number >= answers + authorities:
+                return _opt_record(Rcode.NOERROR, wants_dnssec=bool(ttl & _DNSSEC_OK))
+            offset += _RECORD_FIELDS.size + data_bytes
+    except (IndexError, struct.error):
+        pass  # the message is shorter than its header says
+    return b""
+
+
+def _end_of_name(message: bytes, offset: int) -> int:
+    """Return the offset after the name that starts at ``offset``. Raises ``IndexError``."""
+    while 0 < message[offset] <= _LABEL_BYTES_MAX:
+        offset += 1 + message[offset]
+    # A name ends with the root label, or with a compression pointer of two bytes.
+    return offset + (2 if message[offset] else 1)
