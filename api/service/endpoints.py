@@ -44,6 +44,13 @@ def endpoint_of(instance: Instance) -> tuple[str, bool, int, Scheme] | None:
     return *host, port if port <= PORT_MAX else 0, spoken
 
 
+def with_final_dot(host: str, instance: Instance) -> str:
+    """Restore the final dot of a host from ``endpoint_of``, if it has one. It turns off a resolver's search domains."""
+    url = _URL.fullmatch(instance.url or "")
+    registered = ((instance.ip or "").strip(), url[3] if url else None)
+    return f"{host}." if f"{host}." in registered else host
+
+
 def _without_root(name: str | None) -> tuple[str, bool] | None:
     """Parse a fully qualified name such as ``db.example.``, which ends with the dot of the root zone."""
     return parse_host(name[:-1]) if name and name.endswith(".") else None

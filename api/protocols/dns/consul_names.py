@@ -9,7 +9,7 @@ from artemis.api.protocols.dns.hosts import host_at, host_of_member, txt_data
 from artemis.api.protocols.dns.messages import Host
 from artemis.api.service.consul.node_addresses import NodeAddresses
 from artemis.api.service.discovery.catalog import CatalogReads
-from artemis.api.service.endpoints import endpoint_of
+from artemis.api.service.endpoints import endpoint_of, with_final_dot
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer, weight
 from artemis.catalog.alarms import node_name_of
@@ -39,8 +39,12 @@ class ConsulNames:
             return None
         if with_text:
             return [Host(b"", text=txt_data([_txt_string(*entry)])) for entry in node.meta.items()]
-        endpoint = endpoint_of(Instance(service_id="", instance_id="", ip=node.address))
-        return [] if endpoint is None else [host_at(endpoint[0])]
+        instance = Instance(service_id="", instance_id="", ip=node.address)
+        endpoint = endpoint_of(instance)
+        if endpoint is None:
+            return []
+        host, is_name, *_ = endpoint
+        return [host_at(with_final_dot(host, instance) if is_name else host)]
 
     async def any_node_ends_with(self, labels: str) -> bool:
         """Whether the name of a node ends with ``.<labels>``."""

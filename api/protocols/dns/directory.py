@@ -35,6 +35,7 @@ from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint, Router, RoutingTable
+from artemis.api.service.endpoints import with_final_dot
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, weight
 from artemis.catalog.roles import PRIMARY_TAG, PRIMARY_TOKEN
@@ -216,7 +217,7 @@ class NameDirectory:
             for endpoint in self._skipped.endpoints(VIEW, serving, table):
                 if endpoint.gets_traffic and (tag is None or tag in map(canonical, endpoint.tags)):
                     host = host_at(
-                        endpoint.host,
+                        with_final_dot(endpoint.host, endpoint.instance) if endpoint.is_name else endpoint.host,
                         endpoint.port,
                         endpoint.weight if endpoint.share is None else weights[endpoint.share.fraction],
                         _txt_data(endpoint) if with_text else b"",

@@ -63,6 +63,7 @@ class Host(msgspec.Struct, frozen=True, array_like=True, gc=False):
     address: bytes
     """A packed IPv4 or IPv6 address. Empty if the host has only a name."""
     name: str = ""
+    """With a final dot if it was registered with one."""
     port: int = 0
     weight: int = 0
     text: bytes = b""

@@ -56,8 +56,8 @@ class Zone:
         return None
 
     def contains(self, host: str) -> bool:
-        """Whether a host name, in lower case and without a trailing dot, is in this zone."""
-        return f".{host}".endswith(self._suffix)
+        """Whether a host name, in lower case, is in this zone."""
+        return f".{host}".removesuffix(".").endswith(self._suffix)
 
     def relative_name(self, name: dns.name.Name) -> str:
         """Return a name of this zone in lower case, without the zone."""
@@ -152,6 +152,7 @@ class Zone:
 
 def _wire(host: str) -> bytes:
     """Encode a host name in lower case."""
+    host = host.removesuffix(".")
     if _PLAIN_NAME.fullmatch(host):  # ten times as fast as dnspython, which matters for thousands of names
         return b"".join([len(label).to_bytes() + label for label in host.lower().encode().split(b".")]) + b"\0"
     return dns.name.from_text(host).to_digestable()
