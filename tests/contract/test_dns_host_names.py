@@ -1,4 +1,7 @@
-"""The setting ``dns_resolve_hosts``. The system's resolver is replaced, so that no test sends it a query."""
+"""The setting ``dns_resolve_hosts``. The system's resolver is replaced, so that no test sends it a query.
+
+``test_dns_system_resolver.py`` has the tests with the real one.
+"""
 
 import asyncio
 import contextlib
@@ -11,9 +14,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from artemis.api.protocols.dns import directory, host_names, system_resolver
+from artemis.api.protocols.dns import directory, host_lookup, host_names, system_resolver
+from artemis.api.protocols.dns.consul_names import ConsulNames
 from jepsen_lite.waiting import until_async
+from tests.support.consul_agent import SETTINGS, A, Host, put
 from tests.support.examples import examples
+from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.name_server import instance, name_server, register
 
@@ -24,10 +30,15 @@ TEMPORARY_FAILURE = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name
 
 
 class Resolver:
-    """Stands in for ``socket.getaddrinfo``. A name that begins with ``slow`` blocks until ``released`` is set."""
+    """Stands in for ``socket.getaddrinfo``. A name that begins with ``slow`` blocks until ``released`` is set.
+
+    ``query`` stands in for the name servers. They fail for a name whose entry is an error.
+    """
 
     def __init__(self):
         self.names = {}
+        self.canonical_names = {}
+        self.failing_types = set()
         self.asked = Counter()
         self.released = threading.Event()
 
@@ -39,7 +50,11 @@ class Resolver:
         result = self.names.get(name, socket.gaierror(socket.EAI_NONAME, "Name or service not known"))
         if isinstance(result, OSError):
             raise type(result)(*result.args)
-        return [(0, 0, 0, "", (address, 0)) for address in result]
+        return [(0, 0, 0, self.canonical_names.get(name, name), (address, 0)) for address in result]
+
+    def query(self, _resolver, name, rdtype, _is_in_zone):
+        has_failed = isinstance(self.names.get(name.removesuffix(".")), OSError) or rdtype in self.failing_types
+        return "failed" if has_failed else "absent"
 
     async def until_asked_again(self, server, name):
         """Query until a lookup that began after this call has ended."""
@@ -58,9 +73,13 @@ def anyio_backend():
 
 
 @pytest.fixture
-def resolver(monkeypatch):
+def resolver(monkeypatch, tmp_path):
     found = Resolver()
-    monkeypatch.setattr(system_resolver, "getaddrinfo", found)
+    monkeypatch.setattr(host_lookup, "getaddrinfo", found)
+    monkeypatch.setattr(host_lookup, "_query", found.query)
+    monkeypatch.setattr(host_lookup, "HOSTS_FILE", tmp_path / "hosts")
+    monkeypatch.setattr(host_lookup, "RESOLV_CONF", tmp_path / "resolv.conf")
+    host_lookup.RESOLV_CONF.write_text("nameserver 127.0.0.1\nsearch .\n")
     # So that a query waits for its lookups on a slow machine too.
     monkeypatch.setattr(host_names, "SHORT_WAIT_S", 4.0)
     yield found
@@ -162,6 +181,58 @@ async def test_an_address_follows_its_name_and_outlives_a_failure(resolver, refr
         await until_async(lambda: server.records(DB), equals=["pg.example."])
 
 
+async def test_a_family_outlives_its_failure_but_not_its_withdrawal(resolver, refreshes_often):
+    resolver.names["pg.example"] = ["10.0.0.5", "fd00::5"]
+    async with serving(db=["pg.example"]) as server:
+        assert await server.records(DB) == ["10.0.0.5"]
+        resolver.failing_types = {"A"}
+        resolver.names["pg.example"] = ["fd00::6"]
+        await until_async(lambda: server.records(DB, "AAAA"), equals=["fd00::6"])
+        assert await server.records(DB) == ["10.0.0.5"]
+        resolver.failing_types = set()
+        await until_async(lambda: server.records(DB), equals=[])
+
+
+async def test_a_name_ends_with_its_line_in_the_hosts_file(resolver, refreshes_often):
+    host_lookup.HOSTS_FILE.write_text("bad pg.example\n10.0.0.9 pg.example.org # pg.example\n10.0.0.5\tpg PG.example")
+    resolver.names["pg.example"] = ["10.0.0.5"]
+    async with serving(db=["pg.example."]) as server:
+        assert await server.records(DB) == ["10.0.0.5"]
+        resolver.names = dict.fromkeys(("pg.example", "pg.example."), TEMPORARY_FAILURE)
+        await resolver.until_asked_again(server, "pg.example")
+        assert await server.records(DB) == ["10.0.0.5"]
+        host_lookup.HOSTS_FILE.write_text("# 10.0.0.5 pg.example\n")
+        await until_async(lambda: server.records(DB), equals=["pg.example."])
+
+
+async def test_the_resolver_gets_the_final_dot(resolver):
+    resolver.names = {"pg.example.": ["10.0.0.5"], "pg.example": ["10.0.0.6"]}
+    by_url = instance("url", "i", None, url="http://PG.example.:80/")
+    async with serving(by_url, db=["pg.example."], short=["pg.example"], inner=[DB]) as server:
+        for service, address in {"db": "10.0.0.5", "url": "10.0.0.5", "inner": "10.0.0.5", "short": "10.0.0.6"}.items():
+            assert await server.records(f"{service}.service.artemis.") == [address]
+
+
+async def test_the_resolver_gets_the_final_dot_of_a_node_or_member(resolver):
+    resolver.names = {"pg.example.": ["10.0.0.5"], "pg.example": ["10.0.0.6"]}
+    node = LoopbackCluster("n1", url="http://pg.example.:8080")["n1"]
+    body = {"Node": "db1", "Address": "pg.example."}
+    await asyncio.to_thread(put, Host(Api(node, SETTINGS), A), "catalog/register", body)
+    async with name_server(node, consul=ConsulNames(node, lambda: False), resolve_hosts=True) as server:
+        for name in ("db1", "n1"):
+            assert await server.records(f"{name}.node.lab.artemis.") == ["10.0.0.5"]
+
+
+async def test_a_result_within_the_zone_is_followed_unless_it_is_a_loop(resolver):
+    host_lookup.RESOLV_CONF.write_text("nameserver 127.0.0.1\nsearch service.artemis corp.example\n")
+    for number, name in enumerate(("db", "cache")):
+        resolver.names |= {name: ["10.9.9.9"], f"{name}.corp.example.": [f"10.0.1.{number}"]}
+        resolver.canonical_names[name] = f"{name}.service.artemis"
+    async with serving(db=["db"], web=["cache"], cache=["10.0.0.1"]) as server:
+        assert await server.records("web.service.artemis.") == ["10.0.0.1"]
+        assert await server.records(DB) == ["10.0.1.0"]
+
+
 @pytest.mark.parametrize("host", ["slow.example", "failing.example"])
 async def test_a_name_that_is_not_resolved_yet_is_a_server_failure(resolver, refreshes_often, waits_briefly, host):
     resolver.names[host] = TEMPORARY_FAILURE
@@ -224,7 +295,7 @@ async def test_the_cache_and_the_addresses_of_a_name_are_bounded(resolver, monke
     monkeypatch.setattr(directory, "FRESH_MS", 10)
     resolver.names = {"pg.example": [f"10.0.1.{number}" for number in range(100)], "new.example": ["10.0.0.7"]}
     async with serving(db=["pg.example"], new=["new.example"]) as server:
-        assert len(await server.records(DB)) == system_resolver.ADDRESSES_MAX
+        assert len(await server.records(DB)) == host_lookup.ADDRESSES_MAX
         assert await server.records("new.service.artemis.") == "SERVFAIL"
         await until_async(lambda: "host names are in use, which is the limit" in caplog.text)
         monkeypatch.setattr(system_resolver, "UNUSED_S", 0)
@@ -250,6 +321,6 @@ def test_names_within_the_zone_lead_to_the_reachable_addresses_and_never_loop(ho
                 assert await server.records(f"{service}.service.artemis.") == reachable(service)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(system_resolver, "getaddrinfo", resolver := Resolver())
+        patch.setattr(host_lookup, "getaddrinfo", resolver := Resolver())
         asyncio.run(run())
     assert not resolver.asked

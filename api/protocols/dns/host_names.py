@@ -1,14 +1,15 @@
 """Replaces the host names of instances by their addresses, for the setting ``dns_resolve_hosts``.
 
 Forwarders and proxies do not follow a CNAME or an SRV target that leaves the zone. A host name within the zone is
-followed here and never given to the system's resolver, which might ask this server.
+followed here and never given to the system's resolver, which might ask this server. So is an *alias*: a name
+within the zone at which the system's resolver arrives through a search domain or a CNAME.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from math import inf
 from time import monotonic
 from typing import NamedTuple
@@ -68,16 +69,12 @@ class HostNames:
         hosts = decode_hosts(found.hosts) if rdtype in _RESOLVED_TYPES else []
         if not any(host.name for host in hosts):
             return found, inf
-        inner = await self._follow_inner_names(hosts)
-        reached = [*hosts, *(host for each in inner.values() for host in each.hosts)]
-        names = [name for name in _names_of(reached) if not self._zone.contains(name)]
-        outer = self._resolver.request(names)
-        await self._wait(outer.values(), has_address=any(host.address for host in reached))
+        inner, outer = await self._follow(hosts)
         expires_at = monotonic() + found.fresh_ms / 1000
 
-        addresses = {name: _addresses_of(name, inner, outer) for name in _names_of(hosts)}
+        addresses = _addresses_by_name(_names_of(hosts), inner, outer)
         if not any(addresses.values()) and not any(host.address for host in hosts):
-            is_unknown = any(each.addresses is None for each in outer.values())
+            is_unknown = any(each.result.addresses is None for each in outer.values())
             if is_unknown or any(each.found.state == "unable" for each in inner.values()):
                 return UNAVAILABLE, expires_at
         # Without an address, a name within the zone would be a CNAME that leads nowhere, or back to itself.
@@ -86,15 +83,32 @@ class HostNames:
         is_volatile = found.is_volatile or any(each.found.is_volatile for each in inner.values())
         return replace(found, hosts=encode_hosts(expanded), is_volatile=is_volatile), expires_at
 
-    async def _follow_inner_names(self, hosts: list[Host]) -> dict[str, _Inner]:
-        """Look up the host names within the zone, and those that they lead to. Each is visited once."""
+    async def _follow(self, hosts: list[Host]) -> tuple[dict[str, _Inner], dict[str, Resolution]]:
+        """Look up all names that ``hosts`` lead to. Return those within the zone, and those outside it."""
         inner: dict[str, _Inner] = {}
-        room = INNER_HOSTS_MAX
+        outer: dict[str, Resolution] = {}
+        began_at = inf
+        pending = hosts
+        while True:
+            await self._follow_inner_names(pending, inner)
+            reached = [*hosts, *(host for each in inner.values() for host in each.hosts)]
+            names = [name for name in _names_of(reached) if not self._zone.contains(name) and name not in outer]
+            outer |= self._resolver.request(names)
+            began_at = min(began_at, monotonic())
+            await self._wait(outer.values(), began_at, has_address=any(host.address for host in reached))
+            aliases = (alias for each in outer.values() for alias in each.result.aliases)
+            pending = [Host(b"", alias) for alias in aliases if alias not in inner]
+            if not pending or len(inner) >= INNER_NAMES_MAX:
+                return inner, outer
+
+    async def _follow_inner_names(self, hosts: list[Host], inner: dict[str, _Inner]) -> None:
+        """Add the host names within the zone to ``inner``, and those that they lead to. Each is visited once."""
+        room = INNER_HOSTS_MAX - sum(len(each.hosts) for each in inner.values())
         while True:
             names = [name for name in _names_of(hosts) if self._zone.contains(name) and name not in inner]
             names = names[: INNER_NAMES_MAX - len(inner)]
             if not names:
-                return inner
+                return
             hosts = []
             for name, found in zip(names, await asyncio.gather(*map(self._find, names)), strict=True):
                 own = decode_hosts(found.hosts)[:room] if room else []
@@ -107,7 +121,7 @@ class HostNames:
         found = self._zone.decode_address_name(name)
         return found or (await self._node.find((self._zone.relative_name(name), False))).found
 
-    async def _wait(self, resolutions: Collection[Resolution], *, has_address: bool) -> None:
+    async def _wait(self, resolutions: Collection[Resolution], began_at: float, *, has_address: bool) -> None:
         """Wait briefly for the lookups that the response depends on. Routine refreshes and slow names delay nothing."""
         outdated_before = monotonic() - 2 * self._resolver.refresh_s
         awaited = {
@@ -117,12 +131,13 @@ class HostNames:
         }
         if not awaited or self._waiters >= WAITERS_MAX:
             return
-        started_at = max(awaited.values())
+        # A query that follows aliases waits several times, and those waits must not add up.
+        started_at = min(max(awaited.values()), began_at)
         self._waiters += 1
         try:
             if (left_s := started_at + SHORT_WAIT_S - monotonic()) > 0:
                 await asyncio.wait(awaited, timeout=left_s)
-            while not has_address and not any(each.addresses for each in resolutions):
+            while not has_address and not any(each.result.addresses for each in resolutions):
                 running = [lookup for lookup in awaited if not lookup.done()]
                 left_s = started_at + WAIT_S - monotonic()
                 if not running or left_s <= 0:
@@ -133,7 +148,7 @@ class HostNames:
 
 
 def _name_of(host: Host) -> str:
-    return host.name.lower().removesuffix(".")
+    return host.name.lower()
 
 
 def _names_of(hosts: list[Host]) -> Iterator[str]:
@@ -141,21 +156,56 @@ def _names_of(hosts: list[Host]) -> Iterator[str]:
     return iter(dict.fromkeys([_name_of(host) for host in hosts if host.name]))
 
 
-def _addresses_of(name: str, inner: Mapping[str, _Inner], outer: Mapping[str, Resolution]) -> list[bytes]:
-    """The distinct addresses that a host name leads to."""
-    addresses: list[bytes] = []
-    pending, seen = [name], {name}
+def _addresses_by_name(
+    names: Iterable[str], inner: Mapping[str, _Inner], outer: Mapping[str, Resolution]
+) -> dict[str, list[bytes]]:
+    """The distinct addresses that each of ``names`` leads to."""
+    edges = {name: list(_names_of(each.hosts)) for name, each in inner.items()}
+    chosen = _choose_aliases(edges, inner, outer)
+    edges |= {name: [alias] for name, alias in chosen.items()}
+
+    def addresses_of(start: str) -> list[bytes]:
+        addresses: list[bytes] = []
+        for name in _reachable(start, edges):
+            if name in inner:
+                addresses += [host.address for host in inner[name].hosts if host.address]
+            elif name in outer and name not in chosen:
+                addresses += outer[name].result.addresses or ()
+        return list(dict.fromkeys(addresses))
+
+    # Thousands of names may have the same alias, which is then followed only once.
+    targets = {name: chosen.get(name, name) for name in names}
+    by_target = {target: addresses_of(target) for target in set(targets.values())}
+    return {name: by_target[target] for name, target in targets.items()}
+
+
+def _choose_aliases(
+    inner_edges: Mapping[str, list[str]], inner: Mapping[str, _Inner], outer: Mapping[str, Resolution]
+) -> dict[str, str]:
+    """For each name that has one, its first alias that exists and does not lead back to the name.
+
+    The other names have their own addresses, which are those of the next search domain.
+    """
+    aliases = {name: each.result.aliases for name, each in outer.items() if each.result.aliases}
+    edges = {**inner_edges, **aliases}
+    missing = {name for name, each in inner.items() if each.found.state == "missing"}
+    existing = {alias for own in aliases.values() for alias in own} - missing
+    reachable = {alias: _reachable(alias, edges) for alias in existing}
+    chosen = {}
+    for name, own in aliases.items():
+        if usable := [alias for alias in own if alias in reachable and name not in reachable[alias]]:
+            chosen[name] = usable[0]
+    return chosen
+
+
+def _reachable(start: str, edges: Mapping[str, Collection[str]]) -> Collection[str]:
+    """``start`` and all names that it leads to, in a stable order."""
+    pending, seen = [start], {start: None}
     while pending:
-        current = pending.pop()
-        if current in outer:
-            addresses += outer[current].addresses or ()
-        elif current in inner:
-            hosts = inner[current].hosts
-            addresses += [host.address for host in hosts if host.address]
-            new = [each for each in _names_of(hosts) if each not in seen]
-            seen.update(new)
-            pending += new
-    return list(dict.fromkeys(addresses))
+        new = [name for name in edges.get(pending.pop(), ()) if name not in seen]
+        seen.update(dict.fromkeys(new))
+        pending += new
+    return seen
 
 
 def _expand(hosts: list[Host], addresses: Mapping[str, list[bytes]], *, is_srv: bool) -> list[Host]:

@@ -40,7 +40,8 @@ async def serve(setup: DnsServerSettings) -> None:
 
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=setup.node_fd))
     node = NodeClient(reader, writer, report)
-    zone, resolver = Zone(setup.domain, setup.region, setup.ttl_s), SystemResolver()
+    zone = Zone(setup.domain, setup.region, setup.ttl_s)
+    resolver = SystemResolver(zone.contains)
     responder = Responder(zone, node, HostNames(zone, node, resolver) if setup.resolve_hosts else None)
     udp = socket.socket(fileno=setup.udp_fd)
     tcp = socket.socket(fileno=setup.tcp_fd)

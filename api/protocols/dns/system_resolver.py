@@ -7,27 +7,29 @@ refreshed in the background when it is used after ``REFRESH_S``.
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
-from ipaddress import ip_address
+from dataclasses import dataclass, field
 from math import inf
-from socket import getaddrinfo
 from time import monotonic
+
+import dns.exception
+
+from artemis.api.protocols.dns.host_lookup import HostLookup, LookupResult
 
 NAMES_MAX = 10_000
 UNUSED_S = 60.0
 """A full cache evicts only a name that was not queried for this long, so that new names cannot displace busy ones."""
-ADDRESSES_MAX = 16
-"""For each name and address family."""
 REFRESH_S = 5.0
 REFRESHES_PER_S = 200
 """With more than 1,000 names, the interval grows to keep the refreshes below this rate."""
 THREADS_MAX = 768
-"""Each lookup holds a socket. With the TCP connections, they fit into the usual limit of 1,024 open files."""
+"""Each lookup holds a socket. With the TCP connections, they fit into the usual limit of 1,024 open files.
+
+A query to the name servers holds a second file. If there is none left, it counts as a failure, which keeps addresses.
+"""
 GROUP_THREADS_MAX = 256
 """For the names of one service, and for all names whose last lookup was slow. The rest is left to other names."""
 SLOW_S = 1.0
@@ -37,22 +39,11 @@ START_S = 0.05
 WARNING_INTERVAL_S = 10.0
 
 
-def look_up(name: str) -> tuple[bytes, ...]:
-    """Return the packed addresses of a name in a stable order, IPv4 first. Blocks, and raises ``OSError``."""
-    found = getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM)
-    addresses = {ip_address(address[0]).packed for *_, address in found}
-    ipv4, ipv6 = (sorted(each for each in addresses if len(each) == size)[:ADDRESSES_MAX] for size in (4, 16))
-    return (*ipv4, *ipv6)
-
-
 @dataclass(slots=True)
 class Resolution:
     """What is known about one host name. The times are monotonic."""
 
-    addresses: tuple[bytes, ...] | None = None
-    """Empty if the resolver says that the name has none. None if the resolver has never answered."""
-    has_failed: bool = False
-    """Whether the last lookup found no address."""
+    result: LookupResult = field(default_factory=LookupResult)
     was_slow: bool = False
     """Whether the last lookup took over ``SLOW_S``, as one does that waits for the resolver's timeout."""
     used_at: float = -inf
@@ -73,7 +64,8 @@ class _Group:
 class SystemResolver:
     """Looks up host names in the background, at most once at a time each."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_in_zone: Callable[[str], bool]) -> None:
+        self._is_in_zone = is_in_zone
         self._names = OrderedDict[str, Resolution]()
         """The least recently used first."""
         self._threads = asyncio.Semaphore(THREADS_MAX)
@@ -128,28 +120,24 @@ class SystemResolver:
         return resolution
 
     async def _refresh(self, name: str, resolution: Resolution, group: _Group) -> None:
+        former = resolution.result
         try:
             async with group.threads, self._threads:
                 async with group.starts:
-                    thread = _LookupThread(name)
+                    thread = _LookupThread(HostLookup(name, former, self._is_in_zone), former)
                     with suppress(TimeoutError):
                         async with asyncio.timeout(START_S):
                             await thread.done.wait()
                 await thread.done.wait()
             resolution.was_slow = thread.duration_s > SLOW_S
-            resolution.addresses = thread.take_result()
-            resolution.has_failed = False
-        except (OSError, RuntimeError) as exc:  # RuntimeError: the system refuses another thread
-            code = exc.errno if isinstance(exc, socket.gaierror) else None
-            # Only a missing name ends its last addresses. glibc also reports "no data" if just the query for A failed.
-            if code == socket.EAI_NONAME or (code == socket.EAI_NODATA and not resolution.addresses):
-                resolution.addresses = ()
-            if not resolution.has_failed:
-                kept = "; its last addresses are still served" if resolution.addresses else ""
-                self._warn(name, f"{exc}{kept}")
-            resolution.has_failed = True
+            resolution.result = thread.result
+        except RuntimeError as exc:  # the system refuses another thread
+            resolution.result = former._replace(error=str(exc))
         finally:
             resolution.lookup, resolution.finished_at = None, monotonic()
+        if resolution.result.error and not former.error:
+            kept = "; its last addresses are still served" if resolution.result.addresses else ""
+            self._warn(name, f"{resolution.result.error}{kept}")
 
     def _warn(self, name: str, reason: str) -> None:
         """Warn at a limited rate, because an outage of the resolver concerns every name."""
@@ -159,28 +147,21 @@ class SystemResolver:
 
 
 class _LookupThread:
-    """Runs ``look_up`` in a daemon thread. An executor's threads would delay the exit of the process."""
+    """Runs a lookup in a daemon thread. An executor's threads would delay the exit of the process."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, lookup: HostLookup, former: LookupResult) -> None:
         self.done = asyncio.Event()
         self.duration_s = 0.0
-        self._addresses: tuple[bytes, ...] = ()
-        self._errors: list[OSError] = []
-        arguments = name, asyncio.get_running_loop()
+        self.result = former
+        arguments = lookup, asyncio.get_running_loop()
         threading.Thread(target=self._run, args=arguments, name="getaddrinfo", daemon=True).start()
 
-    def take_result(self) -> tuple[bytes, ...]:
-        """Return the addresses, or raise the ``OSError``. Keeping the error here would create a reference cycle."""
-        if self._errors:
-            raise self._errors.pop()
-        return self._addresses
-
-    def _run(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
+    def _run(self, lookup: HostLookup, loop: asyncio.AbstractEventLoop) -> None:
         began = monotonic()
         try:
-            self._addresses = look_up(name)
-        except (OSError, ValueError) as exc:
-            self._errors.append(exc if isinstance(exc, OSError) else OSError(str(exc)))
+            self.result = lookup.run()
+        except (OSError, ValueError, dns.exception.DNSException) as exc:
+            self.result = self.result._replace(error=str(exc))
         self.duration_s = monotonic() - began
         with suppress(RuntimeError):  # the event loop has closed
             loop.call_soon_threadsafe(self.done.set)

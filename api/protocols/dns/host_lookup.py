@@ -1,0 +1,234 @@
+"""One blocking lookup of a host name, given the result of the previous one.
+
+Addresses come only from ``getaddrinfo``, but its errors do not tell an outage from a withdrawn address. With
+``hosts: files dns myhostname``, SERVFAIL arrives as "no such name", and if only the query for one address family fails,
+there is no error at all. So when a family that DNS supplied disappears, DNS itself is asked why.
+
+A search domain or a CNAME can lead ``getaddrinfo`` into our own zone. Those addresses are our own earlier response, so
+only the name is used. It may lead back to the host name, so the other search domains are tried as well.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property
+from ipaddress import ip_address
+from pathlib import Path
+from socket import getaddrinfo
+from typing import Literal, NamedTuple
+
+import dns.exception
+import dns.flags
+import dns.name
+import dns.resolver
+
+HOSTS_FILE = Path("/etc/hosts")
+RESOLV_CONF = Path("/etc/resolv.conf")
+ADDRESSES_MAX = 16
+"""For each name and address family."""
+NAME_SERVERS_MAX = 3
+"""The system's resolver ignores further ones."""
+
+_FAMILIES = {"A": 4, "AAAA": 16}
+"""The length of a packed address, by record type."""
+
+_Outcome = Literal["present", "in zone", "absent", "failed"]
+"""The result of a query. "in zone" means that the records are from our own zone."""
+
+
+class LookupResult(NamedTuple):
+    """What a host name leads to."""
+
+    addresses: tuple[bytes, ...] | None = None
+    """Packed, in a stable order, IPv4 first. Empty if the name has none. None if the resolver has never answered."""
+    canonical_name: str = ""
+    """The owner of the addresses in DNS, with its final dot. Empty if they are from the hosts file."""
+    aliases: tuple[str, ...] = ()
+    """The names within our zone that the host name leads to. They take precedence over ``addresses``."""
+    error: str = ""
+    """Why addresses are missing, or are those of an earlier lookup."""
+
+    def family(self, rdtype: str) -> tuple[bytes, ...]:
+        """The addresses that belong into records of this type."""
+        return tuple(each for each in self.addresses or () if len(each) == _FAMILIES[rdtype])
+
+
+class HostLookup:
+    """Looks up ``name``, which is in lower case. A final dot exempts it from the search domains."""
+
+    def __init__(self, name: str, former: LookupResult, is_in_zone: Callable[[str], bool]) -> None:
+        self._name = name
+        self._former = former
+        self._is_in_zone = is_in_zone
+        self._outcomes: dict[tuple[str, str], _Outcome] = {}
+
+    def run(self) -> LookupResult:
+        """Blocks. Raises ``OSError``, ``ValueError`` or ``DNSException`` if the lookup cannot be made at all."""
+        if (from_file := self._look_up_in_hosts_file()) is not None:
+            return from_file
+        found = self._resolve(self._name)
+        if self._is_in_zone(found.canonical_name):
+            found = self._search_outside_zone(LookupResult((), aliases=(found.canonical_name,)))
+        elif found.error and self._may_have_reached_zone():
+            outcomes = (self._ask(candidate, rdtype) for candidate in self._candidates for rdtype in _FAMILIES)
+            if self._former.aliases and any(outcome != "absent" for outcome in outcomes):
+                found = found._replace(aliases=self._former.aliases)
+            found = self._search_outside_zone(found)
+        return self._keep_failed_families(found)
+
+    def _may_have_reached_zone(self) -> bool:
+        """Whether our own response may be why ``getaddrinfo`` has failed before it tried all search domains."""
+        if self._former.aliases or any(map(self._is_in_zone, self._candidates)):
+            return True
+        # A host name without addresses is served as a CNAME, at which glibc stops. Any other CNAME may lead to it.
+        return self._former.addresses == () and len(self._candidates) > 1
+
+    def _look_up_in_hosts_file(self) -> LookupResult | None:
+        """The result of ``getaddrinfo`` if the hosts file supplies it, or else None."""
+        name = self._name.removesuffix(".")  # glibc finds no name with a final dot there
+        listed = _addresses_in_hosts_file(name)
+        if not listed:
+            return None
+        found = _call_getaddrinfo(name)
+        if found.addresses and listed.issuperset(found.addresses):
+            return LookupResult(found.addresses)
+        if found.error and self._former.addresses and listed.issuperset(self._former.addresses):
+            return LookupResult(self._former.addresses, error=found.error)
+        return None
+
+    def _resolve(self, name: str) -> LookupResult:
+        """Call ``getaddrinfo``, and reject a result that it only reached because the previous search domain fails.
+
+        glibc continues with the next search domain after SERVFAIL. A wildcard there has another machine's address.
+        """
+        found, former_name = _call_getaddrinfo(name), self._former.canonical_name
+        if found.error or former_name in ("", found.canonical_name) or former_name not in self._candidates:
+            return found
+        if found.canonical_name in self._candidates[: self._candidates.index(former_name)]:
+            return found
+        if any(self._former.family(rdtype) and self._ask(former_name, rdtype) == "failed" for rdtype in _FAMILIES):
+            return LookupResult(error=f"the query for {former_name} failed")
+        return found
+
+    def _search_outside_zone(self, found: LookupResult) -> LookupResult:
+        """Add the addresses that the name would have if our zone did not exist."""
+        for candidate in self._candidates:
+            if self._is_in_zone(candidate):
+                continue
+            other = self._resolve(candidate)
+            if self._is_in_zone(other.canonical_name):
+                found = found._replace(aliases=tuple(dict.fromkeys((*found.aliases, other.canonical_name))))
+            elif other.addresses:
+                return other._replace(aliases=found.aliases)
+        return found
+
+    def _keep_failed_families(self, found: LookupResult) -> LookupResult:
+        """Add the previous addresses of each family that has disappeared, unless DNS confirms that it is gone."""
+        former = self._former
+        if found.addresses is None and former.addresses is None:
+            return found
+        addresses: list[bytes] = []
+        error = found.error
+        for rdtype in _FAMILIES:
+            addresses += found.family(rdtype)
+            has_disappeared = former.family(rdtype) and not found.family(rdtype)
+            if has_disappeared and former.canonical_name and not self._is_withdrawn(found, rdtype):
+                addresses += former.family(rdtype)
+                error = error or f"the query for {rdtype} failed"
+        canonical_name = (found.canonical_name or former.canonical_name) if addresses else ""
+        return LookupResult(tuple(addresses), canonical_name, found.aliases, error)
+
+    def _is_withdrawn(self, found: LookupResult, rdtype: str) -> bool:
+        """Whether DNS says that the host name has no records of this type."""
+        # Ask for the owner of the addresses, so that an unrelated search domain that fails does not keep them alive.
+        owner = found.canonical_name or self._former.canonical_name
+        if self._ask(owner, rdtype) == "absent":
+            return True
+        if found.addresses or owner in self._candidates:
+            return False
+        # The CNAME that led to the owner may be what was removed. Our own zone would only repeat the old addresses.
+        return all(self._ask(candidate, rdtype) in ("absent", "in zone") for candidate in self._candidates)
+
+    def _ask(self, name: str, rdtype: str) -> _Outcome:
+        """Query the system's name servers, once for each name and type."""
+        if (name, rdtype) not in self._outcomes:
+            self._outcomes[name, rdtype] = _query(self._resolver, name, rdtype, self._is_in_zone)
+        return self._outcomes[name, rdtype]
+
+    @cached_property
+    def _resolver(self) -> dns.resolver.Resolver:
+        """A DNS client with the system's current configuration."""
+        resolver = dns.resolver.Resolver(configure=False)
+        try:
+            resolver.read_resolv_conf(str(RESOLV_CONF))
+        except dns.resolver.NoResolverConfiguration:
+            resolver.nameservers = ["127.0.0.1"]  # the default of resolv.conf(5)
+        resolver.nameservers = resolver.nameservers[:NAME_SERVERS_MAX]
+        resolver.lifetime = resolver.timeout * len(resolver.nameservers)  # one attempt at each
+        return resolver
+
+    @cached_property
+    def _candidates(self) -> list[str]:
+        """The absolute names that the system's resolver tries, in the order of resolv.conf(5)."""
+        if self._name.endswith("."):
+            return [self._name]
+        resolver = self._resolver
+        name = dns.name.from_text(self._name, origin=None)
+        domains = [*(resolver.search or [resolver.domain]), dns.name.root]
+        if self._name.count(".") >= (1 if resolver.ndots is None else resolver.ndots):
+            domains.insert(0, dns.name.root)
+        candidates = []
+        for domain in dict.fromkeys(domains):
+            with suppress(dns.name.NameTooLong):
+                candidates.append(name.concatenate(domain).to_text().lower())
+        return candidates
+
+
+def _call_getaddrinfo(name: str) -> LookupResult:
+    try:
+        found = getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME)
+    except socket.gaierror as exc:
+        has_none = exc.errno in (socket.EAI_NONAME, socket.EAI_NODATA)
+        return LookupResult(() if has_none else None, error=str(exc))
+    addresses = {ip_address(address[0]).packed for *_, address in found}
+    ipv4, ipv6 = (sorted(each for each in addresses if len(each) == size)[:ADDRESSES_MAX] for size in (4, 16))
+    canonical_name = found[0][3] or name  # only the first entry has it
+    return LookupResult((*ipv4, *ipv6), dns.name.from_text(canonical_name).to_text().lower())
+
+
+def _query(resolver: dns.resolver.Resolver, name: str, rdtype: str, is_in_zone: Callable[[str], bool]) -> _Outcome:
+    try:
+        answer = resolver.resolve(name, rdtype, raise_on_no_answer=False)
+    except dns.resolver.NXDOMAIN:
+        return "absent"
+    except (dns.exception.DNSException, OSError):
+        return "failed"
+    if answer.rrset is not None:
+        return "in zone" if is_in_zone(answer.canonical_name.to_text().lower()) else "present"
+    # An empty response from a server that neither has the zone nor recurses is a referral, and not NODATA.
+    return "absent" if answer.response.flags & (dns.flags.AA | dns.flags.RA) else "failed"
+
+
+def _addresses_in_hosts_file(name: str) -> set[bytes]:
+    """The packed addresses that the file lists for a name. ``getaddrinfo`` does not say where a result is from."""
+    try:
+        content = HOSTS_FILE.read_bytes().lower()
+    except (FileNotFoundError, PermissionError):
+        return set()
+    wanted = name.encode()
+    addresses = set()
+    # The file can be large, so only the lines that contain the name are parsed.
+    position = content.find(wanted)
+    while position >= 0:
+        start = content.rfind(b"\n", 0, position) + 1
+        end = content.find(b"\n", position)
+        if end < 0:
+            end = len(content)
+        fields = content[start:end].partition(b"#")[0].split()
+        if wanted in fields[1:]:
+            with suppress(ValueError):
+                addresses.add(ip_address(fields[0].decode()).packed)
+        position = content.find(wanted, end)
+    return addresses
