@@ -17,6 +17,7 @@ from artemis.client.connection.nodes import NodeSelector, node_urls
 from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.policy import RetryPolicy
 from artemis.client.connection.pool import HttpPool
+from artemis.client.connection.responses import parse_known_leader
 from artemis.client.connection.tokens import AccessToken
 from artemis.client.coordination.campaigns import CampaignHandle
 from artemis.client.coordination.keeper import DEFAULT_TTL_MS as SESSION_TTL_MS
@@ -236,3 +237,10 @@ def access_token_of(client: AnyClient) -> AccessToken:
 def nodes_of(client: AnyClient) -> NodeSelector:
     """Return the node selector of a client, for the CLI commands that use the client."""
     return client._parts.factory.nodes
+
+
+def probe_leader(client: AnyClient) -> bool:
+    """Ask the node of a blocking client whether it has a leader, for the CLI commands. Raises ``Unavailable``."""
+    parts = client._parts
+    # The route is public, and cheap at any size. An older node responds with an error, which has the same headers.
+    return run_sync(parts.connection.call(parts.factory.get("/api/whoami", {}, parse_known_leader)))

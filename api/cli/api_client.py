@@ -236,7 +236,8 @@ class _PatientReader(ExitStack):
 
     Short timeouts let a command leave a hung node quickly, but a report on a large registry can take longer. So after a
     timeout, a cheap request tests whether that node responds at all. If it does, it gets the command's whole timeout,
-    or ``LONG_TIMEOUT_S`` by default.
+    or ``LONG_TIMEOUT_S`` by default. Unless the read is stale, the node must also have a leader: otherwise it would
+    only hold the request for that long.
     """
 
     def __init__(self, path: str, budget_s: float) -> None:
@@ -252,7 +253,8 @@ class _PatientReader(ExitStack):
             attempts = getattr(exc, "attempts", ())
             timed_out = [each.node for each in attempts if each.reached and each.status is None]
             if not self._is_patient:
-                url = next(filter(_responds, _configured_urls(timed_out)), None)
+                sufficient = (True, False) if query["consistency"] == "stale" else (True,)
+                url = next((url for url in _configured_urls(timed_out) if _has_leader(url) in sufficient), None)
                 if url is None:
                     raise
                 self._is_patient = True
@@ -272,13 +274,15 @@ def _configured_urls(nodes: Sequence[str]) -> list[str]:
     return [url for url in servers() if NodeSelector([url], random.Random()).nodes[0] in nodes]
 
 
-def _responds(url: str) -> bool:
+def _has_leader(url: str) -> bool | None:
+    """Whether a node has a leader, or None if it does not respond."""
+    from artemis.client.base import probe_leader
+
     try:
         with connect_briefly(timeout_s() / 4, [url], with_token=False) as client:
-            client.request("/api/whoami")  # public, and cheap at any size. An older node responds with an error
-    except ArtemisError as exc:
-        return not isinstance(exc, Unavailable)
-    return True
+            return probe_leader(client)
+    except ArtemisError:
+        return None
 
 
 def need_leader() -> None:

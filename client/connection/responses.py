@@ -212,6 +212,13 @@ def reply_parser(path: str) -> Parser[Reply]:
     return parse
 
 
+def parse_known_leader(raw: HttpResponse, node: str) -> ParseResult[bool]:
+    """Read whether a node has a leader from the headers of any response, even of an error."""
+    if raw.status >= 500:
+        return Retryable(f"HTTP {raw.status}")
+    return Accepted(raw.headers.get("x-artemis-known-leader") == "true", parse_provenance(raw, node))
+
+
 def decode_failures(response: RegistryResponse) -> tuple[FailedInstance, ...]:
     return tuple(
         FailedInstance(

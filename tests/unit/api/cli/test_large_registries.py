@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import httpx
@@ -73,6 +74,32 @@ def test_a_missing_leader_is_still_reported(slow, scan_s):
     slow.node.cut_off, slow.node.apply_lag_ms = True, 4_000
     assert "There is no leader" in slow.run("machines")
     assert "10.0.0.1" in slow.stdout
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+@pytest.mark.parametrize("line", ["services", "services --timeout 20s", "pull-out orders a --reason r"])
+def test_only_a_node_with_a_leader_is_asked_again_patiently(site, monkeypatch, line, has_leader):
+    """The link is so slow that only a stale read, which the node does not hold, arrives within the usual timeouts."""
+    patient = []
+
+    def handle(request):
+        waits = request.url.path != "/api/whoami" and request.url.params.get("consistency") != "stale"
+        if waits and request.method == "GET":
+            if request.extensions["timeout"]["read"] < 10:
+                raise httpx.ReadTimeout("timed out")
+            patient.append(request.url.path)
+        return site._handle(request)
+
+    def connect(urls, policy, *_):
+        return ArtemisClient(urls, policy=replace(policy, backoff_max_s=0.001), transport=httpx.MockTransport(handle))
+
+    monkeypatch.setattr(site, "_connect", connect)
+    if not has_leader:
+        site.node.cut_off, site.node.apply_lag_ms = True, 4_000
+    is_read = line.startswith("services")
+    printed = site.run(line, 0 if has_leader or is_read else 3)
+    assert bool(patient) == has_leader
+    assert ("This is the local state" in printed) == (is_read and not has_leader)
 
 
 # Traffic
