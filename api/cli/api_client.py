@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 import os
 import random
+import threading
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import Future, as_completed
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -234,8 +236,8 @@ class _TooSlow(Unavailable):
 class _PatientReader(ExitStack):
     """Reads one route, and tells a slow response from a node that hangs.
 
-    Short timeouts let a command leave a hung node quickly, but a report on a large registry can take longer. So after a
-    timeout, a cheap request tests whether that node responds at all. If it does, it gets the command's whole timeout,
+    Short timeouts let a command leave a hung node quickly, but a report on a large registry can take longer. So a
+    ``_Probe`` tests whether a node that has timed out responds at all. If it does, it gets the command's whole timeout,
     or ``LONG_TIMEOUT_S`` by default. Unless the read is stale, the node must also have a leader: otherwise it would
     only hold the request for that long.
     """
@@ -243,18 +245,20 @@ class _PatientReader(ExitStack):
     def __init__(self, path: str, budget_s: float) -> None:
         super().__init__()
         self._path = path
+        self._budget_s = budget_s
         self._client = self.enter_context(connect(budget_s=budget_s))
+        self._probe = _Probe()
         self._is_patient = False
 
     def get(self, query: Mapping[str, str | int | Sequence[str] | None]) -> Reply:
         try:
-            return self._client.request(self._path, query)
+            with nullcontext() if self._is_patient else self._probe.ending_after(self._budget_s):
+                reply = self._client.request(self._path, query)
         except Unavailable as exc:
             attempts = getattr(exc, "attempts", ())
             timed_out = [each.node for each in attempts if each.reached and each.status is None]
             if not self._is_patient:
-                sufficient = (True, False) if query["consistency"] == "stale" else (True,)
-                url = next((url for url in _configured_urls(timed_out) if _has_leader(url) in sufficient), None)
+                url = self._probe.choose(_configured_urls(timed_out), needs_leader=query["consistency"] != "stale")
                 if url is None:
                     raise
                 self._is_patient = True
@@ -265,6 +269,60 @@ class _PatientReader(ExitStack):
                     f"{exc.message}; the node was running, so a longer --timeout may help", definite=True
                 ) from exc
             raise
+        self._probe = _Probe()  # what the last one has found may be outdated by the time another page fails
+        return reply
+
+
+class _Probe:
+    """Asks all nodes at the same time, and at most once, whether they respond and have a leader."""
+
+    def __init__(self) -> None:
+        self._context = click.get_current_context()
+        self._duration_s = timeout_s() / 4
+        self._responses: dict[str, Future[bool | None]] = {}
+        """By URL, whether the node has a leader, or None if it does not respond."""
+
+    @contextmanager
+    def ending_after(self, seconds: float) -> Iterator[None]:
+        """Probe beside a request that is about to reach its timeout of ``seconds``, so that the probe adds no time."""
+        timer = threading.Timer(seconds - self._duration_s, self._start)
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+
+    def choose(self, urls: Sequence[str], *, needs_leader: bool) -> str | None:
+        """Return the first of ``urls`` to respond, or to respond that it has a leader. None if there is none."""
+        if urls:
+            self._start()  # the request may have used up its attempts early
+        candidates = {self._responses[url]: url for url in urls}
+        for response in as_completed(candidates):
+            has_leader = response.result()
+            if has_leader or (has_leader is not None and not needs_leader):
+                return candidates[response]
+        return None
+
+    def _start(self) -> None:
+        with self._context.scope(cleanup=False):  # the timer's thread has no context of its own
+            for url in servers():
+                if url not in self._responses:
+                    client = connect_briefly(self._duration_s, [url], with_token=False)
+                    self._responses[url] = response = Future[bool | None]()
+                    # A daemon thread, so that a hung node does not delay the exit of a command that has its result.
+                    threading.Thread(target=self._ask, args=(client, response), daemon=True).start()
+
+    @staticmethod
+    def _ask(client: ArtemisClient, response: Future[bool | None]) -> None:
+        from artemis.client.base import probe_leader
+
+        has_leader = None
+        try:
+            with suppress(ArtemisError), client:
+                has_leader = probe_leader(client)
+        finally:
+            response.set_result(has_leader)
 
 
 def _configured_urls(nodes: Sequence[str]) -> list[str]:
@@ -272,17 +330,6 @@ def _configured_urls(nodes: Sequence[str]) -> list[str]:
     from artemis.client.connection.nodes import NodeSelector
 
     return [url for url in servers() if NodeSelector([url], random.Random()).nodes[0] in nodes]
-
-
-def _has_leader(url: str) -> bool | None:
-    """Whether a node has a leader, or None if it does not respond."""
-    from artemis.client.base import probe_leader
-
-    try:
-        with connect_briefly(timeout_s() / 4, [url], with_token=False) as client:
-            return probe_leader(client)
-    except ArtemisError:
-        return None
 
 
 def need_leader() -> None:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import sys
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -100,6 +101,49 @@ def test_only_a_node_with_a_leader_is_asked_again_patiently(site, monkeypatch, l
     printed = site.run(line, 0 if has_leader or is_read else 3)
     assert bool(patient) == has_leader
     assert ("This is the local state" in printed) == (is_read and not has_leader)
+
+
+@pytest.mark.parametrize("responsive", [None, "n1", "n3"])
+@pytest.mark.parametrize("line", ["services", "pull-out orders a --reason r"])
+def test_all_nodes_are_probed_once_and_together_while_the_read_still_waits(site, monkeypatch, line, responsive):
+    probed, patient = [], []
+    together, all_probed = threading.Barrier(3), threading.Event()
+
+    def connect(urls, policy, *_):
+        def handle(request):
+            if request.url.path == "/api/whoami":
+                probed.append(request.url.host)
+                together.wait(10)
+                all_probed.set()
+                is_hung = request.url.host != responsive
+            elif request.method == "GET" and len(urls) == 3:
+                assert all_probed.wait(10), "the probe waits for the timeout, and so adds to it"
+                is_hung = True
+            else:
+                patient.append((request.url.host, policy.read_timeout_s))
+                is_hung = False
+            if is_hung:
+                raise httpx.ReadTimeout("timed out")
+            return site._handle(request)
+
+        # The attempts run out, and not the time, so that every node is tried however busy the machine is.
+        unhurried = replace(policy, budget_s=60, backoff_max_s=0.001)
+        return ArtemisClient(urls, policy=unhurried, transport=httpx.MockTransport(handle))
+
+    monkeypatch.setattr(site, "_connect", connect)
+    if responsive is None:
+        site.run(f"{line} --server n1,n2,n3 --timeout 100ms", 3)
+        assert (sorted(probed), patient) == (["n1", "n2", "n3"], [])
+    else:
+        site.run(f"{line} --server n1,n2,n3 --timeout 100ms")
+        assert patient[0] == (responsive, 0.1)
+
+
+def test_a_prompt_response_needs_no_probe(site):
+    paths = []
+    site.before_request = lambda request: paths.append(request.url.path)
+    site.run("services --timeout 10m")
+    assert "/api/whoami" not in paths
 
 
 # Traffic
