@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 from base64 import b64decode
-from collections.abc import Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from artemis.api.cli.api_client import connect, need_leader, read
-from artemis.api.cli.commands.kv_versions import hint_restore, read_permitted
+from artemis.api.cli.commands.kv_versions import hint_restore
 from artemis.api.cli.options import options
 from artemis.api.cli.output import hint, warn
 from artemis.api.cli.permissions import is_denied, write_prefixes
 from artemis.api.service.coordination import limits
 from artemis.api.service.text import counted
-from artemis.errors import ArtemisError
+from artemis.errors import ArtemisError, InvalidInput
 from artemis.sorted_names import common_prefix
 
 if TYPE_CHECKING:
     from artemis.client import Put
 
 FROM_BACKUP = "artemis kv export --from-backup reads earlier values from a backup."
+
+MANY_KEYS = 500
+SHORT_PAGE_ROWS = 50
 
 Row = Mapping[str, Any]
 
@@ -121,13 +125,43 @@ def _read_entries(keys: set[str], *, with_values: bool) -> dict[str, Row]:
     """Read those of ``keys`` that exist, with one listing for each prefix of the token."""
     found: dict[str, Row] = {}
     unread = sorted(keys)
+    # Short pages bound the other keys that are read along with each wanted one. Many keys get full pages instead,
+    # because a request for each of them would take longer than listing what lies between them.
+    limit = limits.PAGE_ROWS_MAX if len(keys) >= MANY_KEYS else min(len(keys), SHORT_PAGE_ROWS)
     for permitted in sorted(write_prefixes()):
         if covered := [key for key in unread if key.startswith(permitted)]:
-            prefix = common_prefix(covered[0], covered[-1])
-            listing = read_permitted("keys", prefix=prefix, values=str(with_values).lower())
-            found |= {each["key"]: each for each in listing["entries"] if each["key"] in keys}
+            rows = _list_from_each(covered, limit, with_values=with_values)
+            found |= {each["key"]: each for each in rows if each["key"] in keys}
             unread = [key for key in unread if not key.startswith(permitted)]
     return found
+
+
+def _list_from_each(keys: Sequence[str], limit: int, *, with_values: bool) -> Iterator[Row]:
+    """Yield pages of the cluster's keys that include those of the sorted ``keys``.
+
+    Each page begins at the first of ``keys`` that no earlier page has reached, and so skips the keys before that.
+    """
+    query: dict[str, str | int] = {"limit": limit, "values": str(with_values).lower(), "partial": "true"}
+    query |= {"prefix": common_prefix(keys[0], keys[-1]), "consistency": "linearizable"}
+    position, cursor = 0, ""
+    with connect() as client:
+        while position < len(keys):
+            query["after"] = max(cursor, _just_before(keys[position]))
+            try:
+                page = client.request("/api/keys", query).content
+            except InvalidInput:
+                if query.pop("partial", None) is None:
+                    raise
+                continue  # nodes before 0.6.0 refuse the parameter
+            yield from page["entries"]
+            cursor = page.get("next") or ""
+            position = bisect_right(keys, cursor) if cursor else len(keys)
+
+
+def _just_before(key: str) -> str:
+    """A cursor that sorts before ``key``, and after any realistic name before it. Keys have no control characters."""
+    previous = "\ud7ff" if key[-1] == "\ue000" else chr(ord(key[-1]) - 1)  # UTF-8 has no surrogates
+    return f"{key[:-1]}{previous}\U0010ffff"
 
 
 def _version_bytes(batches: Sequence[Sequence[Put]], current: Mapping[str, Row]) -> tuple[int, int]:

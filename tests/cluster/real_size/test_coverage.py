@@ -67,6 +67,7 @@ OFF_THE_PATH = {
     "api.service.registration client.registration client.adapters leases": "renewals, and the calls of applications",
     "api.cli.commands.readers api.protocols.admin.readers api.protocols.common.watchers": "clients, not contents",
     "api.protocols.admin.probes": "samples of /metrics",
+    "api.cli.commands.kv_impact": "small imports; tests/unit/api/cli/test_large_registries.py exceeds their pages",
     "catalog.tombstones.ROWS_MAX losses.ROWS_MAX": "limits of retention, beyond which rows are dropped by design",
     "management.retention": "the review of rows after an upgrade",
     "formats consensus.storage.formats": "numbers of formats",

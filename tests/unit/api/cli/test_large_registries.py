@@ -7,15 +7,18 @@ import sys
 import threading
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import httpx
 import pytest
 
-from artemis.api.cli.commands import kv, traffic
+from artemis.api.cli.commands import kv, kv_impact, traffic
 from artemis.api.console import pages
 from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.client import ArtemisClient
 from artemis.key_versions import KeyVersionSettings, SetKeyVersions
+from artemis.keys.model import PutKey, WriteKeys
+from artemis.transactions import Transaction
 from tests.support.applying import Site, write
 from tests.support.console import Elements
 from tests.support.coordination import encoded
@@ -282,6 +285,65 @@ def test_no_undo_is_advised_without_versions(site):
     limit_versions(site, 0)
     printed = import_values(site, 10) + import_values(site, 11)
     assert ("one by one" in printed, "warning" in printed) == (False, False)
+
+
+def store_keys(site, names):
+    for start in range(0, len(names), 1_000):
+        site.commit(Transaction((), (WriteKeys(tuple(PutKey(name, b"v") for name in names[start : start + 1_000])),)))
+
+
+def import_without_values(site, monkeypatch, names):
+    """Return what the import prints, and the number of keys in each page that it has listed."""
+    sizes, handle = [], site._handle
+
+    def counting(request):
+        response = handle(request)
+        if request.url.path == "/api/keys":
+            sizes.append(len(json.loads(b"".join(response.stream))["entries"]))
+        return response
+
+    monkeypatch.setattr(site, "_handle", counting)
+    Path("keys.json").write_text(json.dumps([{"key": name} for name in names]))
+    return site.run("kv import keys.json"), sizes
+
+
+OTHERS = [f"data/{number:04}" for number in range(5_000)]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        [f"{folder}/{number}" for folder in ("app", "web") for number in range(5)],
+        ["data", "data/", "data/4999", "data/9"],
+        OTHERS[::500],
+        [f"{name}/x" for name in OTHERS[::500]],
+    ],
+    ids=["around", "prefixes of others", "spread", "new and spread"],
+)
+def test_a_small_import_lists_few_other_keys_wherever_they_are(site, monkeypatch, names):
+    store_keys(site, OTHERS)
+    _, sizes = import_without_values(site, monkeypatch, names)
+    assert 0 < len(sizes) <= len(names)
+    assert sum(sizes) <= 100
+
+
+@pytest.mark.parametrize(("names", "pages"), [(OTHERS[::10], 5), (OTHERS[:300] + OTHERS[-300:], 2)])
+def test_a_large_import_needs_no_more_requests_than_one_listing(site, monkeypatch, names, pages):
+    store_keys(site, OTHERS)
+    printed, sizes = import_without_values(site, monkeypatch, names)
+    assert (len(sizes), f"{len(names)} keys lost their content" in printed) == (pages, True)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_an_import_finds_every_key_that_it_overwrites(site, monkeypatch, seed):
+    monkeypatch.setattr(kv_impact, "SHORT_PAGE_ROWS", 1 + seed)
+    rng = Random(seed)
+    letters = " a/b\xa0\ud7ff\ue000\U0010ffff"
+    names = sorted({"k" + "".join(rng.choices(letters, k=rng.randint(0, 3))) for _ in range(500)})
+    stored, imported = rng.sample(names, 150), rng.sample(names, 40)
+    store_keys(site, stored)
+    printed, _ = import_without_values(site, monkeypatch, imported)
+    assert f"{len(set(stored) & set(imported))} keys lost their content" in printed
 
 
 # Progress
