@@ -6,7 +6,7 @@ The extra time is called *slack* for elections, *allowance* for requests, and *g
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 
 from artemis.consensus.environment import Clock
@@ -33,6 +33,15 @@ DECAY = 0.5
 otherwise expire at the moment when it ends."""
 
 
+@dataclass(slots=True)
+class _SlowEntry:
+    """The extra time that one slow entry gives to elections and to requests, and when that ends."""
+
+    until: float
+    slack: float
+    allowance: float = 0.0
+
+
 @dataclass(eq=False, repr=False)
 class Pace:
     """The extra time that this node currently gives to elections, requests and leases, in seconds."""
@@ -50,7 +59,9 @@ class Pace:
     state this stale."""
     _updated_at: float = -inf
     _entry_slack: float = 0.0
-    _entry_slack_until: float = -inf
+    _slow_entries: list[_SlowEntry] = field(default_factory=list)
+    """Each expires on its own, so that shorter entries do not prolong the extra time of a long one. They are few,
+    because each takes a good part of the time for which it is kept."""
 
     def update(self, estimate: Estimate, *, was_paused: bool) -> None:
         """Adopt the latest measurements. Call this before deadlines are checked.
@@ -62,8 +73,8 @@ class Pace:
         if not has_extra and estimate.is_within(FAST_SECONDS):
             self._updated_at = now
             return  # the usual case, in which all results below are 0 again
-        if now >= self._entry_slack_until:
-            self._entry_slack = self.entry_allowance = 0.0
+        self._slow_entries = [entry for entry in self._slow_entries if now < entry.until]
+        self._entry_slack = max([entry.slack for entry in self._slow_entries], default=0.0)
         core.set_slack(self._slack(estimate) + self._entry_slack)
         # Allow two commit latencies: a voter may have to finish a running fsync before it can fsync its vote.
         own_commit = self.commit_seconds(estimate, core.node_id, estimate.longest)
@@ -92,7 +103,9 @@ class Pace:
         else:
             self.allowance = 0.0  # waiting does not help without a quorum, and an abandoned write must not take effect
         if was_paused:
-            self.entry_allowance = 0.0
+            for entry in self._slow_entries:
+                entry.allowance = 0.0
+        self.entry_allowance = max([entry.allowance for entry in self._slow_entries], default=0.0)
 
     def request_allowance(self) -> float:
         """The seconds that are added to the timeout of a request whose client has not set one."""
@@ -107,11 +120,13 @@ class Pace:
         elections = self.core.elections
         other_slack = elections.slack - self._entry_slack
         timeout = elections.timeout - self._entry_slack
-        self._entry_slack = max(self._entry_slack, 2 * seconds)
-        self._entry_slack_until = max(self._entry_slack_until, self.clock() + seconds + timeout)
+        entry = _SlowEntry(until=self.clock() + seconds + timeout, slack=2 * seconds)
+        self._slow_entries.append(entry)
+        self._entry_slack = max(self._entry_slack, entry.slack)
         self.core.set_slack(other_slack + self._entry_slack)
         if is_large:
-            self.entry_allowance = max(self.entry_allowance, 2 * seconds)
+            entry.allowance = 2 * seconds
+            self.entry_allowance = max(self.entry_allowance, entry.allowance)
 
     def commit_seconds(self, estimate: Estimate, leader: str, response: Callable[[str, str], float]) -> float:
         """Return the ``response`` time of the fastest quorum that includes ``leader``, or infinity if it has none."""

@@ -218,6 +218,44 @@ def test_timeouts_are_soon_normal_if_the_quorum_is_lost_after_a_slow_entry(monke
 
 
 @pytest.mark.sample(2)
+@pytest.mark.parametrize("is_large", [True, False])
+@pytest.mark.parametrize(("first_s", "later_s"), [(3.0, 0.12), (1.5, 0.3)])
+def test_shorter_entries_do_not_prolong_the_extension_of_a_slow_one(monkeypatch, first_s, later_s, is_large):
+    later = Transaction((), (WriteKeys((DeletePrefix(""),)),)) if is_large else register(SERVICE, ("a",), FOREVER_MS)
+    cluster = slow_cluster(monkeypatch, "recent", first_s, first_s)
+    apply = AppliedState.apply
+
+    def slowly(state, index, entry, now):
+        if any(proposal.command == later for proposal in entry.proposals):
+            cluster.world.now += later_s
+        return apply(state, index, entry, now)
+
+    def keep_writing(seconds):
+        until = cluster.world.now + seconds
+        while cluster.world.now < until:
+            propose(cluster, leader.node_id, later, 30_000)
+            pass_time(cluster, later_s + 0.2)
+
+    monkeypatch.setattr(AppliedState, "apply", slowly)
+    leader, before = engine_of(cluster, leader_of(cluster)), terms(cluster)
+    outcomes = propose(cluster, leader.node_id, LARGE, 30_000)
+    assert cluster.world.run_until_true(lambda: bool(outcomes), within=first_s + 1)
+    keep_writing(first_s / 2)
+    assert leader.pace.entry_allowance == pytest.approx(2 * first_s, rel=0.01)
+    assert leader.core.elections.slack > 1.99 * first_s
+
+    keep_writing(20)
+    assert terms(cluster) == before
+    assert leader.pace.entry_allowance == pytest.approx(2 * later_s if is_large else 0, rel=0.01)
+    assert all(engine.core.elections.slack < 4 * later_s for engine in cluster.engines())
+    for follower in followers_of(cluster):
+        cluster.kill(follower)
+    outcomes = propose(cluster, leader.node_id, register(SERVICE, ("small",), FOREVER_MS), extension_ms_max=28_200)
+    assert cluster.world.run_until_true(lambda: bool(outcomes), within=2.0 + 2 * later_s)
+    assert isinstance(outcomes[0], Unavailable)
+
+
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_leader_survives_its_own_short_stalls(seed):
     cluster = quick_cluster(f"stalls {seed}")
