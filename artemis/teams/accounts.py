@@ -125,6 +125,13 @@ class Growth:
         if amount and account.share is not None:
             self._amounts[account, quota] = self._amounts.get((account, quota), 0) + amount
 
+    def applied_to(self, account: Account) -> Account:
+        """A copy of an account with a share, as it would be after the write."""
+        used = {quota: amount + self._amounts.get((account, quota), 0) for quota, amount in account.used.items()}
+        after = Account(account.team, account.share, used)
+        after.limits = account.limits
+        return after
+
     def refusal(self) -> FullShare | None:
         """The first share that the write would exceed. A total that does not grow passes, even above its limit."""
         return self._first_exceeded(self._amounts.items())

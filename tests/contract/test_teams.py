@@ -516,6 +516,49 @@ def test_the_shares_that_an_apply_defines_decide_on_its_other_objects(site):
     assert len(site.keys()) == 3
 
 
+UNOWNED_FULL = "the share of the names without a team (10%) is at"
+
+
+@pytest.mark.parametrize("unowned_share", ["10%", "100%", "none"])
+@pytest.mark.parametrize("command", ["team set", "apply", "apply --dry-run"])
+@pytest.mark.parametrize(
+    ("services", "keys", "gives_back"),
+    [
+        (["pay-"], [], True),
+        ([], ["pay/"], True),
+        (["pay-b"], ["pay/"], True),
+        (["pay"], ["pay"], False),
+        (["pay-", "bill"], ["pay/"], False),
+    ],
+)
+def test_giving_names_back_warns_of_the_unowned_share(site, services, keys, gives_back, command, unowned_share):
+    apply(site, teams=[{"name": "pay", "services": ["pay-"], "keys": ["pay/"]}])
+    register(site, "pay-a", "a", "b", "c"), put_key(site, "pay/a"), put_key(site, "pay/b")
+    if not gives_back:
+        register(site, "other", "a", "b")  # the share is full, but not through this change
+    site.run(f"team set - --share {unowned_share}")
+    if command == "team set":
+        flags = [f"--service {each}" for each in services] + [f"--keys {each}" for each in keys]
+        printed = site.run(f"team set pay {' '.join(flags)}")
+    else:
+        flag = command.removeprefix("apply")
+        printed = apply(site, flag, 1 if flag else 0, teams=[{"name": "pay", "services": services, "keys": keys}])
+    assert printed.count("the share of") == printed.count(UNOWNED_FULL) == (gives_back and unowned_share == "10%")
+    assert "share of" not in site.stdout
+
+
+@pytest.mark.parametrize(
+    ("heirs", "keeps_keys", "warns"),
+    [([], True, True), ([], False, False), ([{"name": "bill", "keys": ["pay/"]}], True, False)],
+)
+def test_pruning_a_team_warns_if_its_keys_then_fill_the_unowned_share(site, heirs, keeps_keys, warns):
+    keys = [{"key": f"pay/{number}", "value": ""} for number in range(3)]
+    unowned = {"name": "-", "share": "10%"}
+    apply(site, keys=keys, teams=[{"name": "pay", "keys": ["pay/"]}, unowned])
+    printed = apply(site, "--prune", keys=keys if keeps_keys else [], teams=[unowned, *heirs])
+    assert (UNOWNED_FULL in printed, bool(findings(site))) == (warns, warns)
+
+
 def test_apply_needs_admin_only_to_change_a_team(site):
     team = {"name": "pay", "services": ["pay"], "share": "10%"}
     apply(site, teams=[team])

@@ -79,6 +79,8 @@ def set_team(share: str | None, **body: Any) -> None:
             warn(f"The team no longer has its share of {former['share']}. team set replaces the whole definition.")
     if "warning" in row:
         warn(f"Now {row['warning']}.")
+    if "warning" in result:
+        warn(f"Now {result['warning']}.")
 
 
 @team.command("list")

@@ -15,6 +15,7 @@ from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.api.service.teams.service import ListedTeam
+from artemis.api.service.teams.usage import gives_names_back
 from artemis.api.service.teams.validation import parse_share, team_name, validated_team
 from artemis.api.service.text import share_text
 from artemis.errors import ArtemisError
@@ -50,9 +51,7 @@ class ChangedTeam(Struct):
     existed: Annotated[bool, Meta(description="Whether there was a team with this name before the request.")]
     team: ListedTeam | UnsetType = UNSET
     former: FormerTeam | UnsetType = UNSET
-    warning: Annotated[str, Meta(description="After a deletion: the share of `-` is nearly used up.")] | UnsetType = (
-        UNSET
-    )
+    warning: Annotated[str, Meta(description="`-` got names, and its share is nearly used up.")] | UnsetType = UNSET
 
 
 async def list_teams(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -88,6 +87,8 @@ async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     if change.existed and (former := change.former) is not None:
         former_share = None if former.share is None else share_text(former.share)
         result.former = FormerTeam(list(former.services), list(former.exact_services), list(former.keys), former_share)
+        if gives_names_back([former], [change.team]):
+            result.warning = deps.layer.teams.describe(Team(NO_TEAM)).warning
     return respond(deps.node, request, to_fields(result))
 
 

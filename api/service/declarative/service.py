@@ -27,6 +27,7 @@ from artemis.api.service.declarative.variables import secret_capable_fields, sto
 from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer, slices
+from artemis.api.service.teams.usage import gives_names_back, share_warning
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.edit_limits import WRITTEN_BYTES_MAX, written_bytes
 from artemis.api.service.writes.commit import ATTEMPTS_MAX, Outdated, commit, optimistic, update
@@ -370,16 +371,31 @@ class _Plan:
         return Problem("", text, forbidden=True)
 
     async def _check_quotas(self) -> None:
-        if reason := await self._refusal():
+        plan = Plan()
+        if reason := await self._refusal(plan):
             error = error_for(Refused(0, reason), Transaction((), ()), self._registry)
             self.result.problems.append(Problem("", error.message))
+        elif warning := self._unowned_share_warning(plan):
+            self.result.warnings.append(Problem("", f"with these changes, {warning}"))
 
-    async def _refusal(self) -> RefusalReason | None:
-        """Why the cluster would refuse all operations as one transaction, or None.
+    def _unowned_share_warning(self, plan: Plan) -> str | None:
+        """The warning if the operations give names back to ``NO_TEAM``, and leave its share nearly used up."""
+        if plan.new_accounts is None:
+            return None
+        teams = self._registry.teams.by_name
+        edits = {each.ref.name: each.step for each in self.operations if isinstance(each.step, EditTeams)}
+        stored = [team for edit in edits.values() for team in edit.puts]
+        if not gives_names_back([teams[name] for name in edits if name in teams], stored):
+            return None
+        accounts = plan.new_accounts()
+        return share_warning(plan.growth(accounts, self._registry).applied_to(accounts.unowned))
+
+    async def _refusal(self, plan: Plan) -> RefusalReason | None:
+        """Add all operations to ``plan``. Returns why the cluster would refuse them as one transaction, or None.
 
         This is only a precheck: the state machine checks each batch again when it is applied.
         """
-        plan, slicer = Plan(), Slicer(MEDIUM_BATCH_SIZE)
+        slicer = Slicer(MEDIUM_BATCH_SIZE)
         # The teams are planned together, because a name may move from one to another.
         of_teams = [each for each in self.operations if isinstance(each.step, EditTeams)]
         others = [[each] for each in self.operations if not isinstance(each.step, EditTeams)]

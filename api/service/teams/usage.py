@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
-from typing import Annotated
+from typing import Annotated, get_args
 
 from msgspec import Meta, Struct
 
@@ -13,7 +14,7 @@ from artemis.health.table import RATE_UNIT
 from artemis.outcomes import QuotaName
 from artemis.registry import Registry
 from artemis.teams.accounts import QUOTAS, Account
-from artemis.teams.model import NO_TEAM, Team
+from artemis.teams.model import NO_TEAM, Namespace, Owners, Team
 from artemis.teams.part import cluster_quotas, cluster_usage
 
 WARNING_RATIO = 0.8
@@ -85,6 +86,18 @@ def share_warning(account: Account) -> str | None:
         f"the share of {team_text(account.team)} ({share_text(account.share)}) is at {', '.join(amounts)};"
         f" writes beyond it are refused; see 'artemis team show {account.team}'"
     )
+
+
+def gives_names_back(former: Iterable[Team], stored: Sequence[Team]) -> bool:
+    """Whether an edit leaves a name without a team. It replaces or deletes ``former``, and puts ``stored``."""
+    owners = {namespace: Owners(stored, namespace) for namespace in get_args(Namespace)}
+    for team in former:
+        for namespace, new in owners.items():
+            for names in team.ranges(namespace):
+                position = bisect_right(new.bounds, names.start)
+                if new.teams[position] == NO_TEAM or new.bounds[position] < names.end:
+                    return True
+    return False
 
 
 def share_warnings(registry: Registry, is_visible: Callable[[Team], object] = bool) -> Iterator[str]:
