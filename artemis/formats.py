@@ -162,3 +162,6 @@ DECLARED_HOSTS: Final = 12
 """A Consul node may be declared to be the host with its address (``nodes.hosts``)."""
 FORGETTING: Final = 12
 """Unused groups and deleted route rules are forgotten, with their empty services (``management.retention``)."""
+RESERVED_MOVES: Final = 12
+"""A new address of a Consul node reserves the bytes that its services will gain, in the shares of their teams
+(``nodes.sweep``)."""

@@ -143,6 +143,9 @@ class Catalog(Part):
         """Size of Consul's nodes, which share the quota of the instances."""
         self.node_count = 0
         """Number of Consul's nodes, without those that are still instances."""
+        self.reserved_bytes: dict[InstanceKey, int] = {}
+        """What Consul's services will gain when the new address of their node reaches them. Change it with ``reserve``
+        and ``release``. Its order differs between members."""
         self.copies = Copies(self.index, self.roles, state)
         self._reserved = state.reserved
         self._suffixes = Counter[str]()
@@ -594,6 +597,20 @@ class Catalog(Part):
         too_many = added > 0 and self.own_count + added > quota.instances
         too_large = growth > 0 and self.own_bytes + growth > quota.bytes
         return "quota" if too_many or too_large else None
+
+    def reserve(self, key: InstanceKey, size: int, state: State) -> None:
+        """Keep ``size`` bytes free for an instance in the share of its team, in place of any earlier reservation."""
+        self.release(key, state)
+        self.reserved_bytes[key] = size
+        if state.accounts is not None:
+            state.accounts.of_service[key.service_id].reserved_bytes += size
+
+    def release(self, key: InstanceKey, state: State) -> bool:
+        """End the reservation of an instance. Returns whether it had one."""
+        size = self.reserved_bytes.pop(key, None)
+        if size and state.accounts is not None:
+            state.accounts.of_service[key.service_id].reserved_bytes -= size
+        return size is not None
 
     def over_share(
         self, command: Register, keys: list[InstanceKey], sizes: list[int], accounts: Accounts, state: State

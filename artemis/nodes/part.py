@@ -10,7 +10,7 @@ from typing import Literal
 from zlib import crc32
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from artemis import formats
 from artemis.catalog.alarms import Alarms, node_name_of
@@ -21,7 +21,7 @@ from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.health.part import CheckLedger, Health, charge_checks
 from artemis.health.table import NODES, node_key
 from artemis.management.model import Target
-from artemis.model import Cause, Instance, InstanceKey, Record, Verdict, canonical, encode_instance
+from artemis.model import Cause, Instance, InstanceKey, Record, Verdict, canonical
 from artemis.nodes import migration
 from artemis.nodes.hosts import DeclaredHosts, described_address, with_host
 from artemis.nodes.index import NameIndex, names_of
@@ -45,7 +45,7 @@ from artemis.nodes.model import (
     edited,
 )
 from artemis.nodes.registrations import LEASED_BYTES, decode, is_leased
-from artemis.nodes.sweep import CHANGE_WEIGHT, NodeSweep, SweepState, moved_service
+from artemis.nodes.sweep import CHANGE_WEIGHT, NodeSweep, SweepState, added_bytes, moved_service
 from artemis.outcomes import Configured, RefusalReason, Reported
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.teams.accounts import Accounts, Growth
@@ -70,7 +70,8 @@ class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """First row of the snapshot section. One row per node follows, then one per item of ``NameIndex.departures``.
 
     From ``formats.FAILURE_ORDER`` on, the count and the items of ``first_hidden_lease_ids`` follow. From
-    ``formats.DECLARED_HOSTS`` on, the section ends with the count and the items of ``DeclaredHosts.address_by_name``.
+    ``formats.DECLARED_HOSTS`` on, the count and the items of ``DeclaredHosts.address_by_name`` follow. From
+    ``formats.RESERVED_MOVES`` on, the section ends with the count and the items of ``Catalog.reserved_bytes``.
     """
 
     revision: int
@@ -95,6 +96,8 @@ class _NodeLedger(Ledger):
         """The address of each node whose declaration the transaction changes. None: it ends."""
         self.longer_addresses: dict[str, int] = {}
         """By node, an upper bound of the bytes that its new address adds to each service without its own address."""
+        self.early_moves = Counter[InstanceKey]()
+        """The same bound for each service that the transaction registers with an address that a later step replaces."""
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         nodes, quota, added = state.part(Nodes), state.part(Catalog).quota, 0
@@ -119,6 +122,9 @@ class _NodeLedger(Ledger):
             if not _is_status_report(stored, entry):
                 growth.add(unowned, "bytes", entry.size - stored.size)
             charge_checks(growth, NODES, _run_checks(stored), _run_checks(entry))
+        if state.log_format >= formats.RESERVED_MOVES:
+            self._charge_reservations(growth, plan, state)
+            return
         written = plan.ledger(InstanceLedger).sizes
         for name, most in self.longer_addresses.items():
             keys = list(nodes.index.find(("node", name)))
@@ -129,6 +135,20 @@ class _NodeLedger(Ledger):
             # Sorted, because the index has a different order on each member, and a refusal names the first team.
             for service_id in sorted(added):
                 growth.add(growth.accounts.of_service[service_id], "bytes", added[service_id])
+
+    def _charge_reservations(self, growth: Growth, plan: Plan, state: State) -> None:
+        written, reserved = plan.ledger(InstanceLedger), state.part(Catalog).reserved_bytes
+        added = Counter[str]()
+        for name, most in self.longer_addresses.items():
+            for key, size in _reservations(self.entries[name], most, state, may_be_exact=True).items():
+                # The ``InstanceLedger`` charges for the services that the transaction registers or removes.
+                if key not in written.instances and written.sizes.get(key, 0) is not None:
+                    added[key.service_id] += max(0, size - reserved.get(key, 0))
+        for key, size in self.early_moves.items():
+            added[key.service_id] += size
+        # Sorted, because the index has a different order on each member, and a refusal names the first team.
+        for service_id in sorted(added):
+            growth.add(growth.accounts.of_service[service_id], "bytes", added[service_id])
 
 
 class Nodes(Part):
@@ -232,6 +252,8 @@ class Nodes(Part):
 
     def on_stored(self, former: Record | None, record: Record, instance: Instance | None, state: State) -> None:
         if instance is not None:  # a registration, with a new lease id
+            if former is not None and self._catalog.reserved_bytes:
+                self._catalog.release(record.key, state)
             if instance.machine_name:
                 self.sweep.by_machine_name.add(machine_bucket(instance.machine_name), record.lease_id)
                 if former is not None:
@@ -246,6 +268,7 @@ class Nodes(Part):
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         self.sweep.by_machine_name.compact(self._catalog.leases.table.by_id)
         if record.native is not None or LEASED_BYTES in record.encoded:
+            self._catalog.release(record.key, state)
             self._forget_unmigrated(record.key, state.revision + 1)
             self.index.put(record.key, ())
 
@@ -327,7 +350,9 @@ class Nodes(Part):
             shortest = min([len(each.node.address.encode()) for each in before.descriptions], default=0)
             longer_by = max(len(step.description.node.address.encode()) - shortest, 0)
             growth += 3 * longer_by * self.index.count(("node", name))
-            if longer_by:
+            if state.log_format >= formats.RESERVED_MOVES:
+                _plan_moves(before, after, plan)
+            elif longer_by:
                 longer = plan.ledger(_NodeLedger).longer_addresses
                 longer[name] = longer.get(name, 0) + 3 * longer_by
         plan.ledger(InstanceLedger).other_growth += growth
@@ -370,11 +395,20 @@ class Nodes(Part):
         if entry != former and not (entry.is_empty and former.is_empty):
             checks = tuple([self._started(name, each, state) for each in entry.checks])
             self._publish(replace(entry, revision=state.revision + 1, checks=checks), state)
+            if isinstance(step, EditNode) and step.description is not None:
+                self._reserve_moves(former, entry, state)
         if isinstance(step, DeleteNode):
             self.sweep.add(name, state, removed=step.scope)
             for part in state.node_parts:
                 part.on_node_changed(name, removed=not step.scope)
         return Configured(state.revision)
+
+    def _reserve_moves(self, former: NodeEntry, entry: NodeEntry, state: State) -> None:
+        if state.log_format < formats.RESERVED_MOVES or (estimate := _estimate_move(former, entry)) is None:
+            return
+        # Without teams the sizes matter only to a team that is created during the sweep, so estimates are enough.
+        for key, size in _reservations(entry, estimate, state, may_be_exact=state.accounts is not None).items():
+            self._catalog.reserve(key, size, state)
 
     def _started(self, name: str, check: NodeCheck, state: State) -> NodeCheck:
         if check.definition is None or check.status is not None:
@@ -507,6 +541,8 @@ class Nodes(Part):
         }
         if state.log_format >= formats.DECLARED_HOSTS:
             digests["hosts"] = self.hosts.digest
+        if state.log_format >= formats.RESERVED_MOVES:
+            digests["reserved_moves"] = len(self._catalog.reserved_bytes)
         return digests
 
     def freeze(self, state: State) -> Section:
@@ -527,6 +563,9 @@ class Nodes(Part):
             rows += [len(self.first_hidden_lease_ids), *self.first_hidden_lease_ids.items()]
         if state.log_format >= formats.DECLARED_HOSTS:
             rows += [len(self.hosts.address_by_name), *self.hosts.address_by_name.items()]
+        if state.log_format >= formats.RESERVED_MOVES:
+            reserved = self._catalog.reserved_bytes
+            rows += [len(reserved), *[(key, reserved[key]) for key in sorted(reserved, key=astuple)]]
         return Section(rows)
 
     def restore(self, reader: SectionReader, state: State) -> None:
@@ -547,6 +586,9 @@ class Nodes(Part):
         if state.log_format >= formats.DECLARED_HOSTS:
             for _ in range(reader.row(int)):
                 self.hosts.put(*reader.row(tuple[str, str]))
+        if state.log_format >= formats.RESERVED_MOVES:
+            for _ in range(reader.row(int)):
+                self._catalog.reserve(*reader.row(tuple[InstanceKey, int]), state)
 
     def after_restore(self, state: State) -> None:
         for record in self._own_records():
@@ -587,5 +629,37 @@ def _moved_bytes(key: InstanceKey, entry: NodeEntry, state: State) -> int:
     record, description = state.part(Catalog).find_own(key), entry.description_for(key.service_id)
     if record is None or description is None or (moved := moved_service(record, description, state)) is None:
         return 0
-    native_size = 0 if moved.native is None else moved.native.size
-    return max(0, len(encode_instance(moved.instance)) + native_size - record.size)
+    return added_bytes(record, moved)
+
+
+def _estimate_move(former: NodeEntry, entry: NodeEntry) -> int | None:
+    """The bytes that a service gains if it has an address of ``former``. None if ``entry`` has the same addresses."""
+    before, after = ([(each.scope, each.node.address) for each in node.descriptions] for node in (former, entry))
+    if before == after:
+        return None
+    shortest = min([len(address.encode()) for _, address in before], default=0)
+    longer_by = len(after[-1][1].encode()) - shortest
+    # The address is stored three times. Each length prefix may grow by two bytes, and a URL has IPv6 in brackets.
+    return 3 * longer_by + 8 if longer_by > 0 else 0
+
+
+def _plan_moves(former: NodeEntry, entry: NodeEntry, plan: Plan) -> None:
+    """Note in the ``_NodeLedger`` that a step may give a node's services a new address."""
+    if (estimate := _estimate_move(former, entry)) is None:
+        return
+    ledger, address = plan.ledger(_NodeLedger), entry.descriptions[-1].node.address
+    ledger.longer_addresses[entry.name] = ledger.longer_addresses.get(entry.name, 0) + estimate
+    nodes = [former.agent, *(each.node for each in former.descriptions)]
+    replaced = {node.address for node in nodes if node is not None} - {address}
+    for key, instance in plan.ledger(InstanceLedger).instances.items():
+        if instance.ip in replaced and node_name_of(instance) == entry.name:
+            ledger.early_moves[key] += estimate
+
+
+def _reservations(entry: NodeEntry, estimate: int, state: State, *, may_be_exact: bool) -> dict[InstanceKey, int]:
+    """The bytes to reserve for each stored service of a node that gets a new address."""
+    keys = list(state.part(Nodes).index.find(("node", entry.name)))
+    if may_be_exact and len(keys) <= EXACT_MOVES_MAX:
+        return {key: _moved_bytes(key, entry, state) for key in keys}
+    reserved = state.part(Catalog).reserved_bytes
+    return {key: reserved.get(key, 0) + estimate for key in keys}

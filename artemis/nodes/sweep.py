@@ -2,6 +2,9 @@
 
 A change of a node is stored at once and applies to all later registrations. The sweep compares each existing record
 with the node as it is at that moment, so a later change simply queues the node again.
+
+A longer address makes the node's services grow only after the write was accepted. So that write reserves the bytes in
+the shares of their teams, until the sweep has visited each service.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from artemis import formats
 from artemis.auth.actor import Actor
 from artemis.catalog.alarms import Scope, covers, node_name_of
 from artemis.catalog.part import Catalog, machine_bucket
@@ -21,10 +25,11 @@ from artemis.leases.queues import LeaseLists
 from artemis.management.edits import End, Manage
 from artemis.management.model import AuthenticatedClient, Author, Target
 from artemis.management.part import Management
-from artemis.model import HIDING_VERDICTS, Instance, InstanceKey, Record
+from artemis.model import HIDING_VERDICTS, Instance, InstanceKey, Record, encode_instance
 from artemis.nodes.model import Description, NodeEntry, reference_to, url_of
 from artemis.nodes.registrations import decode
 from artemis.part import State
+from artemis.teams.accounts import Growth
 
 SERVICE_MAINTENANCE = "consul-maintenance"
 """Name of the drain (pull-out) that implements Consul's service maintenance mode."""
@@ -130,6 +135,9 @@ class NodeSweep:
                 room -= CHANGE_WEIGHT * (state.revision - before)
             if not own.lease_ids:
                 own.current = None
+        if not len(self):  # no reservation outlasts the sweep, even that of a record which it has not found
+            for key in list(self._catalog.reserved_bytes):
+                self._catalog.release(key, state)
         return room
 
     def _visit(self, record: Record, instance: Instance, job: Job, entry: NodeEntry | None, state: State) -> None:
@@ -142,8 +150,9 @@ class NodeSweep:
         if (later := self.state.waiting.get(job.name)) is not None and _is_removed(record, later):
             return
         description = None if entry is None else entry.description_for(key.service_id)
+        is_reserved = catalog.release(key, state)
         if description is not None and record.native is not None:
-            _follow(record, description, state)
+            _follow(record, description, state, is_reserved=is_reserved)
             record = catalog.find_own(key) or record
         verdict = catalog.alarms.verdict_of(instance, key.service_id)
         service = catalog.index.service(key.service_id)
@@ -192,11 +201,28 @@ def moved_service(record: Record, description: Description, state: State) -> Che
     return CheckedRegistration(moved, record.ttl_ms, tuple(checks), native, keep_listed=False)
 
 
-def _follow(record: Record, description: Description, state: State) -> None:
+def added_bytes(record: Record, moved: CheckedRegistration) -> int:
+    """The bytes that a stored service gains by the result of ``moved_service``."""
+    native_size = 0 if moved.native is None else moved.native.size
+    return max(0, len(encode_instance(moved.instance)) + native_size - record.size)
+
+
+def _fits_share(record: Record, moved: CheckedRegistration, state: State) -> bool:
+    if state.accounts is None or state.log_format < formats.RESERVED_MOVES:
+        return True
+    growth = Growth(state.accounts)
+    growth.add(state.accounts.of_service[record.service_id], "bytes", added_bytes(record, moved))
+    return growth.refusal() is None
+
+
+def _follow(record: Record, description: Description, state: State, *, is_reserved: bool) -> None:
     """Give a Consul service its node's address, and reduce its stored copy of the node to name and address."""
     health = state.part(Health)
     if (item := moved_service(record, description, state)) is not None:
-        health.perform(RegisterChecked((item,)), state)
+        # A service has no reservation if it registered with another address after the node got its own. It keeps that
+        # address unless its team has room.
+        if is_reserved or _fits_share(record, item, state):
+            health.perform(RegisterChecked((item,)), state)
         return
     registration = decode(record.native)
     if registration is None or registration.service is None or registration.node.is_agent:

@@ -28,13 +28,15 @@ Amounts = dict[QuotaName, int]
 class Account:
     """What one team uses of each quota, and may use."""
 
-    __slots__ = ("limits", "share", "team", "used")
+    __slots__ = ("limits", "reserved_bytes", "share", "team", "used")
 
     def __init__(self, team: str, share: int | None, used: Amounts | None = None) -> None:
         self.team = team
         self.share = share
         self.used: Amounts = dict.fromkeys(QUOTAS, 0) if used is None else used
         self.limits: Amounts = dict.fromkeys(QUOTAS, _UNLIMITED)
+        self.reserved_bytes = 0
+        """The team's part of ``Catalog.reserved_bytes``, which other writes must leave free."""
 
 
 class _ServiceAccounts(dict[str, Account]):
@@ -91,7 +93,8 @@ class Accounts:
         for key in keys:
             account = self.of_service[key.service_id]
             used, limits = account.used, account.limits
-            if used["instances"] + count > limits["instances"] or used["bytes"] + size > limits["bytes"]:
+            free_bytes = limits["bytes"] - used["bytes"] - account.reserved_bytes
+            if used["instances"] + count > limits["instances"] or size > free_bytes:
                 return False
         return True
 
@@ -147,6 +150,7 @@ class Growth:
     @staticmethod
     def _first_exceeded(amounts: Iterable[tuple[tuple[Account, QuotaName], int]]) -> FullShare | None:
         for (account, quota), amount in amounts:
-            if amount > 0 and account.used[quota] + amount > account.limits[quota]:
+            reserved = account.reserved_bytes if quota == "bytes" else 0
+            if amount > 0 and account.used[quota] + reserved + amount > account.limits[quota]:
                 return FullShare(account.team, quota, account.share or 0, account.limits[quota])
         return None

@@ -115,6 +115,8 @@ class Teams(Part):
         owned = [account.used for account in accounts.by_team.values() if account is not accounts.unowned]
         totals = cluster_usage(state)
         accounts.unowned.used = {quota: totals[quota] - sum([used[quota] for used in owned]) for quota in QUOTAS}
+        for key, size in state.part(Catalog).reserved_bytes.items():
+            accounts.of_service[key.service_id].reserved_bytes += size
         return accounts
 
     # Digests, snapshots and backups

@@ -26,6 +26,7 @@ from artemis.key_versions import RestoreKeys, UndoKeys
 from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
 from artemis.management.model import Author
 from artemis.model import NativeRegistration
+from artemis.nodes import part as nodes
 from artemis.nodes import registrations as consul
 from artemis.nodes.model import DeleteNode, Description, EditNode, NodeCheck
 from artemis.outcomes import FullShare, Overlap, Refused
@@ -329,13 +330,94 @@ def test_concurrent_writes_never_exceed_a_share_and_a_snapshot_decides_alike(see
         assert_counters(restored.registry)
         # All commands are drawn from the same state, as by clients that do not know of each other.
         commands = [writer.write() for _ in range(6)]
-        # The services of a node take over its address after the entry's commands, which may have used up the room.
-        commands = [each for each in commands if "EditNode" not in repr(each)]
         registry, before = replica.registry, recount(replica.registry)
         assert replica.together(*commands) == restored.together(*commands)
         assert exceeded(registry, list(registry.teams.by_name.values()), before, recount(registry)) == []
         assert_counters(registry)
         assert frozen_bytes(registry) == frozen_bytes(restored.registry)
+
+
+def describe(node, address):
+    return EditNode(node, description=Description(consul.CatalogNode(node, address), address))
+
+
+def inheriting(node, address, number, service="cart"):
+    """The registration of a Consul service that has the address of its node."""
+    name = f"{node}-{number}"
+    native = consul.Registration(consul.CatalogNode(node, address), consul.Service(name, service, port=80)).encode()
+    sent = instance(service, name, machine_name=node, ip=address, url=f"http://{address}:80/", port=80)
+    return RegisterChecked((CheckedRegistration(sent, 0, (), native),))
+
+
+def with_nodes(count, room_bytes, log_format=LOG_FORMAT):
+    """Nodes with the address ``a`` and three services each, whose team has so many bytes left."""
+    replica = Replica(log_format=log_format)
+    for node in range(count):
+        steps = describe(f"n{node}", "a"), *(inheriting(f"n{node}", "a", number) for number in range(3))
+        replica.propose(Transaction((), steps))
+    used = recount(replica.registry, [team := Team("a", ("cart",), share=WHOLE // 4)])["a", "bytes"]
+    replica.together(SetQuota(Quota(bytes=4 * (used + room_bytes))), Transaction((), (EditTeams((team,)),)))
+    return replica
+
+
+def addresses(replica):
+    records = [record for view in replica.registry.stored_services() for record in view]
+    return {(record.instance.machine_name, record.instance.ip) for record in records if record.native is not None}
+
+
+def free_bytes(replica):
+    return replica.registry.accounts.by_team["a"].limits["bytes"] - recount(replica.registry)["a", "bytes"]
+
+
+@pytest.mark.parametrize("exact_moves_max", [0, 1_000])
+@pytest.mark.parametrize("work_per_entry", [10, 2_000])
+@pytest.mark.parametrize("seed", range(3))
+def test_many_longer_addresses_stay_within_a_share_and_all_accepted_ones_arrive(
+    monkeypatch, seed, work_per_entry, exact_moves_max
+):
+    rng, replica = Random(seed), with_nodes(8, 2_000)
+    monkeypatch.setattr(nodes, "WORK_PER_ENTRY", work_per_entry)
+    monkeypatch.setattr(nodes, "EXACT_MOVES_MAX", exact_moves_max)
+    accepted, refusals = {f"n{node}": "a" for node in range(8)}, 0
+    for number in range(12):
+        edits = [(rng.choice(list(accepted)), "b" * rng.choice((1, 20, 40, 90))) for _ in range(4)]
+        commands = [Transaction((), (describe(*edit),)) for edit in edits]
+        commands.append(Register((Registration(instance("cart", f"plain{number}"), 60_000),)))
+        # A change of the teams counts the accounts anew.
+        commands.append(Transaction((), (EditTeams((Team("b", (f"z{number}",)),)),)))
+        restored = copy_of(replica)
+        outcomes = replica.together(*commands)
+        assert outcomes == restored.together(*commands)
+        assert frozen_bytes(replica.registry) == frozen_bytes(restored.registry)
+        accepted |= [edit for edit, outcome in zip(edits, outcomes, strict=False) if not isinstance(outcome, Refused)]
+        refusals += sum(isinstance(outcome, Refused) for outcome in outcomes[: len(edits)])
+        assert free_bytes(replica) >= 0
+    for _ in range(100):
+        replica.entry()
+    assert 0 < refusals < 40
+    assert (addresses(replica), free_bytes(replica) >= 0) == (set(accepted.items()), True)
+    assert replica.registry.accounts.by_team["a"].reserved_bytes == 0
+
+
+@pytest.mark.parametrize(("log_format", "accepted"), [(11, 5), (LOG_FORMAT, 2)])
+def test_longer_addresses_are_accepted_while_they_fit_together(log_format, accepted):
+    replica = with_nodes(5, 400, log_format)  # each node takes 3 * 61 bytes
+    outcomes = replica.together(*(Transaction((), (describe(f"n{node}", "a" * 21),)) for node in range(5)))
+    assert [not isinstance(outcome, Refused) for outcome in outcomes] == [node < accepted for node in range(5)]
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_a_service_that_registers_with_an_outdated_address_moves_only_within_its_share(fits):
+    replica = with_nodes(0, 1_000 if fits else 400)
+    replica.together(Transaction((), (describe("n", "a" * 200),)), inheriting("n", "a", 1))
+    assert (addresses(replica), free_bytes(replica) >= 0) == ({("n", "a" * 200 if fits else "a")}, True)
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_a_transaction_pays_for_the_address_that_it_gives_to_its_own_service(fits):
+    replica = with_nodes(0, 1_000 if fits else 400)
+    outcome = replica.propose(Transaction((), (describe("n", "a"), inheriting("n", "a", 1), describe("n", "a" * 200))))
+    assert (isinstance(outcome, Refused), addresses(replica)) == (not fits, {("n", "a" * 200)} if fits else set())
 
 
 @pytest.mark.sample(1)

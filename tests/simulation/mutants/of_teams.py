@@ -6,11 +6,13 @@ from artemis.catalog.part import Catalog, InstanceLedger
 from artemis.catalog.services import ServiceIndex
 from artemis.health.part import CheckLedger
 from artemis.keys.part import KeyLedger, Keys
+from artemis.nodes.part import Nodes
 from artemis.teams import part as teams
 from artemis.teams.accounts import Accounts
 from tests.simulation.mutants.mutant import Named, mutant, rewrite
 
 MODEL = Named("property/test_team_shares.py::test_a_write_is_refused_exactly_if_it_would_exceed_a_share")
+MOVES = Named("property/test_team_shares.py::test_longer_addresses_are_accepted_while_they_fit_together")
 BATCH = Named("property/test_team_shares.py::test_a_batch_of_keys_needs_room_for_all_of_them")
 
 
@@ -78,3 +80,8 @@ def lose_the_size_of_a_service_after_a_snapshot(patch):
 @mutant("P1", "catalog.part.Catalog.own_usage_by_range", MODEL)
 def charge_a_team_for_its_failover_records(patch):
     rewrite(patch, Catalog.own_usage_by_range, "if is_inside:", "if False:")
+
+
+@mutant("P2", "nodes.part.Nodes._reserve_moves", MOVES)
+def reserve_no_room_for_a_longer_address(patch):
+    patch.setattr(Nodes, "_reserve_moves", lambda self, former, entry, state: None)
