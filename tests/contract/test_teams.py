@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from base64 import b64encode
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -204,6 +205,29 @@ def test_a_new_status_passes_a_full_share_in_every_protocol(site, before):
     assert report(before, 30, metadata={"more": "data" * 100}) == [False] * 4
     assert is_applied(send(site, "PUT", f"/eureka/apps/CART/e?lastDirtyTimestamp={NOW_MS + 20}"))
     assert is_applied(send(site, "PUT", "/eureka/apps/CART/e/status?value=OUT_OF_SERVICE"))
+
+
+@pytest.mark.parametrize("override", [None, "OUT_OF_SERVICE", "DOWN"])
+@pytest.mark.parametrize("before", ["UP", "DOWN", "OUT_OF_SERVICE"])
+def test_a_eureka_client_reports_any_status_above_a_lowered_share(site, before, override):
+    timestamps = count(NOW_MS)
+
+    def report(status, **changed):
+        sent = {**eureka("e")["instance"], "app": "CART", "status": status, "lastDirtyTimestamp": next(timestamps)}
+        return send(site, "POST", "/eureka/apps/CART", {"instance": sent | changed})
+
+    assert is_applied(report(before))
+    site.run("team set shop --share 0%")
+    if override is not None:
+        assert is_applied(send(site, "PUT", f"/eureka/apps/CART/e/status?value={override}"))
+    for status in ("OUT_OF_SERVICE", "UP", "OUT_OF_SERVICE", "DOWN", "STARTING", "UP"):
+        assert report(status).status_code == 204, status
+        # The heartbeat of a client whose registration was refused gets 404, and its lease expires.
+        assert is_applied(send(site, "PUT", f"/eureka/apps/CART/e?lastDirtyTimestamp={next(timestamps) - 1}"))
+    for changed in ({"metadata": {"more": "data"}}, {"vipAddress": "cart," * 20}, {"instanceId": "new"}):
+        assert FULL in report("OUT_OF_SERVICE", **changed).text
+    site.commit(SetQuota(Quota(bytes=1)))
+    assert [is_applied(report(status)) for status in ("DOWN", "OUT_OF_SERVICE")] == [False, False]
 
 
 def test_only_the_one_receipt_of_a_batch_of_copies_passes_a_full_share(site):

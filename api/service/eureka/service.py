@@ -47,8 +47,9 @@ from artemis.health.commands import RegisterChecked
 from artemis.management.edits import Begin, End, Manage
 from artemis.management.model import Target
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, canonical
-from artemis.outcomes import Transacted
+from artemis.outcomes import FullShare, Transacted
 from artemis.part import Command
+from artemis.transactions import Transaction
 
 POLICY = WritePolicy(placement="zone-if-given", clamp_ttl=True)
 """Eureka clients name no region and rarely a zone, and their default TTL need not fit the limits of this node."""
@@ -261,12 +262,33 @@ class EurekaService:
                 conditions = [InstanceIs(each, 0) for each in self._registration.possible_keys(*names)]
             else:
                 conditions = [InstanceIs(key, record.revision)]
-            outcome = await commit(self._node, call, optimistic(steps, conditions), Transacted, request_key)
+            transaction = optimistic(steps, conditions)
+            if record is not None and self._is_exempt_from_shares(record, transaction):
+                transaction = replace(transaction, enforce_quota=False)
+            outcome = await commit(self._node, call, transaction, Transacted, request_key)
             if any(isinstance(step, Manage) for step in steps):
                 return await wait_for_sweep(self._node, call.deadline)
             return outcome.revision
 
         return await update(self._node, call, attempt)
+
+    def _is_exempt_from_shares(self, record: Record, transaction: Transaction) -> bool:
+        """Whether a write only reports a status that the instance does not take on, such as ``OUT_OF_SERVICE``.
+
+        The state machine lets a new status pass a full share, but it cannot see one that only Eureka's own fields have.
+        Those fields are short and fixed in number, so repeating such writes adds no further bytes.
+        """
+        registry, stored = self._node.registry, native_fields(record)
+        if registry.accounts is None or stored is None:
+            return False
+        match transaction.steps:
+            case (RegisterChecked(items=(item,)),) if item.instance == self._as_sent(record):
+                fields = native_fields(replace(record, native=item.native))
+                if fields is None or _without_status(fields) != _without_status(stored):
+                    return False
+                # The quotas of the cluster still apply. They are checked before the shares.
+                return isinstance(registry.refusal(transaction), FullShare | None)
+        return False
 
     def _name_subject(self, call: CallContext, subject: Subject) -> None:
         call.describe = lambda: {"instances": [f"{self._registration.region_id}/{subject.app}/{subject.instance_id}"]}
@@ -352,6 +374,19 @@ def _status_on_registration(reported: Status, override: Status | None, former: S
     if override is not None:
         return override
     return former if former in ("UP", "OUT_OF_SERVICE") else reported
+
+
+def _without_status(fields: EurekaFields) -> EurekaFields:
+    """``fields`` without all that a report of a status changes."""
+    return replace(
+        fields,
+        reported_status="UP",
+        override=None,
+        status_modified=False,
+        service_up_timestamp=0,
+        last_dirty_timestamp=0,
+        dated_by_server=False,
+    )
 
 
 def _supersedes(stored: EurekaFields, sent: EurekaFields) -> bool:
