@@ -213,3 +213,28 @@ def test_a_slow_recount_does_not_overwrite_a_later_one(monkeypatch):
         assert table.by_service["orders"].registered == 1
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_renewed", [True, False])
+def test_a_hold_that_only_a_recount_has_seen_ends_in_the_counts(is_renewed):
+    async def scenario():
+        linked = LinkedNode()
+        linked.commit(SetProtection(ProtectionSettings(leases_min=2, share_percent=10, hold_ms=600_000)))
+        instances = [at("lab", "orders", number) for number in range(10)]
+        linked.commit(Register(tuple(Registration(each, 4_000) for each in instances)))
+        renew = Renew(keys=tuple(each.key for each in instances))
+        linked.cluster.advance(1_000)
+        linked.commit(renew)  # protection holds only leases that were renewed
+        table = counts.CountTable(linked.node, "")
+        table.collect()
+        for _ in range(6):  # while the recount is busy with other services
+            linked.cluster.advance(1_000)
+        await table.recount(["orders"])
+        assert table.by_service["orders"].of(State.HELD) == 10
+        if is_renewed:
+            linked.commit(renew)
+        await table.refresh()
+        assert table.by_service["orders"].of(State.UP if is_renewed else State.HELD) == 10
+        assert table.not_all_up == (set() if is_renewed else {"orders"})
+
+    asyncio.run(scenario())

@@ -204,7 +204,7 @@ class CountTable:
             if view is None:
                 self.by_service.pop(service_id, None)
                 self.not_all_up.discard(service_id)
-            self._suspects.discard(service_id)
+            self._mark_current(service_id)
             return 0
 
         counts = await count_states(view, next(self._sequence))
@@ -217,8 +217,14 @@ class CountTable:
             else:
                 self.not_all_up.discard(service_id)
             if (current := self._view(service_id)) is not None and counts.describes(current):
-                self._suspects.discard(service_id)
+                self._mark_current(service_id)
         return max(len(view), total_weight(view.all_records))
+
+    def _mark_current(self, service_id: str) -> None:
+        self._suspects.discard(service_id)
+        # A hold may have begun since ``collect``, and may end before the next one, which would then see no trace of it.
+        if (counts := self.by_service.get(service_id)) is not None and counts.held:
+            self._with_holds.add(service_id)
 
     def _view(self, service_id: str) -> ServiceView | None:
         registry = self._node.registry
