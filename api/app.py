@@ -119,7 +119,7 @@ def create_app(
         origins=OriginPolicy(settings, lambda: (member.url for member in node.registry.members.values())),
         resources=deps.resources,
     )
-    app.pending_jwt = partial(pending_jwt, node, deps.layer.authorizer.authenticator)
+    app.pending_jwt = partial(pending_jwt, node, deps.layer.authorizer.authenticator, deps.options.timeout_s_of)
     app.state.deps = deps
     app.state.repeater = repeater
     app.state.views = components.views

@@ -11,12 +11,14 @@ import asyncio
 import binascii
 import re
 from base64 import b64decode
-from collections.abc import Awaitable, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
 from starlette.exceptions import HTTPException
+from starlette.types import Scope
 
 from artemis.api.http.errors import denied_service_header
 from artemis.api.server.header_cache import TOKEN_HEADERS
@@ -56,13 +58,15 @@ def authorize(guard: Guard, scope: MutableMapping[str, Any], operation: Operatio
 
 
 def pending_jwt(
-    node: ReplicatedRegistry, authenticator: Authenticator, scope: Mapping[str, Any]
+    node: ReplicatedRegistry, authenticator: Authenticator, timeout_s_of: Callable[[Scope], float], scope: Scope
 ) -> Awaitable[object] | None:
     """Return an awaitable if the request's JWT cannot be verified yet, e.g. until new signing keys are fetched.
 
     The headers are scanned only if a JWT issuer is configured.
     """
-    return authenticator.pending(credentials_of(scope)) if node.registry.issuers.by_name else None
+    if not node.registry.issuers.by_name:
+        return None
+    return authenticator.pending(credentials_of(scope), partial(timeout_s_of, scope))
 
 
 def grant_of(guard: Guard, scope: Mapping[str, Any], operation: Operation) -> Grant:

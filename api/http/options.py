@@ -13,6 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from starlette.exceptions import HTTPException
+from starlette.types import Scope
+
 from artemis.api.config.settings import CONSISTENCIES, Consistency, HttpSettings
 from artemis.api.http.auth import PRINCIPAL
 from artemis.api.http.errors import bad_request, invalid_field, unknown_parameter
@@ -27,6 +30,7 @@ from artemis.api.http.requests import (
     REQUEST_ID,
     TIMEOUT_MS,
     ApiRequest,
+    query_of,
 )
 from artemis.api.server.request_age import CADENCE, ELAPSED
 from artemis.api.service.context import CallContext, Deadline
@@ -139,6 +143,14 @@ class OptionReader:
         """Parse only the timeout, for protocols that have no other option. Raises ``HTTPException`` (400)."""
         return _integer(_given(request), TIMEOUT_MS, 1, self._timeout_ms_max)
 
+    def timeout_s_of(self, scope: Scope) -> float:
+        """The timeout of a request that has not been routed yet. An invalid one, which is refused later, is ignored."""
+        try:
+            deadline = self._deadline(_options_in(query_of(scope), scope["headers"]))
+        except HTTPException:
+            deadline = self.default_deadline
+        return deadline.timeout_ms / 1000
+
     def write(self, request: ApiRequest) -> WriteOptions:
         """Parse the options of a write. Raises ``HTTPException`` (400)."""
         options: WriteOptions | None
@@ -206,8 +218,12 @@ def option_named(parameter: str) -> bytes | None:
 def _given(request: ApiRequest) -> dict[bytes, str]:
     """All options in the request, from the query and the headers, by header name."""
     query = request.query if request.scope["query_string"] else ()
+    return _options_in(query, request.scope["headers"])
+
+
+def _options_in(query: Iterable[tuple[str, str]], headers: Iterable[tuple[bytes, bytes]]) -> dict[bytes, str]:
     in_query = [(header, value) for name, value in query if (header := option_named(name)) is not None]
-    in_head = [(name, value.decode("latin-1")) for name, value in request.scope["headers"] if name in OPTION_HEADERS]
+    in_head = [(name, value.decode("latin-1")) for name, value in headers if name in OPTION_HEADERS]
     given: dict[bytes, str] = {}
     for found in (in_query, in_head):
         names = [name for name, _ in found]

@@ -3,10 +3,11 @@
 import json
 import re
 import shlex
+import threading
 from codecs import BOM_UTF8
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from itertools import count
+from itertools import chain, count
 
 import httpx
 import pytest
@@ -23,6 +24,7 @@ from tests.support.identity import Provider, jwk
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 TTL_MS = 12_000
+SHORT_TTL_MS = 4_000
 GRANTS = "--right register --read-service db --locks jobs/ --read-keys config/"
 
 
@@ -233,3 +235,35 @@ def test_status_names_outdated_credentials_whichever_process_gets_them(cluster, 
         until(is_reported)
         assert "token cron" not in artemis("status").out, "its file has had the new secret all along"
         assert updated.lock.held
+
+
+def test_short_leases_outlast_an_issuer_that_withdraws_a_key_and_hangs(cluster, artemis):
+    with ExitStack() as stack:
+        provider, may_respond = stack.enter_context(Provider()), threading.Event()
+        stack.callback(may_respond.set)
+        artemis(f"issuer add hanging --url {provider.url} --audience artemis")
+        artemis(f"token create job --issuer hanging --claim sub=pod --service job {GRANTS}")
+        path, withdrawn = cluster.directory / "job.token", provider.issue(600)
+        path.write_text(withdrawn)
+        until(lambda: statuses(cluster, withdrawn) == {200})
+        root = stack.enter_context(ArtemisClient(urls(cluster), token_file=cluster.directory / "root"))
+        client = stack.enter_context(ArtemisClient(urls(cluster), token_file=path))
+        client.register(Instance(service_id="job", instance_id="1", url="http://127.0.0.1:1"), ttl_ms=SHORT_TTL_MS)
+        lock = client.lock("jobs/short", ttl_ms=SHORT_TTL_MS)
+        assert lock.acquire()
+
+        # The provider responds once, with only its new key.
+        hanging = iter(lambda: may_respond.wait(120) and 503, None)
+        provider.documents["/keys"] = chain([{"keys": [jwk("k2")]}], hanging)
+        path.with_suffix(".new").write_text(provider.issue(700, "k2"))
+        path.with_suffix(".new").replace(path)
+        until(lambda: statuses(cluster, path.read_text()) == {200})
+
+        for _ in range(6):
+            deadline = lock.deadline
+            until(lambda deadline=deadline: not lock.held or lock.deadline > deadline)
+            assert lock.held
+        assert [each["event"] for each in root.request("/api/history", {"service": "job"}).content["events"]] == [
+            "registered"
+        ]
+        lock.release()

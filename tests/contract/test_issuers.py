@@ -4,6 +4,7 @@ import asyncio
 import ssl
 import threading
 from itertools import chain, repeat
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -153,6 +154,46 @@ def test_until_a_slow_fetch_ends_the_error_is_one_to_retry(site, provider, monke
             may_respond.set()
             await until_async(lambda: not site.app.state.deps.layer.authorizer.authenticator._key_searches)
             assert (await client.get("/api/services")).status_code == final_status
+
+    play(story)
+
+
+@pytest.mark.parametrize(
+    ("query", "headers", "wait_s"),
+    [
+        ("", {"x-artemis-timeout-ms": "600"}, 0.3),
+        ("?timeoutMs=100", {}, 0.05),
+        ("?timeout-ms=100", {"x-artemis-timeout-ms": "600"}, 0.3),
+        ("", {"x-artemis-timeout-ms": "30000"}, 12),
+        ("", {}, 10),
+        ("", {"x-artemis-timeout-ms": "soon"}, 10),
+    ],
+)
+def test_a_request_waits_for_keys_for_at_most_half_of_its_timeout(site, provider, monkeypatch, query, headers, wait_s):
+    waits = []
+
+    def wait(tasks, timeout):
+        waits.append(timeout)
+        return asyncio.wait(tasks)
+
+    monkeypatch.setattr(authenticator, "KEYS_WAIT_S", 12)
+    monkeypatch.setattr(authenticator, "asyncio", SimpleNamespace(**{**vars(asyncio), "wait": wait}))
+    provider.publish("k2")
+    status = site.call(site.jwt("k2"), f"whoami{query}", **headers).status_code
+    assert (waits, status) == ([wait_s], 200)
+
+
+def test_a_short_request_is_refused_while_the_provider_hangs_and_the_new_key_passes_afterwards(site, provider):
+    may_respond = threading.Event()
+    provider.documents["/keys"] = (may_respond.wait(60) and key_set("k2") for _ in repeat(None))
+
+    async def story():
+        headers = {"authorization": f"Bearer {site.jwt('k2')}", "x-artemis-next-token": "ready"}
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(site.app), base_url=site.url) as client:
+            response = await client.get("/api/services", headers={**headers, "x-artemis-timeout-ms": "20"})
+            assert (response.status_code, "www-authenticate" in response.headers) == (503, True)
+            may_respond.set()
+            assert (await client.get("/api/services", headers=headers)).status_code == 200
 
     play(story)
 

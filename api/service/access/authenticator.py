@@ -60,7 +60,7 @@ TOKENS_OF_JWT_MAX: Final = 100
 USES_SECONDS = 60.0
 """How long a node collects the ids of used tokens before it records their use in the Raft log."""
 KEYS_WAIT_S: Final = 1.0
-"""How long a request waits for the keys of its issuer. It is less than the default timeout of a request."""
+"""The longest that a request waits for the keys of its issuer."""
 
 KEY_SEARCHES_MAX: Final = 1_000
 """Most unknown signing keys that are searched for at once. Further keys start no search, as fetches are already
@@ -162,11 +162,15 @@ class Authenticator:
             return []
         return matchable_claims(claims_of(_bare(secret)))
 
-    def pending(self, credentials: ClientCredentials) -> Awaitable[object] | None:
+    def pending(
+        self, credentials: ClientCredentials, timeout_s: Callable[[], float] = lambda: inf
+    ) -> Awaitable[object] | None:
         """An awaitable for what must happen before the caller's JWT can be verified, or None if there is nothing.
 
         The request may have to wait for a key fetch, the end of throttling, or the import of PyJWT. Waiting is better
         than a 401, which clients do not retry: a provider may sign with a new key as soon as it has published it.
+
+        ``timeout_s`` returns the request's timeout. It is called only if a key is missing.
         """
         self.version()
         for secret in (credentials.secret, credentials.other_secret):
@@ -178,14 +182,15 @@ class Authenticator:
             if not is_jwt(text := _bare(secret)):
                 continue
             if not self._has_library and self._issuers:
-                return self._import_library(credentials)
+                return self._import_library(credentials, timeout_s)
             try:
                 self._jwts.verify(text, credentials.address, self._now_ms())
             except Throttled as exc:
                 return asyncio.sleep(exc.wait_s + 0.01)  # a timer may fire a little early
             except UnknownSigner as exc:
                 if (search := self._search_key(text, credentials.address, exc)) is not None:
-                    return asyncio.wait([search], timeout=KEYS_WAIT_S)
+                    # If the issuer hangs, the client needs the other half of its time to try another JWT.
+                    return asyncio.wait([search], timeout=min(KEYS_WAIT_S, timeout_s() / 2))
             except Unauthenticated:
                 continue
         return None
@@ -217,11 +222,11 @@ class Authenticator:
             return isinstance(exc, UnknownSigner)
         return False
 
-    async def _import_library(self, credentials: ClientCredentials) -> None:
+    async def _import_library(self, credentials: ClientCredentials, timeout_s: Callable[[], float]) -> None:
         """Import PyJWT in a thread, because that takes 100 ms. Then wait for whatever else is ``pending``."""
         await asyncio.to_thread(import_module, "jwt")
         self._has_library = True
-        if (waiting := self.pending(credentials)) is not None:
+        if (waiting := self.pending(credentials, timeout_s)) is not None:
             await waiting
 
     def require_ready(self) -> None:
