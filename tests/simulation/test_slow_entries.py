@@ -128,16 +128,21 @@ def test_a_forward_that_waited_for_a_slow_entry_has_no_effect(monkeypatch):
 
 
 def test_a_forward_that_waited_for_a_slow_entry_is_sent_again(monkeypatch):
+    """The leader queues ``early`` before it stalls, and drops ``patient``. The follower sends both again."""
     cluster = slow_cluster(monkeypatch, "again", 2.4, 1.1)
     follower = followers_of(cluster)[0]
+    for name in followers_of(cluster):  # so that the follower sends ``early`` again before it learns of its commit
+        cluster.network.set_round_trip(name, leader_of(cluster), 0.02)
+    registry = engine_of(cluster, follower).state.registry
+    revision = registry.revision
     propose(cluster, leader_of(cluster), LARGE)
+    early = propose(cluster, follower, register(SERVICE, ("early",), FOREVER_MS), 30_000)
     pass_time(cluster, 1.3)
-    revision = engine_of(cluster, follower).state.registry.revision
     outcomes = propose(cluster, follower, register(SERVICE, ("patient",), FOREVER_MS), 1_800)
     pass_time(cluster, 3)
-    assert not isinstance(outcomes[0], Exception)
-    assert names_on(cluster, follower) == {"patient"}
-    assert engine_of(cluster, follower).state.registry.revision == revision + 1, "it was applied once"
+    assert not any(isinstance(each[0], Exception) for each in (early, outcomes))
+    assert names_on(cluster, follower) == {"early", "patient"}
+    assert registry.revision == revision + len(LARGE.items) + 2, "each was applied once"
 
 
 @pytest.mark.sample(1)

@@ -10,12 +10,13 @@ from artemis.consensus.durability import Durability
 from artemis.consensus.engine import Engine
 from artemis.consensus.leadership import Leadership
 from artemis.consensus.pace import Pace
-from artemis.consensus.proposals import Proposals
+from artemis.consensus.proposals import ProposalBatcher, Proposals
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.follower import Follower
 from artemis.consensus.timer import StallDetector
 from artemis.keys.model import WriteKeys
+from artemis.registry import Registry
 from tests.simulation.harness.failover import FailoverRun
 from tests.simulation.mutants.mutant import Named, Seeds, mutant, rewrite
 
@@ -58,6 +59,12 @@ def shorten_a_timeout_that_the_log_has_granted(patch: pytest.MonkeyPatch) -> Non
 @mutant("G5", "proposals.Proposals.forward", Named(SLOW + "a_forward_that_waited_for_a_slow_entry_is_sent_again"))
 def forget_the_forwards_that_a_busy_leader_dropped(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, Proposals.forward, "core.follower.leader_gaps", "0")
+
+
+@mutant("P2", "proposals.ProposalBatcher.add", Named(SLOW + "a_forward_that_waited_for_a_slow_entry_is_sent_again"))
+def apply_a_forward_and_its_repetition(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, ProposalBatcher.add, "if seq > highest:", "if True:")
+    rewrite(patch, Registry._apply_proposal, "proposal.seq <= last.seq", "False")
 
 
 @mutant("G5", "timer.StallDetector.ended", NO_ELECTION)
