@@ -51,17 +51,17 @@ from tools.releases import Release, releases
 
 NAME = "spring"
 APPLICATIONS = {
-    "consul-watch": 4_000,
-    "consul-defaults": 3_000,
-    "consul-lean": 3_000,
-    "consul-recipe": 1_000,
+    "consul-watch": 2_000,
+    "consul-defaults": 1_500,
+    "consul-lean": 1_500,
+    "consul-recipe": 600,
     "eureka-defaults": 8_000,
-    "eureka-recipe": 3_000,
+    "eureka-recipe": 2_000,
 }
 """About what two cores, and 20,000 open files, carry beside the slowest of the three registries."""
 HTTP_CHECKED = [f"consul-{name}" for name, profile in PROFILES.items() if profile.check == "http"]
 SYSTEMS = ("checkout", "release", "real")
-ARRIVALS_PER_S = 300
+ARRIVALS_PER_S = {"consul": 100, "eureka": 300}
 DELTA_S = 180
 SETTLE_S_MAX = 480
 MISSED_SHARE_MAX = 0.03
@@ -137,7 +137,7 @@ class SpringReport(msgspec.Struct, frozen=True, kw_only=True):
 @click.option("--only", default="", help="Measure only the estates that have this text in their name.")
 @click.option("--system", "systems", type=click.Choice(SYSTEMS), multiple=True, help="Repeatable. [default: all]")
 @click.option("--against", type=click.Choice([each.version for each in releases()]), default="0.8.0", show_default=True)
-@click.option("--applications", type=click.IntRange(10, 60_000), help="[default: 1,000 to 8,000, by estate]")
+@click.option("--applications", type=click.IntRange(10, 60_000), help="[default: 600 to 8,000, by estate]")
 @click.option("--seconds", type=click.IntRange(1, 150), default=20, show_default=True, help="Of each period.")
 @click.option("--warm-up", type=click.IntRange(0, 600), default=12, show_default=True, help="Seconds at full load.")
 @click.option("--changes", type=click.IntRange(1, 100), default=1, show_default=True, help="Per second of the deploy.")
@@ -247,7 +247,7 @@ async def _measure(name: str, estate: Estate, options: Options) -> Row:
 
     try:
         _progress(name, estate, "applications arrive")
-        await estate.arrive(ARRIVALS_PER_S)
+        await estate.arrive(ARRIVALS_PER_S[name.partition("-")[0]])
         # A JVM compiles the hot code during its first minute under load.
         await asyncio.sleep(options.warm_up * (5 if estate.registry.name.startswith("Eureka") else 1))
         _progress(name, estate, "measuring")
