@@ -191,9 +191,10 @@ class ServiceNames:
             views = {each.service_id: self._discovery.service_with_pulled_out(each.service_id) for each in changes}
 
         changed: dict[str, bytes | None] = {}
-        slicer = Slicer(MEDIUM_BATCH_SIZE)
+        rows, slicer = self._rows.current(self._region), Slicer(MEDIUM_BATCH_SIZE)
         for service_id, view in views.items():
-            found = await self._rows.current(self._region).name_and_tags(service_id, view, slicer)
+            await slicer.spend()
+            found = await rows.name_and_tags(service_id, view, slicer)
             line = None if found is None else line_of(*found)
             if line != self._lines.get(service_id):
                 changed[service_id] = line
