@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequence
 from functools import lru_cache
+from itertools import islice
 from sys import getsizeof
 
 import orjson
@@ -204,16 +205,15 @@ class EncodedServices:
         bytes_max: int,
         filters: DiscoveryFilters | None = None,
         router: Router | None = None,
-        *,
-        is_scanned: bool = False,
+        exists: Callable[[str], object] | None = None,
     ) -> None:
-        """``is_scanned``: the cache serves lists of all services, which may be larger than it is."""
+        """``exists`` tells whether a service is registered. Give it to a large cache for lists of all services."""
         self._filters = filters
         self._router = router or Router(filters)
         self._entries: BoundedCache[_Key, tuple[Hashable, bytes]] = BoundedCache(
             bytes_max, lambda key, entry: getsizeof(key[1]) + len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
-        self._store = self._entries.offer if is_scanned else self._entries.put
+        self._exists = exists
         self._inflight: dict[tuple[_Key, Hashable], asyncio.Task[bytes]] = {}
 
     @property
@@ -294,6 +294,19 @@ class EncodedServices:
     def version(self, service: ServiceView) -> Hashable:
         """Return a value that changes whenever lookups may show ``service`` differently."""
         return service.version if self._filters is None else (service.version, self._filters.generation)
+
+    def _store(self, key: _Key, entry: tuple[Hashable, bytes]) -> None:
+        entries = self._entries
+        if self._exists is None:
+            entries.put(key, entry)
+            return
+        # Examine two entries for each one that is stored, so that deleted services do not slowly fill a large cache.
+        for oldest in list(islice(entries, 2)):
+            if self._exists(oldest[1]):
+                entries.move_to_end(oldest)
+            else:
+                entries.discard(oldest)
+        entries.offer(key, entry)  # a list may be larger than the cache
 
     def _cached(self, key: _Key, service: ServiceView) -> bytes | None:
         entry = self._entries.get(key)

@@ -19,7 +19,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http import compression
 from artemis.api.protocols.eureka.applications import Applications
 from jepsen_lite.waiting import until_async
-from tests.support.http import NOW_MS, Api, snake_instance
+from tests.support.http import NOW_MS, Api, snake_instance, snake_key
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import serving
 
@@ -49,6 +49,30 @@ def test_a_list_that_outgrows_the_cache_of_lines_gets_slower_gradually(fitting_s
         assert b'"turn":"%d"' % turn in api.get("/eureka/apps", **JSON).content
         assert api.app.state.views.line_cache.size_bytes <= fitting_share * needed
     assert len(encoded) / 10 <= encoded_max * size
+
+
+def test_the_cache_of_lines_frees_deleted_services():
+    api, sizes = Api(LoopbackCluster("n1")["n1"]), []
+    register(api, range(100))
+    for turn in range(100):
+        instance = snake_instance(f"preview-{turn}", metadata={"pad": "x" * 10_000})
+        assert api.post("/api/registry/register", {"instances": [instance]}).is_success
+        assert f"PREVIEW-{turn}" in api.get("/eureka/apps", **JSON).text
+        assert api.post("/api/registry/unregister", {"instance_keys": [snake_key(instance)]}).is_success
+        sizes.append(api.app.state.views.line_cache.size_bytes)
+    assert max(sizes) < 3 * sizes[0]
+
+
+@pytest.mark.slow
+def test_the_largest_delta_is_encoded_once(monkeypatch):
+    api, linearizable = Api(node := LoopbackCluster("n1")["n1"]), {"x_artemis_consistency": "linearizable"}
+    api.app = create_app(node, HttpSettings(), now_ms=lambda: NOW_MS, lines_bytes_max=32 * MB)
+    for first in range(0, 9_900, 100):
+        register(api, range(first, first + 100))
+    delta = api.get("/eureka/apps/delta", **JSON, **linearizable).content
+    assert delta.count(b'"ADDED"') == 9_900
+    monkeypatch.delattr(Applications, "_line")
+    assert api.get("/eureka/apps/delta", **JSON, **linearizable).content == delta
 
 
 @pytest.mark.parametrize("path", ["/eureka/apps", "/eureka/apps/s1", "/v1/health/service/s1", "/v1/health/state/any"])

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from artemis.api.config.machine import LINES_BYTES_MIN
-from artemis.api.http.cache import EncodedServices, ServiceEncoder
+from artemis.api.http.cache import EncodedChanges, EncodedServices, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.lists import LineBatch, ServiceFrame, join_list, no_frame
@@ -22,6 +22,10 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
 from artemis.weights import CANARY, Rule
+
+DELTA_BYTES_MAX = 16 * 1024 * 1024
+"""Size of the cache of the changes in Eureka's delta, which is built every second. It holds the largest delta of
+ordinary instances: the registry retains 10,000 changes. A node with very little memory gets less."""
 
 
 class View(NamedTuple):
@@ -47,8 +51,11 @@ class Views:
 
     def __init__(self, deps: Dependencies, skipped: SkippedInstances, lines_bytes_max: int = LINES_BYTES_MIN) -> None:
         self.skipped = skipped
-        self.line_cache = EncodedServices(lines_bytes_max, deps.filters, deps.layer.router, is_scanned=True)
+        self.line_cache = EncodedServices(
+            lines_bytes_max, deps.filters, deps.layer.router, deps.layer.catalog.service_version
+        )
         """Separate from the lookup cache, where the lines of 100,000 instances would evict everything else."""
+        self.delta_cache = EncodedChanges(min(DELTA_BYTES_MAX, lines_bytes_max // 2))
         self._discovery = deps.layer.discovery
         self._catalog = deps.layer.catalog
         self._imports = deps.layer.imports

@@ -209,7 +209,7 @@ class Applications:
                 for change in some:
                     if change.removed == removed and (removed or change.service_id not in whole):
                         name = plain_id(change.service_id) if change.source == "import" else change.service_id
-                        lines[name].append(self._deps.change_cache.one(self._change, change))
+                        lines[name].append(self._views.delta_cache.one(self._change, change))
         if whole:
             resent = [each async for some in slices(services) for each in some if canonical(each.service_id) in whole]
             async for batch in self._encode(self._merged_lines if regions else self.lines, resent, regions):
