@@ -24,16 +24,13 @@ import contextlib
 import resource
 import shutil
 import sys
-import textwrap
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import click
-import msgspec
 import uvloop
 
 from benchmarks.consul import Consul
@@ -44,6 +41,7 @@ from benchmarks.spring import registries
 from benchmarks.spring.consul_estate import PROFILES, ConsulEstate
 from benchmarks.spring.estate import Estate, Registry
 from benchmarks.spring.eureka_estate import POLL_S, EurekaEstate
+from benchmarks.spring.figures import PAGE, Options, Period, Row, SpringReport
 from benchmarks.wrk import BenchmarkError
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.process import ClusterError
@@ -64,73 +62,6 @@ SYSTEMS = ("checkout", "release", "real")
 ARRIVALS_PER_S = {"consul": 100, "eureka": 300}
 DELTA_S = 180
 SETTLE_S_MAX = 480
-MISSED_SHARE_MAX = 0.03
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
-    seconds: int
-    warm_up: int
-    changes: int
-    settle: bool
-
-
-class Period(msgspec.Struct, frozen=True, kw_only=True):
-    """The figures of one measured period."""
-
-    cpu_percent: float
-    """Of one core, for all three servers together."""
-    requests_per_s: float
-    probes_per_s: float
-    full_lists: int
-    missed_share: float
-    """The fraction of the periodic requests that was not sent, because the previous one was late."""
-    generator_cpu_percent: float
-
-
-class Row(msgspec.Struct, frozen=True, kw_only=True):
-    """One estate on one registry."""
-
-    estate: str
-    registry: str
-    applications: int
-    rest: Period
-    deploy: Period
-    memory_mb: float
-    """Of the largest server, at the end."""
-    failures: int
-
-    @property
-    def is_overloaded(self) -> bool:
-        """Whether the load was not served in full. The CPU time then understates its cost."""
-        return self.failures > 0 or max(self.rest.missed_share, self.deploy.missed_share) > MISSED_SHARE_MAX
-
-
-class SpringReport(msgspec.Struct, frozen=True, kw_only=True):
-    about: str
-    options: Options
-    rows: list[Row]
-
-    def table(self) -> str:
-        lines = [
-            textwrap.fill(self.about, 120),
-            "",
-            "CPU of three servers per 1,000 applications, in % of a core. In brackets, the first row's relative to it.",
-            "",
-            "| estate | applications | registry | at rest | deploy | requests per s: at rest / deploy | memory, MB |",
-            "|---|---|---|---|---|---|---|",
-        ]
-        for row in self.rows:
-            first = next(each for each in self.rows if each.estate == row.estate)
-            costs = []
-            for period, ours in ((row.rest, first.rest), (row.deploy, first.deploy)):
-                ratio = "" if row is first else f" ({ours.cpu_percent / period.cpu_percent:.2f})"
-                costs.append(f"{1000 * period.cpu_percent / row.applications:.1f}{ratio}")
-            name = row.registry + (", overloaded" if row.is_overloaded else "")
-            rates = f"{row.rest.requests_per_s:,.0f} / {row.deploy.requests_per_s:,.0f}"
-            cells = row.estate, f"{row.applications:,}", name, *costs, rates, f"{row.memory_mb:,.0f}"
-            lines.append(f"| {' | '.join(cells)} |")
-        return "\n".join(lines)
 
 
 @click.command()
@@ -142,7 +73,7 @@ class SpringReport(msgspec.Struct, frozen=True, kw_only=True):
 @click.option("--warm-up", type=click.IntRange(0, 600), default=12, show_default=True, help="Seconds at full load.")
 @click.option("--changes", type=click.IntRange(1, 100), default=1, show_default=True, help="Per second of the deploy.")
 @click.option("--settle/--no-settle", default=True, show_default=True, help="Wait until Eureka's delta is empty.")
-@click.option("--write", is_flag=True, help="Store the result in benchmarks/measured.")
+@click.option("--write", is_flag=True, help="Store the result in benchmarks/measured and docs/sizing.md.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def main(
     *,
@@ -178,9 +109,12 @@ def main(
     except (BenchmarkError, ClusterError, OSError) as exc:
         raise click.ClickException(str(exc)) from exc
     report = SpringReport(about=about, options=options, rows=rows)
-    if write:
-        store(NAME, report)
     print(as_text(report) if as_json else report.table())
+    if write:
+        if any(row.is_overloaded for row in rows):
+            raise click.ClickException("not stored, because a registry did not serve the whole load")
+        store(NAME, report)
+        PAGE.write_text(report.in_page(PAGE.read_text("utf-8")), "utf-8")
 
 
 Starter = Callable[[], AbstractContextManager[Registry]]

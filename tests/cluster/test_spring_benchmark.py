@@ -11,8 +11,8 @@ import pytest
 
 from benchmarks.large_lists import ListReport
 from benchmarks.spring import consul_estate, eureka_estate
-from benchmarks.spring.command import SpringReport
 from benchmarks.spring.estate import Estate, Registry
+from benchmarks.spring.figures import SpringReport
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.waiting import until_async
 from tests.support import spring
