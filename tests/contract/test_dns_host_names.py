@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from artemis.api.protocols.dns import directory, host_lookup, host_names, system_resolver
 from artemis.api.protocols.dns.consul_names import ConsulNames
+from artemis.api.protocols.dns.resolver_config import read_resolver_config
 from jepsen_lite.waiting import until_async
 from tests.support.consul_agent import SETTINGS, A, Host, put
 from tests.support.examples import examples
@@ -54,7 +55,7 @@ class Resolver:
 
     def query(self, _resolver, name, rdtype, _is_in_zone):
         has_failed = isinstance(self.names.get(name.removesuffix(".")), OSError) or rdtype in self.failing_types
-        return "failed" if has_failed else "absent"
+        return host_lookup.Answer("failed" if has_failed else "absent")
 
     async def until_asked_again(self, server, name):
         """Query until a lookup that began after this call has ended."""
@@ -203,6 +204,31 @@ async def test_a_name_ends_with_its_line_in_the_hosts_file(resolver, refreshes_o
         assert await server.records(DB) == ["10.0.0.5"]
         host_lookup.HOSTS_FILE.write_text("# 10.0.0.5 pg.example\n")
         await until_async(lambda: server.records(DB), equals=["pg.example."])
+
+
+@pytest.mark.parametrize(("outcome", "owner", "expected"), [("present", "pg.a.example.", 5), ("absent", "", 9)])
+def test_a_failure_that_has_ended_again_does_not_lead_to_a_wildcard(resolver, monkeypatch, outcome, owner, expected):
+    host_lookup.RESOLV_CONF.write_text("search a.example b.example\n")
+    monkeypatch.setattr(host_lookup, "_query", lambda *_: host_lookup.Answer(outcome, owner))
+    result = host_lookup.LookupResult()
+    for address, domain in (("10.0.0.5", "a"), ("10.0.0.9", "b")):
+        resolver.names["pg"], resolver.canonical_names["pg"] = [address], f"pg.{domain}.example"
+        result = host_lookup.HostLookup("pg", result, lambda _name: False).run()
+    assert result.addresses == (bytes((10, 0, 0, expected)),)
+
+
+def test_the_check_with_dns_follows_the_resolvers_options(tmp_path, monkeypatch):
+    (path := tmp_path / "resolv.conf").write_text("search a.example\n options use-vc\n")
+    assert not read_resolver_config(path).uses_tcp
+    monkeypatch.setenv("RES_OPTIONS", "use-vc ndots:3")
+    monkeypatch.setenv("LOCALDOMAIN", "b.example")
+    resolver, uses_tcp = read_resolver_config(path)
+    assert (uses_tcp, resolver.ndots, list(map(str, resolver.search))) == (True, 3, ["b.example."])
+
+
+async def test_a_name_with_and_without_its_final_dot_has_one_srv_record(resolver):
+    async with serving(db=["no.example", "no.example."], same=["no.example", "no.example"]) as server:
+        assert await server.records(DB, "SRV") == await server.records("same.service.artemis.", "SRV")
 
 
 async def test_the_resolver_gets_the_final_dot(resolver):

@@ -48,6 +48,43 @@ async def test_a_failing_search_domain_does_not_lead_to_the_wildcard_of_the_next
         await m.expect("db", OTHER)
 
 
+@pytest.mark.parametrize("fault", ["SERVFAIL", "timeout"])
+@pytest.mark.parametrize("first", ["a.example", "service.consul"])
+@with_glibc
+async def test_a_cname_outlives_the_failure_of_its_search_domain(fault, first):
+    records = {**CHAIN, "pg.cloud.example": [V4], "*.apps.example": [OTHER]}
+    async with machine(records, search=f"{first} corp.example apps.example") as m:
+        await m.register(web=["db"])
+        await m.expect("web", V4)
+        m.faults["corp.example"] = fault
+        await m.expect("web", V4)
+        m.faults.clear()
+        del m.records["db.corp.example"]
+        await m.expect("web", OTHER)
+
+
+@with_glibc
+async def test_a_new_name_does_not_pass_a_search_domain_that_times_out():
+    async with machine({"db.corp.example": [V4], "*.apps.example": [OTHER]}, search="corp.example apps.example") as m:
+        m.faults["corp.example"] = "timeout"
+        await m.register(web=["db"])
+        await m.expect("web", "db.")
+        m.faults.clear()
+        await m.expect("web", V4)
+
+
+@with_glibc
+async def test_entries_of_resolv_conf_that_glibc_skips_do_no_harm():
+    extra = b"nameserver dns2.example\nnameserver 127.0.0.2,127.0.0.3\n# caf\xe9\nsearch .corp.example a..b\n"
+    async with machine({"db.corp.example": [V4, V6]}, extra=extra) as m:
+        await m.register(web=["db"])
+        await m.expect("web", V4, V6)
+        m.records["db.corp.example"] = [MOVED]
+        await m.expect("web", MOVED)
+        m.records.clear()
+        await m.expect("web", "db.")
+
+
 @pytest.mark.parametrize(("rdtype", "fault"), [("A", "SERVFAIL"), ("AAAA", "REFUSED"), ("AAAA", "timeout")])
 @with_glibc
 async def test_each_family_keeps_its_own_addresses(rdtype, fault):

@@ -153,11 +153,17 @@ def write_hosts(content):
 
 
 @contextlib.asynccontextmanager
-async def machine(records, *, sources="files dns myhostname", search=".", ndots=1, hosts="", first_server=""):
-    """Configure the system resolver and start the servers. ``first_server`` is asked before the ``Recursor``."""
+async def machine(
+    records, *, sources="files dns myhostname", search=".", ndots=1, hosts="", first_server="", extra=b""
+):
+    """Configure the system resolver and start the servers.
+
+    ``first_server`` is asked before the ``Recursor``. ``extra`` is added to ``resolv.conf``.
+    """
     etc = Path(sys.argv[1])
     servers = "".join(f"nameserver {each}\n" for each in (first_server, HOST) if each)
-    (etc / "resolv.conf").write_text(f"{servers}search {search}\noptions ndots:{ndots} timeout:1 attempts:1\n")
+    settings = f"{servers}search {search}\noptions ndots:{ndots} timeout:1 attempts:1\n"
+    (etc / "resolv.conf").write_bytes(settings.encode() + extra)
     (etc / "nsswitch.conf").write_text(f"hosts: {sources}\n")
     (etc / "host.conf").write_text("multi on\n")
     write_hosts(hosts)

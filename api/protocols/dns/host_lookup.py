@@ -22,20 +22,35 @@ from typing import Literal, NamedTuple
 import dns.exception
 import dns.flags
 import dns.name
+import dns.rcode
 import dns.resolver
+
+from artemis.api.protocols.dns.resolver_config import ResolverConfig, read_resolver_config
 
 HOSTS_FILE = Path("/etc/hosts")
 RESOLV_CONF = Path("/etc/resolv.conf")
 ADDRESSES_MAX = 16
 """For each name and address family."""
-NAME_SERVERS_MAX = 3
-"""The system's resolver ignores further ones."""
 
 _FAMILIES = {"A": 4, "AAAA": 16}
 """The length of a packed address, by record type."""
 
 _Outcome = Literal["present", "in zone", "absent", "failed"]
 """The result of a query. "in zone" means that the records are from our own zone."""
+
+
+class Answer(NamedTuple):
+    """What the name servers say about one name and type."""
+
+    outcome: _Outcome
+    owner: str = ""
+    """The name that has the records, after any CNAME. Empty without records."""
+    is_servfail: bool = False
+
+    @property
+    def continues_search(self) -> bool:
+        """Whether glibc tries the next search domain after this answer. After a timeout it does not."""
+        return self.outcome in ("absent", "in zone") or self.is_servfail
 
 
 class LookupResult(NamedTuple):
@@ -49,6 +64,8 @@ class LookupResult(NamedTuple):
     """The names within our zone that the host name leads to. They take precedence over ``addresses``."""
     error: str = ""
     """Why addresses are missing, or are those of an earlier lookup."""
+    candidate: str = ""
+    """The host name with the search domain under which it was found, before any CNAME. Empty if that is unknown."""
 
     def family(self, rdtype: str) -> tuple[bytes, ...]:
         """The addresses that belong into records of this type."""
@@ -62,7 +79,7 @@ class HostLookup:
         self._name = name
         self._former = former
         self._is_in_zone = is_in_zone
-        self._outcomes: dict[tuple[str, str], _Outcome] = {}
+        self._answers: dict[tuple[str, str], Answer] = {}
 
     def run(self) -> LookupResult:
         """Blocks. Raises ``OSError``, ``ValueError`` or ``DNSException`` if the lookup cannot be made at all."""
@@ -99,29 +116,51 @@ class HostLookup:
         return None
 
     def _resolve(self, name: str) -> LookupResult:
-        """Call ``getaddrinfo``, and reject a result that it only reached because the previous search domain fails.
+        """Call ``getaddrinfo``, and reject a result that it only reached because the previous search domain failed.
 
         glibc continues with the next search domain after SERVFAIL. A wildcard there has another machine's address.
         """
-        found, former_name = _call_getaddrinfo(name), self._former.canonical_name
-        if found.error or former_name in ("", found.canonical_name) or former_name not in self._candidates:
+        found, former = _call_getaddrinfo(name), self._former
+        if found.error:
             return found
-        if found.canonical_name in self._candidates[: self._candidates.index(former_name)]:
+        if found.canonical_name == former.canonical_name:
+            return found._replace(candidate=former.candidate)
+        found = found._replace(candidate=name if name.endswith(".") else self._candidate_of(found))
+        if former.candidate not in self._candidates:
             return found
-        if any(self._former.family(rdtype) and self._ask(former_name, rdtype) == "failed" for rdtype in _FAMILIES):
-            return LookupResult(error=f"the query for {former_name} failed")
+        if found.candidate in self._candidates[: self._candidates.index(former.candidate)]:
+            return found
+        for rdtype in filter(former.family, _FAMILIES):
+            # If the previous result still stands, the failure has ended since ``getaddrinfo`` saw it.
+            answer = self._answer(former.candidate, rdtype)
+            if answer.outcome == "failed" or answer.owner == former.canonical_name:
+                return LookupResult(error=f"the query for {former.candidate} failed")
         return found
+
+    def _candidate_of(self, found: LookupResult) -> str:
+        """The one of ``_candidates`` that has led to ``found``. Empty if that is unknown, or there is no choice."""
+        if len(self._candidates) == 1:
+            return ""
+        if found.canonical_name in self._candidates:
+            return found.canonical_name
+        rdtype = "A" if found.family("A") else "AAAA"
+        return next((each for each in self._candidates if self._ask(each, rdtype) in ("present", "in zone")), "")
 
     def _search_outside_zone(self, found: LookupResult) -> LookupResult:
         """Add the addresses that the name would have if our zone did not exist."""
+        passed: list[str] = []
         for candidate in self._candidates:
             if self._is_in_zone(candidate):
                 continue
             other = self._resolve(candidate)
             if self._is_in_zone(other.canonical_name):
                 found = found._replace(aliases=tuple(dict.fromkeys((*found.aliases, other.canonical_name))))
-            elif other.addresses:
+            elif not other.addresses:
+                passed.append(candidate)
+            elif all(self._answer(each, "A").continues_search for each in passed):
                 return other._replace(aliases=found.aliases)
+            else:
+                break
         return found
 
     def _keep_failed_families(self, found: LookupResult) -> LookupResult:
@@ -137,8 +176,10 @@ class HostLookup:
             if has_disappeared and former.canonical_name and not self._is_withdrawn(found, rdtype):
                 addresses += former.family(rdtype)
                 error = error or f"the query for {rdtype} failed"
-        canonical_name = (found.canonical_name or former.canonical_name) if addresses else ""
-        return LookupResult(tuple(addresses), canonical_name, found.aliases, error)
+        if not addresses:
+            return LookupResult((), "", found.aliases, error)
+        source = found if found.canonical_name else former
+        return LookupResult(tuple(addresses), source.canonical_name, found.aliases, error, source.candidate)
 
     def _is_withdrawn(self, found: LookupResult, rdtype: str) -> bool:
         """Whether DNS says that the host name has no records of this type."""
@@ -152,29 +193,24 @@ class HostLookup:
         return all(self._ask(candidate, rdtype) in ("absent", "in zone") for candidate in self._candidates)
 
     def _ask(self, name: str, rdtype: str) -> _Outcome:
+        return self._answer(name, rdtype).outcome
+
+    def _answer(self, name: str, rdtype: str) -> Answer:
         """Query the system's name servers, once for each name and type."""
-        if (name, rdtype) not in self._outcomes:
-            self._outcomes[name, rdtype] = _query(self._resolver, name, rdtype, self._is_in_zone)
-        return self._outcomes[name, rdtype]
+        if (name, rdtype) not in self._answers:
+            self._answers[name, rdtype] = _query(self._config, name, rdtype, self._is_in_zone)
+        return self._answers[name, rdtype]
 
     @cached_property
-    def _resolver(self) -> dns.resolver.Resolver:
-        """A DNS client with the system's current configuration."""
-        resolver = dns.resolver.Resolver(configure=False)
-        try:
-            resolver.read_resolv_conf(str(RESOLV_CONF))
-        except dns.resolver.NoResolverConfiguration:
-            resolver.nameservers = ["127.0.0.1"]  # the default of resolv.conf(5)
-        resolver.nameservers = resolver.nameservers[:NAME_SERVERS_MAX]
-        resolver.lifetime = resolver.timeout * len(resolver.nameservers)  # one attempt at each
-        return resolver
+    def _config(self) -> ResolverConfig:
+        return read_resolver_config(RESOLV_CONF)
 
     @cached_property
     def _candidates(self) -> list[str]:
         """The absolute names that the system's resolver tries, in the order of resolv.conf(5)."""
         if self._name.endswith("."):
             return [self._name]
-        resolver = self._resolver
+        resolver = self._config.resolver
         name = dns.name.from_text(self._name, origin=None)
         domains = [*(resolver.search or [resolver.domain]), dns.name.root]
         if self._name.count(".") >= (1 if resolver.ndots is None else resolver.ndots):
@@ -198,17 +234,21 @@ def _call_getaddrinfo(name: str) -> LookupResult:
     return LookupResult((*ipv4, *ipv6), dns.name.from_text(canonical_name).to_text().lower())
 
 
-def _query(resolver: dns.resolver.Resolver, name: str, rdtype: str, is_in_zone: Callable[[str], bool]) -> _Outcome:
+def _query(config: ResolverConfig, name: str, rdtype: str, is_in_zone: Callable[[str], bool]) -> Answer:
     try:
-        answer = resolver.resolve(name, rdtype, raise_on_no_answer=False)
+        answer = config.resolver.resolve(name, rdtype, tcp=config.uses_tcp, raise_on_no_answer=False)
     except dns.resolver.NXDOMAIN:
-        return "absent"
+        return Answer("absent")
+    except dns.resolver.NoNameservers as exc:
+        responses = [response for *_, response in exc.kwargs["errors"] if response is not None]
+        return Answer("failed", is_servfail=any(each.rcode() == dns.rcode.SERVFAIL for each in responses))
     except (dns.exception.DNSException, OSError):
-        return "failed"
+        return Answer("failed")
     if answer.rrset is not None:
-        return "in zone" if is_in_zone(answer.canonical_name.to_text().lower()) else "present"
+        owner = answer.canonical_name.to_text().lower()
+        return Answer("in zone" if is_in_zone(owner) else "present", owner)
     # An empty response from a server that neither has the zone nor recurses is a referral, and not NODATA.
-    return "absent" if answer.response.flags & (dns.flags.AA | dns.flags.RA) else "failed"
+    return Answer("absent" if answer.response.flags & (dns.flags.AA | dns.flags.RA) else "failed")
 
 
 def _addresses_in_hosts_file(name: str) -> set[bytes]:

@@ -222,7 +222,7 @@ def _expand(hosts: list[Host], addresses: Mapping[str, list[bytes]], *, is_srv: 
             # A proxy makes a server of each record. One without a route for IPv6 would lose a part of the weight.
             own = [each for each in own if len(each) == 4] or own
         is_divided |= len(own) > 1
-        targets = [(each, "") for each in own] or [(host.address, host.name)]
+        targets = [(each, "") for each in own] or [(host.address, host.name.removesuffix("."))]
         for address, name in targets:
             weights[address, name, host.port] += host.weight / len(targets)
         size += sum(map(len, own))
