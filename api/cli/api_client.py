@@ -194,7 +194,7 @@ def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]
     meta = click.get_current_context().meta
     query["consistency"] = meta.get(_CONSISTENCY)
     strict = query["consistency"] == "linearizable"
-    with _PatientReader(f"/api/{path}", timeout_s() if strict else timeout_s() / 2) as reader:
+    with PatientReader(f"/api/{path}", timeout_s() if strict else timeout_s() / 2) as reader:
         try:
             reply = reader.get(query)
         except Unavailable as exc:
@@ -233,7 +233,7 @@ class _TooSlow(Unavailable):
     """A node is running, but has not finished a response in time."""
 
 
-class _PatientReader(ExitStack):
+class PatientReader(ExitStack):
     """Reads one route, and tells a slow response from a node that hangs.
 
     Short timeouts let a command leave a hung node quickly, but a report on a large registry can take longer. So a

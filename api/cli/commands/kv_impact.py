@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from artemis.api.cli.api_client import connect, need_leader, read
+from artemis.api.cli.api_client import PatientReader, connect, need_leader, read, timeout_s
 from artemis.api.cli.commands.kv_versions import hint_restore
 from artemis.api.cli.options import options
 from artemis.api.cli.output import hint, warn
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 FROM_BACKUP = "artemis kv export --from-backup reads earlier values from a backup."
 
-MANY_KEYS = 500
+MANY_KEYS = 100
+"""From this many keys on, a request for each could outnumber the pages of the default quota of keys."""
 SHORT_PAGE_ROWS = 50
 
 Row = Mapping[str, Any]
@@ -144,11 +145,11 @@ def _list_from_each(keys: Sequence[str], limit: int, *, with_values: bool) -> It
     query: dict[str, str | int] = {"limit": limit, "values": str(with_values).lower(), "partial": "true"}
     query |= {"prefix": common_prefix(keys[0], keys[-1]), "consistency": "linearizable"}
     position, cursor = 0, ""
-    with connect() as client:
+    with PatientReader("/api/keys", timeout_s()) as reader:
         while position < len(keys):
             query["after"] = max(cursor, _just_before(keys[position]))
             try:
-                page = client.request("/api/keys", query).content
+                page = reader.get(query).content
             except InvalidInput:
                 if query.pop("partial", None) is None:
                     raise

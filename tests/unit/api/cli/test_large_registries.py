@@ -307,6 +307,21 @@ def import_without_values(site, monkeypatch, names):
     return site.run("kv import keys.json"), sizes
 
 
+def test_an_import_waits_for_a_slow_listing(site, monkeypatch):
+    def handle(request):
+        if request.url.path == "/api/keys" and request.extensions["timeout"]["read"] < 10:
+            raise httpx.ReadTimeout("timed out")
+        return site._handle(request)
+
+    def connect(urls, policy, *_):
+        return ArtemisClient(urls, policy=replace(policy, backoff_max_s=0.001), transport=httpx.MockTransport(handle))
+
+    store_keys(site, ["a", "b"])
+    monkeypatch.setattr(site, "_connect", connect)
+    Path("keys.json").write_text(json.dumps([{"key": "a"}, {"key": "b"}]))
+    assert "2 keys lost their content" in site.run("kv import keys.json")
+
+
 OTHERS = [f"data/{number:04}" for number in range(5_000)]
 
 
@@ -327,7 +342,7 @@ def test_a_small_import_lists_few_other_keys_wherever_they_are(site, monkeypatch
     assert sum(sizes) <= 100
 
 
-@pytest.mark.parametrize(("names", "pages"), [(OTHERS[::10], 5), (OTHERS[:300] + OTHERS[-300:], 2)])
+@pytest.mark.parametrize(("names", "pages"), [(OTHERS[::10], 5), (OTHERS[::50], 5), (OTHERS[:300] + OTHERS[-300:], 2)])
 def test_a_large_import_needs_no_more_requests_than_one_listing(site, monkeypatch, names, pages):
     store_keys(site, OTHERS)
     printed, sizes = import_without_values(site, monkeypatch, names)
