@@ -51,7 +51,10 @@ class ChangedTeam(Struct):
     existed: Annotated[bool, Meta(description="Whether there was a team with this name before the request.")]
     team: ListedTeam | UnsetType = UNSET
     former: FormerTeam | UnsetType = UNSET
-    warning: Annotated[str, Meta(description="`-` got names, and its share is nearly used up.")] | UnsetType = UNSET
+    warning: (
+        Annotated[str, Meta(description="The change gave names back to the team `-`, whose share is now nearly full.")]
+        | UnsetType
+    ) = UNSET
 
 
 async def list_teams(deps: Dependencies, request: DialectRequest) -> ApiResponse:
