@@ -45,6 +45,9 @@ class BoundedFlowControl(FlowControl):
     drains = 0
     """How many times the write buffer has drained after writing was paused."""
 
+    ciphertext_bytes = 0
+    """With TLS, the memory for the encrypted part of a large piece. It is not shared with other connections."""
+
     def __init__(self, transport: asyncio.Transport, stalled: Callable[[int, Collection[BodyId]], None]) -> None:
         """``stalled`` charges the responses that a slow client has not read to the memory limit."""
         super().__init__(transport)
@@ -58,7 +61,8 @@ class BoundedFlowControl(FlowControl):
         """Charge the last long response, and the pieces of one that is ``waiting`` behind it, to the memory limit."""
         small_bytes, large = self._unsent
         more_bytes, more_large = _memory_of(waiting)
-        self._stalled(small_bytes + more_bytes, [*large, *more_large])
+        own_bytes = small_bytes + more_bytes + (self.ciphertext_bytes if large else 0)
+        self._stalled(own_bytes, [*large, *more_large])
 
     def report_unread_stream(self, source: bytes) -> None:
         """Charge the buffered chunks of a streamed response, and the shared body that they are made from."""

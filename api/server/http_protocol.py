@@ -47,7 +47,7 @@ from artemis.api.server.header_cache import HEAD_END, TOKEN_HEADERS, ParsedHead,
 from artemis.api.server.http_cycle import BoundedFlowControl, RequestCycle
 from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED, RequestAge
 from artemis.api.server.runner import RequestRunner
-from artemis.consensus.tls.connection import TlsConnection
+from artemis.consensus.tls.connection import CIPHERTEXT_BYTES_MAX, TlsConnection
 from artemis.consensus.transport.tls import names_of
 
 HEAD_BYTES_MAX: Final = 32 * 1024
@@ -144,6 +144,8 @@ class HttpProtocol(HttpToolsProtocol):
         self._buffered_bytes = 0
         stalled = partial(self._limiter.stalled, transport, self.client)
         self.flow: BoundedFlowControl = BoundedFlowControl(transport, stalled)
+        if isinstance(transport, TlsConnection):
+            self.flow.ciphertext_bytes = CIPHERTEXT_BYTES_MAX
         self._connection = ClientConnection(
             self.loop, transport, partial(self._limiter.reserve, transport, self.client)
         )

@@ -19,6 +19,10 @@ RECORD_BYTES: Final = 16 * 1024
 """Maximum payload of a TLS record. Data is fed in such pieces because OpenSSL's buffers never shrink."""
 CHUNK_BYTES: Final = 512 * 1024
 """Bytes of a large response that are encrypted per event-loop iteration."""
+AT_ONCE_BYTES_MAX: Final = 64 * 1024
+"""A response of up to this size is encrypted at once."""
+CIPHERTEXT_BYTES_MAX: Final = 64 * 1024 + RECORD_BYTES
+"""The encrypted bytes of a large response that wait for a slow client: the TCP buffer's limit, and one more record."""
 
 Defer = Callable[[Callable[[], None]], Callable[[], None]]
 """Schedules a callback for a later event-loop iteration, and returns a function that cancels it."""
@@ -212,7 +216,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         if (
             not (self._server_side and self._handshake_done)
             or self.is_closing()
-            or sum(map(len, pieces)) <= CHUNK_BYTES
+            or sum(map(len, pieces)) <= AT_ONCE_BYTES_MAX
         ):
             self.write(b"".join(pieces))
             return
@@ -223,22 +227,32 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             self._protocol.pause_writing()
 
     def _send_more(self) -> None:
-        if self._tcp_paused or not self._unsent or self._tcp.is_closing():
+        """Send a chunk of ``_unsent``. It ends with the record that fills the TCP buffer, which takes memory."""
+        if not self._unsent:
             return
-        part = bytearray()
-        while len(self._unsent) > 1 and len(part) + len(self._unsent[0]) <= CHUNK_BYTES:
-            part += self._unsent.popleft()
-        room, last = CHUNK_BYTES - len(part), self._unsent[0]
-        # Send before removing ``last`` from ``_unsent``, so that ``pause_writing`` does not pause the protocol again.
-        self._send(part + last[:room])
-        self._unsent.popleft()
-        if len(last) > room:
-            self._unsent.appendleft(last[room:])
+        for _ in range(CHUNK_BYTES // RECORD_BYTES):
+            if self._tcp_paused or self._tcp.is_closing():
+                return
+            self._send_record()
+            if not self._unsent:
+                break
+        if self._unsent:
             self.schedule_chunk(self._send_more)
         elif self._close_when_sent:
             self.close()
         elif not self._tcp_paused:
             self._protocol.resume_writing()
+
+    def _send_record(self) -> None:
+        part = bytearray()
+        while len(self._unsent) > 1 and len(part) + len(self._unsent[0]) <= RECORD_BYTES:
+            part += self._unsent.popleft()
+        room, last = RECORD_BYTES - len(part), self._unsent[0]
+        # Send before removing ``last`` from ``_unsent``, so that ``pause_writing`` does not pause the protocol again.
+        self._send(part + last[:room] if part else last[:room])
+        self._unsent.popleft()
+        if len(last) > room:
+            self._unsent.appendleft(last[room:])
 
     def _send(self, data: bytes | bytearray | memoryview) -> None:
         if self._tcp.is_closing():

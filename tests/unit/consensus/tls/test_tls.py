@@ -18,7 +18,7 @@ from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, CertificateAuthority
 from artemis.client.connection.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles, TlsPolicy
-from artemis.consensus.tls.connection import CHUNK_BYTES, RECORD_BYTES, Defer, TlsConnection
+from artemis.consensus.tls.connection import AT_ONCE_BYTES_MAX, CHUNK_BYTES, RECORD_BYTES, Defer, TlsConnection
 from artemis.consensus.tls.validation import peer_names
 from artemis.errors import InvalidInput
 from tests.support.cycles import freed_at_once
@@ -408,6 +408,20 @@ async def test_a_long_answer_is_encrypted_as_the_client_reads_it(files: Files, c
     assert talk.hear() == b"".join(pieces) + b"next"
     assert talk.tcp.is_closing() == closes
     assert (protocol.pause_writing.call_count, protocol.resume_writing.call_count) == (1, not closes)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("size", [AT_ONCE_BYTES_MAX + 1, 3 * CHUNK_BYTES])
+async def test_little_of_a_long_answer_is_encrypted_for_a_client_that_does_not_read(files: Files, size: int) -> None:
+    talk = Talk(Certificates(files.node), files.client_context())
+    talk.shake_hands()
+    talk.server.set_protocol(Mock(asyncio.Protocol))
+    write = talk.tcp.write
+    talk.tcp.write = lambda data: write(data) or talk.server.pause_writing()
+    talk.server.writelines([bytes(size)])
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert RECORD_BYTES < len(talk.tcp.written) < 2 * RECORD_BYTES
 
 
 def test_a_directory_name_is_no_name_of_a_peer():
