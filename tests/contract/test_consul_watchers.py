@@ -362,6 +362,20 @@ async def test_a_lagging_followers_query_misses_no_earlier_write(path, wait):
     earlier.cancel()
 
 
+@pytest.mark.parametrize("path", [SERVICES, "health/service/stock"])
+@pytest.mark.parametrize("wait_ms", [500, 1_000, 2_000])
+@in_virtual_time
+async def test_a_follower_has_its_rounds_timeout_and_the_whole_wait_to_catch_up(path, wait_ms):
+    leader, follower = await two_members()
+    index = (await follower.read(path)).index
+    follower.node.follows, follower.node.delay_ms = False, 60_000
+    await leader.register("stock")
+    watcher = await follower.watch(path, f"{wait_ms}ms", index)
+    await asyncio.sleep((SETTINGS.request_timeout_ms / 2 + wait_ms - 100) / 1000)
+    follower.node.catch_up()
+    assert b"stock" in (await watcher).body
+
+
 @pytest.mark.parametrize("path", [SERVICES, "health/state/any"])
 @in_virtual_time
 async def test_a_query_that_an_old_change_wakes_still_waits_for_its_round(path):

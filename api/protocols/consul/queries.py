@@ -218,6 +218,8 @@ class Queries:
         read = None
         if wait is None or not self._may_share_round(request, service, wait, known):
             read = await self._wait_for_read(request)
+            if wait is not None and read.level == "stale":
+                wait.restart()  # a member that lags has the whole wait to catch up
 
         region = self.region_of(query.get("dc"))
         if service is not None and region is not None:

@@ -35,6 +35,9 @@ class Wait:
         self._began = self._clock()
         self.wait_s = wait_ms / 1000
 
+    def restart(self) -> None:
+        self._began = self._clock()
+
     @property
     def left_s(self) -> float:
         return max(0.0, self._began + self.wait_s - self._clock())

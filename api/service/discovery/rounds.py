@@ -45,9 +45,11 @@ class SharedRound:
 
     async def _run(self) -> int | None:
         try:
-            return (await self._consistency.wait(self._options)).revision
+            read = await self._consistency.wait(self._options)
         except Unavailable:
             return None
+        # A fallback to the local state confirms nothing. A member that lags may catch up before its queries end.
+        return read.revision if read.level == self._options.consistency else None
 
 
 class SharedRounds:
