@@ -55,7 +55,7 @@ BUGS = {
         "TraefikOnConsul",
     ),
     "a blocking query wakes for every change": (
-        ("api.protocols.consul.queries:Queries._wait_for_other_body", '"filter" in request.parameters', "True"),
+        ("api.protocols.consul.queries:Queries._compared_bodies", '"filter" in request.parameters', "True"),
         "ConsulQueries",
     ),
     "a blocking query sleeps through a change": (
