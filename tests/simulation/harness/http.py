@@ -210,6 +210,9 @@ class Transport(asyncio.Transport):
             self._connection.server_closed()
             self._loop.call_soon(self._protocol.connection_lost, exc)
 
+    def set_write_buffer_limits(self, high=None, low=None):
+        """Has no effect: the simulated network takes every write at once."""
+
     def get_write_buffer_size(self) -> int:
         return 0  # in-flight data is buffered by the Pipe
 

@@ -213,6 +213,9 @@ class Transport(asyncio.Transport):
     def get_protocol(self) -> asyncio.Protocol:
         return self._protocol
 
+    def set_write_buffer_limits(self, high=None, low=None):
+        """Has no effect: the simulated network takes every write at once."""
+
     def get_write_buffer_size(self) -> int:
         return 0
 
