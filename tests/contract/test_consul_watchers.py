@@ -159,14 +159,15 @@ async def test_watchers_wait_through_a_deploy_and_return_for_a_new_name_or_tag(m
 
 
 @in_virtual_time
-async def test_a_client_with_an_old_index_and_the_current_body_waits_briefly():
+async def test_a_client_with_an_old_index_and_the_current_body_waits_only_if_its_wait_is_short():
     leader, _ = await two_members()
     before = await leader.read(SERVICES)
     await leader.register("orders", 2)
-    found = await (await leader.watch(SERVICES, "10m", before.index))
+    found = await (await leader.watch(SERVICES, "2s", before.index))
     assert (found.body, found.index > before.index) == (before.body, True)
     assert 2 <= found.seconds <= 2 + 2 / 16
-    assert (await (await leader.watch("health/service/orders", "10m", before.index))).seconds == 0
+    for path, wait in ((SERVICES, "3s"), ("health/service/orders", "2s")):
+        assert (await (await leader.watch(path, wait, before.index))).seconds == 0
 
 
 @in_virtual_time

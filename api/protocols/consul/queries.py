@@ -49,10 +49,10 @@ changes affect such a response anyway."""
 SHARED_ROUND_WAIT_S_MIN = 1.0
 """A query with a shorter wait has its own quorum round first. A shared one might not end within the wait."""
 OUTDATED_WAIT_S_MAX = 2.0
-"""The longest wait of ``catalog/services`` for a client that has the current body, but an old index.
+"""Up to this ``wait``, ``catalog/services`` also waits for a client that has the current body, but an old index.
 
-Consul responds at once then, and programs use that to notice changes of instances. This is Spring Cloud Consul's whole
-wait, which keeps its applications from asking three times as often during a deploy.
+It is Spring Cloud Consul's, whose applications would ask three times as often during a deploy. A client with a longer
+wait gets its response at once, as from Consul: programs use that to notice changes of instances.
 """
 _READ_OPTIONS = frozenset(("index", "wait", "token", "stale", "consistent", "cached", "max_stale"))
 """Parameters that decide when and for whom a body is read, but not what it contains."""
@@ -291,8 +291,8 @@ class Queries:
         is_up_to_date = self._consul_index(service, named) <= known
         if names is None:
             return is_up_to_date
-        if not is_up_to_date:
-            wait.wait_s = min(wait.wait_s, OUTDATED_WAIT_S_MAX)
+        if not is_up_to_date and wait.wait_s > OUTDATED_WAIT_S_MAX:
+            return False
         await names.refresh()
         return not names.may_differ_since(self._revision_of(known), request.grant.read_scope)
 
