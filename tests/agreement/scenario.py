@@ -301,13 +301,19 @@ class Scenario:
                     await site.post("/api/locks/release", {"name": name, "session": session})
 
     async def _follow_primaries(self, region):
-        """A primary must serve, and stays while it does. The cluster may choose any instance, but must choose one."""
+        """A primary must serve, and stays while it does, unless it is held and yields to a live instance.
+
+        The cluster may choose any instance, but must choose one.
+        """
         elections = (await self.sites[region.name].get("/api/primaries"))["primaries"]
         for each in elections:
             service = each["service_id"]
             allowed = [row.id for row in region.own(service) if row.state in rules.SERVING]
-            if region.primaries.get(service) in allowed:
-                allowed = [region.primaries[service]]
+            held = [row.id for row in region.own(service) if row.state == "held"]
+            if (former := region.primaries.get(service)) in held:
+                allowed = [former, *[name for name in allowed if name not in held]]
+            elif former in allowed:
+                allowed = [former]
             elif each["kind"] == "lock" or not allowed:
                 allowed.append(None)
             if each["instance_id"] not in allowed:
