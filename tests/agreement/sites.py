@@ -53,6 +53,8 @@ class Site:
         self._zone = Zone("artemis", self.name, 0)
         self._records = {}
         self._listener = socket.create_server(("127.0.0.1", 0))
+        # Connections inherit this. While Nagle's algorithm holds a ping back, virtual time would pass its timeout.
+        self._listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         config = uvicorn_config(region.app, connections_max=100, keep_alive_s=5, shutdown_timeout_s=1)
         self._server = _Server(config)
         self._serving = region.world.loop.create_task(self._server.serve([self._listener]))
