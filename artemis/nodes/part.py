@@ -97,7 +97,8 @@ class _NodeLedger(Ledger):
         self.longer_addresses: dict[str, int] = {}
         """By node, an upper bound of the bytes that its new address adds to each service without its own address."""
         self.early_moves = Counter[InstanceKey]()
-        """The same bound for each service that the transaction registers with an address that a later step replaces."""
+        """By service, an upper bound of the bytes that it gains because the transaction first registers it, and then
+        changes its node's address."""
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         nodes, quota, added = state.part(Nodes), state.part(Catalog).quota, 0
