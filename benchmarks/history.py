@@ -20,8 +20,8 @@ import httpx
 from artemis.api.config.sources import load
 from artemis.api.service.events.conversion import Circumstances, instance_row
 from artemis.api.service.events.model import Mark, Row
-from artemis.api.service.events.schema import HOUR_S, MINUTE_S
-from artemis.api.service.events.store import Level, Store, encode_row
+from artemis.api.service.events.schema import HOUR_S, MINUTE_S, Level, encode_row
+from artemis.api.service.events.store import Store
 from artemis.auth.actor import Actor
 from artemis.auth.tokens import Tokens
 from artemis.changes import InstanceChange
@@ -76,16 +76,15 @@ def _fill(directory: Path, size_bytes: int, count: int) -> None:
     progress, _ = store.open("")
     progress.started_ms, progress.mark = now_ms - 30 * DAY_MS, Mark(tokens_digest=Tokens().digest)
     largest_bytes, rows = 0, _rows(count, now_ms)
-    while batch := [row for _, row in zip(range(store.rows_max // 2), rows, strict=False)]:
+    while batch := [row for _, row in zip(range(store.budget.allowance.rows_max // 2), rows, strict=False)]:
         store.add_events([encode_row(row) for row, _ in batch])
         store.add_levels([level for _, levels in batch for level in levels])
-        largest_bytes = max(largest_bytes, store.disk_bytes())
-    store.save(progress, {}, None, now_ms)
-    with store.reading() as connection:
-        ((stored,),) = connection.execute("SELECT sum(events) FROM subjects")
+        largest_bytes = max(largest_bytes, store.budget.used_bytes())
+    store.save(progress, None, now_ms)
+    ((stored,),) = store.read(lambda connection: connection.execute("SELECT sum(events) FROM subjects").fetchall())
     store.close()
     click.echo(
-        f"The history holds {stored:,} of {count:,} events in {store.disk_bytes() / 2**20:.0f} MiB. With the"
+        f"The history holds {stored:,} of {count:,} events in {store.budget.used_bytes() / 2**20:.0f} MiB. With the"
         f" write-ahead log, it took at most {largest_bytes / 2**20:.0f} of {size_bytes / 2**20:.0f} MiB."
     )
 

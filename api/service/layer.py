@@ -35,6 +35,7 @@ from artemis.api.service.discovery.service import DiscoveryService
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.eureka.service import EurekaService
 from artemis.api.service.events.chart import ChartService
+from artemis.api.service.events.reads import StoredHistory
 from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.events.search import HistorySearch
 from artemis.api.service.events.store import Store
@@ -110,8 +111,8 @@ class ServiceLayer:
         self.mirror = MirrorService(node, self.registration, self.inventory, self.router, validator, self.authorizer)
         self.reports = ReportService(node, self.router, self.clock, self.counter)
         self.recorder = recorder or Recorder(node, now_ms, Store(None))
-        self.history = HistorySearch(node, self.clock, self.recorder, processes)
-        self.charts = ChartService(node, self.clock, self.recorder, self.history, processes)
+        self.history = HistorySearch(node, self.clock, StoredHistory(self.recorder, processes))
+        self.charts = ChartService(node, self.clock, self.history)
         self.outages = OutageReport(node, self.history)
         self.losses = LossService(node, self.authorizer, self.clock)
         self.service_health = ServiceHealthReport(node, self.counter, self.losses)

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 from artemis.api.cli import tools
-from artemis.api.service.events.store import FILE_NAME
+from artemis.api.service.events.disk import FILE_NAME
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.cluster.calls import checked

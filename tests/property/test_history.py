@@ -35,7 +35,7 @@ from tests.support.regions import LINK, delete, put
 
 SERVICES = ("orders", "Users", "stock")
 SHORT = StateLimits(changes_max=15)
-EVERYTHING = {"optional_categories": model.KEYS | model.TOKENS | model.PRIMARIES, "key_prefixes": ("",)}
+EVERYTHING = {"optional_categories": model.Flag.KEYS | model.Flag.TOKENS | model.Flag.PRIMARIES, "key_prefixes": ("",)}
 
 
 class Model:
@@ -190,8 +190,8 @@ class Scenario:
 
         # Collapsing hides exactly the effects that it counts.
         collapsed = await member.rows(collapse=True)
-        local = sum(bool(row.flags & model.LOCAL_INSTANCES) for row in rows)
-        assert sum(row.effects + bool(row.flags & model.LOCAL_INSTANCES) for row in collapsed) == local
+        local = sum(bool(row.flags & model.Flag.LOCAL_INSTANCES) for row in rows)
+        assert sum(row.effects + bool(row.flags & model.Flag.LOCAL_INSTANCES) for row in collapsed) == local
         for action in collapsed:
             effects = [row.event for row in rows if getattr(row.event, "action", None) == (action.at, action.number)]
             if action.effects and schema.subject_of(action.event) != schema.WIDE_ACTIONS:
@@ -252,7 +252,9 @@ def without_actions(rows, *, tokens=True):
     """A member that starts during a sweep cannot know whose effects the rest are, nor one with a gap every token."""
     unknown = {"action": None} if tokens else {"action": None, "deleted_token": None}
     return [
-        model.Row(*row.position, 0, replace(row.event, **unknown) if row.flags & model.LOCAL_INSTANCES else row.event)
+        model.Row(
+            *row.position, 0, replace(row.event, **unknown) if row.flags & model.Flag.LOCAL_INSTANCES else row.event
+        )
         for row in rows
     ]
 

@@ -8,8 +8,11 @@ from artemis import snapshot
 from artemis.api.load.processes import Processes
 from artemis.api.service.clock import WallClock
 from artemis.api.service.events.chart import ChartService
+from artemis.api.service.events.disk import FILE_NAME
+from artemis.api.service.events.matching import HistoryQuery
+from artemis.api.service.events.reads import StoredHistory
 from artemis.api.service.events.recorder import Recorder
-from artemis.api.service.events.search import HistoryQuery, HistorySearch
+from artemis.api.service.events.search import HistorySearch
 from artemis.api.service.events.store import Store
 from artemis.api.service.history import EventFilter
 from artemis.registry import Registry
@@ -25,6 +28,7 @@ class RecordingMember:
     def __init__(self, cluster, directory, size_bytes=64 * MIB, limits=None):
         directory.mkdir(exist_ok=True)
         self.cluster, self.directory, self.size_bytes, self.limits = cluster, directory, size_bytes, limits
+        self.path = directory / FILE_NAME
         self.snapshot = None
         self.clock_error_ms = 0
         self.store = None
@@ -40,11 +44,15 @@ class RecordingMember:
         self.node._registry = Registry(self.limits) if self.snapshot is None else snapshot.decode(self.snapshot)
         self.store = Store(self.directory, self.size_bytes) if records else None
         self.recorder = Recorder(self.node, self.now_ms, self.store)
-        self.recorder._flush_timeout_s = None  # a busy machine must not turn a read into a degraded one
+        self.set_patience(None)  # a busy machine must not turn a read into a degraded one
         clock = WallClock(self.node, self.now_ms)
-        self.search = HistorySearch(self.node, clock, self.recorder, Processes())
-        self.charts = ChartService(self.node, clock, self.recorder, self.search, Processes())
+        self.search = HistorySearch(self.node, clock, StoredHistory(self.recorder, Processes()))
+        self.charts = ChartService(self.node, clock, self.search)
         self.node.catch_up()
+
+    def set_patience(self, seconds):
+        """Set how long a read waits for the queue to be written."""
+        self.recorder._threads = self.recorder._threads._replace(patience_s=seconds)
 
     def close(self):
         if self.store is not None:

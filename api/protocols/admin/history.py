@@ -19,18 +19,17 @@ from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.common.bodies import Fields, report, to_fields
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.events.chart import PERIODS
+from artemis.api.service.events.matching import HistoryQuery
 from artemis.api.service.events.model import (
-    KEYS,
+    NO_FLAGS,
     OPTIONAL_CATEGORIES,
     POSITION_LENGTH,
-    TOKENS,
-    TOMBSTONE,
     FieldChange,
+    Flag,
     InstanceEvent,
     OperatorEvent,
     Row,
 )
-from artemis.api.service.events.search import HistoryQuery
 from artemis.api.service.history import EventFilter, format_position, parse_position
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.api.service.text import is_blank, shown
@@ -60,9 +59,9 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
     authorizer = deps.layer.authorizer
     key_prefixes = authorizer.visible_prefixes(request.principal, "read-keys")
-    forbidden = 0 if key_prefixes else KEYS
-    if included & TOKENS and not authorizer.is_admin(credentials_of(request.scope)):
-        forbidden |= TOKENS
+    forbidden = NO_FLAGS if key_prefixes else Flag.KEYS
+    if included & Flag.TOKENS and not authorizer.is_admin(credentials_of(request.scope)):
+        forbidden |= Flag.TOKENS
     wanted = HistoryQuery(
         service_id=service_id,
         instance_id=instance_id,
@@ -113,14 +112,14 @@ async def availability(deps: Dependencies, request: DialectRequest) -> ApiRespon
     return await report(deps, request, query)
 
 
-def _parse_included(given: Mapping[str, str]) -> int:
+def _parse_included(given: Mapping[str, str]) -> Flag:
     """The flags of the categories that the parameter ``include`` names. Raises ``HTTPException`` (400)."""
     if "include" not in given:
-        return 0
-    flags = 0
+        return NO_FLAGS
+    flags = NO_FLAGS
     for name in given["include"].split(","):
         if name == "all":
-            flags |= sum(OPTIONAL_CATEGORIES.values())
+            flags |= Flag(sum(OPTIONAL_CATEGORIES.values()))
         elif name in OPTIONAL_CATEGORIES:
             flags |= OPTIONAL_CATEGORIES[name]
         else:
@@ -138,7 +137,7 @@ def _event_fields(row: Row, *, collapse: bool) -> Fields:
         values["changes"] = list(cast(tuple[FieldChange, ...], changes))
     if isinstance(event, InstanceEvent):
         del values["action"], values["deleted_token"]
-        if row.flags & TOMBSTONE:
+        if row.flags & Flag.TOMBSTONE:
             del values["zone_id"]
         if event.deleted_token is not None:
             # Not who deleted it, which requires the permission to list tokens.

@@ -5,7 +5,9 @@ no longer has a period, reads use what the replicated state retains.
 
 - ``model``: the events.
 - ``conversion`` and ``actions``: changes become events, for every source.
-- ``recorder`` and ``session``: the bounded queue, the first import, and gaps.
-- ``store``, ``retention`` and ``queries``: the database.
-- ``search``, ``retained`` and ``chart``: reads.
+- ``recorder``: whether the member records, pauses or has failed. ``session`` is its bounded queue.
+- ``writer``: the first import, gaps and batches. ``entries`` converts a batch, with ``serving`` and ``causes``.
+- ``store``, ``schema``, ``retention``, ``damage`` and ``queries``: the database.
+- ``disk``: its files, and the budget for their size.
+- ``search`` (with ``matching``, ``coverage`` and ``retained``) and ``chart``: the reads, through ``reads``.
 """

@@ -13,10 +13,9 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from artemis.api.service.events.model import (
-    ACTIONS,
-    COLLAPSED_ONLY,
-    EXPANDED_ONLY,
     LOG_ROW,
+    ActionId,
+    Flag,
     OperatorEvent,
     PolicyEvent,
     PolicyEventName,
@@ -43,6 +42,8 @@ _RULE_EVENTS: dict[str, RuleEventName] = {
 """The event name for each label in the operation log."""
 _WHOLE_RULE = ("reweight", "stage", "rollback")
 """The labels of actions that write the weight of every group in their rule."""
+_COLLAPSED = Flag.ACTIONS | Flag.COLLAPSED_ONLY
+_EXPANDED = Flag.ACTIONS | Flag.EXPANDED_ONLY
 
 
 class RouteNames(NamedTuple):
@@ -92,6 +93,15 @@ class _Action:
     released: set[int] = field(default_factory=set)
     """The ids of the groups whose weights the action released."""
 
+    def add(self, number: int, row: LogRow, names: RouteNames) -> None:
+        self.rows.append(row)
+        self.numbers.append(number)
+        if isinstance(link := row.subject, LinkChange):
+            if link.weight is None:
+                self.released.add(link.group_id)
+            else:
+                self.weights[names.group(link.group_id), link.group_id] = link.weight
+
     @property
     def rule_event(self) -> RuleEventName:
         return _RULE_EVENTS.get(self.rows[0].by.operation, "rule-changed")
@@ -117,54 +127,54 @@ class _Action:
         return ", ".join(f"{name} {weight}" for name, weight in sums.items())
 
 
-def action_rows(log: Iterable[tuple[int, LogRow]], names: RouteNames) -> Iterator[tuple[Row, tuple[int, int]]]:
-    """Yield the events for consecutive, numbered rows of the operation log, each with its action's time and number."""
+class ActionRow(NamedTuple):
+    """An event, and the action to which it belongs."""
+
+    row: Row
+    id: ActionId
+
+
+def action_rows(log: Iterable[tuple[int, LogRow]], names: RouteNames) -> Iterator[ActionRow]:
+    """Yield the events for consecutive, numbered rows of the operation log."""
     action: _Action | None = None
     for number, row in log:
-        subject, rule = row.subject, None
-        if isinstance(subject, FailoverChange):
-            policy = Row(row.by.at_ms, LOG_ROW, number, ACTIONS | COLLAPSED_ONLY, _policy_event(row, subject))
-            yield policy, (row.by.at_ms, number)
+        if isinstance(row.subject, FailoverChange):
+            event = _policy_event(row, row.subject)
+            yield ActionRow(Row(row.by.at_ms, LOG_ROW, number, _COLLAPSED, event), ActionId(row.by.at_ms, number))
             continue
-        if isinstance(subject, RouteRule):
-            rule = subject
-        elif isinstance(subject, LinkChange):
-            rule = names.rule(subject.rule_id)
-            if rule is None:  # an event needs the service of its rule
-                continue
-        elif target_of(row) is None:
+        rule = _rule_of(row, names)
+        if rule is None and target_of(row) is None:  # an event needs a target, or the service of its rule
             continue
-
         if action is None or not _continues(action, row, rule):
             yield from _rows_of(action)
             action = _Action([], rule, [])
-        action.rows.append(row)
-        action.numbers.append(number)
-        if isinstance(subject, LinkChange):
-            if subject.weight is not None:
-                action.weights[names.group(subject.group_id), subject.group_id] = subject.weight
-            else:
-                action.released.add(subject.group_id)
+        action.add(number, row, names)
     yield from _rows_of(action)
 
 
-def _rows_of(action: _Action | None) -> Iterator[tuple[Row, tuple[int, int]]]:
+def _rule_of(row: LogRow, names: RouteNames) -> RouteRule | None:
+    if isinstance(row.subject, LinkChange):
+        return names.rule(row.subject.rule_id)
+    return row.subject if isinstance(row.subject, RouteRule) else None
+
+
+def _rows_of(action: _Action | None) -> Iterator[ActionRow]:
     """A collapsed history has the action as one event, and an expanded one has each of its rows about a target."""
     if action is None:
         return
     by, first = action.rows[0].by, action.numbers[0]
     author = by.operator_id, by.reason, by.address or None, by.actor
+    action_id = ActionId(by.at_ms, first)
     if (rule := action.rule) is not None:
         event = RuleEvent(action.rule_event, rule.service_id, rule.name, action.weights_text() or None, *author)
-        yield Row(by.at_ms, LOG_ROW, first, ACTIONS | COLLAPSED_ONLY, event), (by.at_ms, first)
+        yield ActionRow(Row(by.at_ms, LOG_ROW, first, _COLLAPSED, event), action_id)
     for number, row in zip(action.numbers, action.rows, strict=True):
         if (target := target_of(row)) is not None:
             name: Literal["pull-out", "bring-back"] = "bring-back" if row.complete else "pull-out"
             operation = None if row.operation == PULL_OUT else row.operation
-            flags = ACTIONS if number == first else ACTIONS | EXPANDED_ONLY
-            yield (
-                Row(by.at_ms, LOG_ROW, number, flags, OperatorEvent(name, target, operation, *author)),
-                (by.at_ms, first),
+            flags = Flag.ACTIONS if number == first else _EXPANDED
+            yield ActionRow(
+                Row(by.at_ms, LOG_ROW, number, flags, OperatorEvent(name, target, operation, *author)), action_id
             )
 
 

@@ -9,16 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from artemis.api.load.processes import Processes
 from artemis.api.service.clock import WallClock
+from artemis.api.service.events.matching import HistoryQuery
 from artemis.api.service.events.model import Row
 from artemis.api.service.events.queries import Levels
-from artemis.api.service.events.recorder import Recorder, StoredLevels
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S
-from artemis.api.service.events.search import HistoryQuery, HistorySearch
+from artemis.api.service.events.search import HistorySearch
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
-from artemis.errors import Unavailable
 from artemis.model import is_available
 
 ACTIONS_MAX = 200
@@ -58,31 +56,20 @@ class Chart(NamedTuple):
 class ChartService:
     """Makes the charts of services. The caller must first wait for its read consistency."""
 
-    def __init__(
-        self,
-        node: ReplicatedRegistry,
-        clock: WallClock,
-        recorder: Recorder,
-        search: HistorySearch,
-        processes: Processes,
-    ) -> None:
+    def __init__(self, node: ReplicatedRegistry, clock: WallClock, search: HistorySearch) -> None:
         self._node = node
         self._clock = clock
         self._search = search
-        self._levels = processes.in_consensus("history-levels", recorder.levels)
 
     async def chart(self, service_id: str, period: Period) -> Chart:
         """The chart of a service (canonical id), which the caller may read."""
         # The clock of the leader, which stamps the entries, may be ahead of this node's.
         now_s = max(self._clock.now_ms(), self._node.registry.at_ms) // 1000
         since_s = now_s - now_s % period.step_s - (period.points - 1) * period.step_s
-        try:
-            stored = await self._levels(service_id, period.width_s, since_s)
-        except Unavailable as exc:
-            stored = StoredLevels(None, exc.message)
+        stored = await self._search.stored.levels(service_id, period.width_s, since_s)
         serving: list[int | None] = [None] * period.points
-        if stored.levels is not None:
-            serving = minimums(stored.levels, await serving_now(self._node, service_id), period, since_s, now_s)
+        if stored.found is not None:
+            serving = minimums(stored.found, await serving_now(self._node, service_id), period, since_s, now_s)
         query = HistoryQuery(service_id, "", since_s * 1000, ACTIONS_MAX, collapse=True, has_instances=False)
         actions = await self._search.page(query)
         return Chart(since_s * 1000, period.step_s * 1000, serving, actions.rows, actions.truncated, stored.problem)

@@ -9,28 +9,22 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
+from functools import cache
 from hashlib import blake2b
 from itertools import islice
-from typing import NamedTuple
 
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 
 from artemis.api.service.checks.text import verdict_text
 from artemis.api.service.discovery.routing import INTERNAL_METADATA
 from artemis.api.service.endpoints import address_of
 from artemis.api.service.events.model import (
-    AFTER_TOKEN_DELETION,
-    EXPANDED_ONLY,
-    IMPORTED_INSTANCES,
-    KEYS,
-    LOCAL_INSTANCES,
-    MINOR,
     OLD_TOMBSTONE,
-    OUTAGE,
     REVISION,
-    TOMBSTONE,
+    ActionId,
     DeletedToken,
     FieldChange,
+    Flag,
     InstanceEvent,
     InstanceEventName,
     KeyEvent,
@@ -65,7 +59,7 @@ _SCHEME = re.compile(r"(?:[A-Za-z][A-Za-z0-9+.-]*:)+//")
 _END_OF_PATH = re.compile(r"[?#;]")
 
 
-class Circumstances(NamedTuple):
+class Circumstances(Struct, frozen=True, gc=False):
     """What only the recorder knows about a change of an instance, because the replicated state does not retain it."""
 
     former: Record | None = None
@@ -74,7 +68,7 @@ class Circumstances(NamedTuple):
     serving: int | None = None
     alters_availability: bool = True
     begins_outage: bool = False
-    action: tuple[int, int] | None = None
+    action: ActionId | None = None
     deleted_token: DeletedToken | None = None
 
 
@@ -104,15 +98,10 @@ def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = 
     if former is not None and not change.removed and _verdict(former.health) != _verdict(change.health):
         changes.append(FieldChange("health", _verdict(former.health), _verdict(change.health)))
 
-    flags = IMPORTED_INSTANCES if change.source == "import" else LOCAL_INSTANCES
-    for flag, applies in (
-        (EXPANDED_ONLY, known.action is not None),
-        (MINOR, not known.alters_availability and not change.removed),
-        (OUTAGE, known.begins_outage),
-        (AFTER_TOKEN_DELETION, known.deleted_token is not None),
-    ):
-        if applies:
-            flags |= flag
+    is_minor = not known.alters_availability and not change.removed
+    flags = _instance_flags(
+        change.source == "import", known.action is not None, is_minor, known.begins_outage, bool(known.deleted_token)
+    )
     # Nobody registers a permanent instance again by itself, so its removal has all that is needed to reach it.
     needs_url = not instance.ip or (change.removed and former is not None and former.permanent)
     event = InstanceEvent(
@@ -136,6 +125,20 @@ def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = 
     return Row(time_of(change, offset_ms), REVISION, change.revision, flags, event)
 
 
+@cache  # combining members of an enum takes longer than the rest of an event
+def _instance_flags(is_import: bool, is_effect: bool, is_minor: bool, begins_outage: bool, lost_token: bool) -> Flag:
+    flags = Flag.IMPORTED_INSTANCES if is_import else Flag.LOCAL_INSTANCES
+    for flag, applies in (
+        (Flag.EXPANDED_ONLY, is_effect),
+        (Flag.MINOR, is_minor),
+        (Flag.OUTAGE, begins_outage),
+        (Flag.AFTER_TOKEN_DELETION, lost_token),
+    ):
+        if applies:
+            flags |= flag
+    return flags
+
+
 def removal_row(tombstone: Tombstone) -> Row:
     """The event for a removal of which only the tombstone is left. It has the position of the removal's change."""
     key = tombstone.key
@@ -144,7 +147,7 @@ def removal_row(tombstone: Tombstone) -> Row:
         source, number = OLD_TOMBSTONE, int.from_bytes(blake2b(msgpack.encode(key), digest_size=7).digest())
     ids = key.region_id, None, key.service_id, key.instance_id
     event = InstanceEvent(tombstone.because, *ids, tombstone.ip, tombstone.address, False, actor=tombstone.actor)
-    return Row(tombstone.at_ms, source, number, LOCAL_INSTANCES | TOMBSTONE, event)
+    return Row(tombstone.at_ms, source, number, Flag.LOCAL_INSTANCES | Flag.TOMBSTONE, event)
 
 
 def keys_row(change: KeysChanged) -> Row:
@@ -160,7 +163,7 @@ def keys_row(change: KeysChanged) -> Row:
     keys = list({key for key in stored + deleted if not key.startswith(RECEIPTS)} or {*stored, *deleted})
     prefix = common_prefix(min(keys, default=""), max(keys, default=""))
     event = KeyEvent(name, prefix, len(keys), change.revision, change.address, change.actor)
-    return Row(change.at_ms, REVISION, change.revision, KEYS, event)
+    return Row(change.at_ms, REVISION, change.revision, Flag.KEYS, event)
 
 
 def token_event(observed: TokenObservation) -> TokenEvent | None:

@@ -6,7 +6,8 @@ and of the flags are stored too.
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from enum import IntFlag
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -45,29 +46,47 @@ ENTRY: Final = 3
 """A change without a revision. Numbered by its log entry and its place in it."""
 TERM: Final = 4
 
-# Each event has exactly one of these flags, which are its category.
-LOCAL_INSTANCES: Final = 1
-IMPORTED_INSTANCES: Final = 2
-ACTIONS: Final = 4
-KEYS: Final = 8
-TOKENS: Final = 16
-PRIMARIES: Final = 32
-LEADERS: Final = 64
-OPTIONAL_CATEGORIES: Final = {"keys": KEYS, "tokens": TOKENS, "primaries": PRIMARIES, "leaders": LEADERS}
+
+class Flag(IntFlag):
+    """What the database selects events by, without decoding them."""
+
+    # Each event has exactly one of these, which is its category.
+    LOCAL_INSTANCES = 1
+    IMPORTED_INSTANCES = 2
+    ACTIONS = 4
+    KEYS = 8
+    TOKENS = 16
+    PRIMARIES = 32
+    LEADERS = 64
+
+    EXPANDED_ONLY = 128
+    """An effect or a further row of an action, which a collapsed history leaves out."""
+    COLLAPSED_ONLY = 256
+    MINOR = 512
+    """It neither removed an instance nor altered its service's availability, so it is evicted first."""
+    OUTAGE = 1_024
+    """It took the last serving instance from its service."""
+    AFTER_TOKEN_DELETION = 2_048
+    """An expiry that has a ``deleted_token``."""
+    TOMBSTONE = 4_096
+    """Made from a tombstone, which has no zone."""
+
+
+NO_FLAGS: Final = Flag(0)
+OPTIONAL_CATEGORIES: Final = {
+    "keys": Flag.KEYS,
+    "tokens": Flag.TOKENS,
+    "primaries": Flag.PRIMARIES,
+    "leaders": Flag.LEADERS,
+}
 """The categories that a history has only on request, by their public names."""
 
-# Further flags, by which the database selects events without decoding them.
-EXPANDED_ONLY: Final = 128
-"""An effect or a further row of an action, which a collapsed history leaves out."""
-COLLAPSED_ONLY: Final = 256
-MINOR: Final = 512
-"""It neither removed an instance nor altered its service's availability, so it is evicted first."""
-OUTAGE: Final = 1_024
-"""It took the last serving instance from its service."""
-AFTER_TOKEN_DELETION: Final = 2_048
-"""An expiry that has a ``deleted_token``."""
-TOMBSTONE: Final = 4_096
-"""Made from a tombstone, which has no zone."""
+
+class ActionId(NamedTuple):
+    """An operator's action: the time and the number of its first row in the operation log."""
+
+    at_ms: int
+    number: int
 
 
 class FieldChange(Struct, frozen=True, array_like=True, gc=False):
@@ -112,8 +131,8 @@ class InstanceEvent(_Event, frozen=True, tag=1):
     """The verdicts of the instance's checks, if they caused the event."""
     url: str | None = None
     """Only if the instance has no ``ip``, or was permanent and is removed."""
-    action: tuple[int, int] | None = None
-    """The time and number of the operator's action whose effect this is."""
+    action: ActionId | None = None
+    """The operator's action whose effect this is."""
     deleted_token: DeletedToken | None = None
     """For an expiry: the token with which the instance had registered, if it was deleted in between."""
 
@@ -205,7 +224,7 @@ class Row(Struct, frozen=True, array_like=True, gc=False):
     """Milliseconds since 1970."""
     source: int
     number: int
-    flags: int
+    flags: Flag
     event: Event
     effects: int = 0
     """For an action that a query has found: how many of the query's instances left or entered lookups."""
@@ -226,6 +245,12 @@ class Gap(Struct, frozen=True, array_like=True, gc=False):
     """From this time on, the replicated state still had all changes of instances, which were imported without their
     details. 0 if it had all of the period."""
     until_ms: int
+    until_revision: int = 0
+    """The latest revision at its end. 0 if that is unknown, because version 0.8.0 has stored the gap."""
+
+    def ends_after(self, row: Row) -> bool:
+        """Whether the gap ends after the event of an instance. The log decides if it can, because clocks may err."""
+        return row.number <= self.until_revision if self.until_revision else row.at < self.until_ms
 
 
 class Mark(Struct, frozen=True, array_like=True, gc=False):

@@ -7,24 +7,21 @@ GIL.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct, json
 
 from artemis.api.service.events import schema
 from artemis.api.service.events.model import (
-    IMPORTED_INSTANCES,
-    KEYS,
-    LEADERS,
-    LOCAL_INSTANCES,
     LOG_ROW,
-    TOKENS,
+    REVISION,
+    Flag,
     Gap,
     InstanceEvent,
     Mark,
     Row,
 )
-from artemis.api.service.events.store import Progress
+from artemis.api.service.events.progress import Progress
 from artemis.api.service.validation import INT64_MAX
 from artemis.auth.scopes import ServiceScope
 
@@ -38,6 +35,15 @@ _rows_decoder = json.Decoder(list[Row])
 _NEWEST_FIRST = "at DESC, source DESC, number DESC"
 _SERVING_POSITION = 1 + InstanceEvent.__struct_fields__.index("serving")
 """In the JSON array of an event, which starts with its tag."""
+# Subjects are in ASCII, so DEL sorts after every name with a prefix.
+_SELECTED = """
+    SELECT id FROM subjects WHERE name IN (SELECT value FROM json_each(:exact))
+    UNION ALL SELECT subjects.id FROM json_each(:prefixes) CROSS JOIN subjects
+    ON name >= value AND name < value || char(127)
+"""
+"""The ids of the subjects with the names ``exact`` or the ``prefixes``."""
+_OWN_CHANGES = f"events WHERE subject = (SELECT id FROM subjects WHERE name = :own) AND source = {REVISION}"
+"""The events of one service's instances. Their numbers are revisions, and so have the order of the log."""
 
 
 class Selection(Struct, frozen=True, kw_only=True):
@@ -49,9 +55,9 @@ class Selection(Struct, frozen=True, kw_only=True):
     key_prefixes: tuple[str, ...]
     places: list[int]
     """With a ``service_id``: the tags of the machines and zones whose pull-outs concern it."""
-    categories: int
-    excluded_flags: int
-    required_flag: int
+    categories: Flag
+    excluded_flags: Flag
+    required_flag: Flag
     actor: str
     since_ms: int
     until_ms: int
@@ -70,6 +76,14 @@ class Extent(Struct, frozen=True, kw_only=True):
     gaps: tuple[Gap, ...] = ()
     mark: Mark = Mark()
 
+    @property
+    def detailed_since_ms(self) -> int:
+        """The time from which all events of the selected subjects were recorded with their details."""
+        return max([self.subject_horizon_ms, *(gap.until_ms for gap in self.gaps)])
+
+    def gaps_within(self, since_ms: int, until_ms: int) -> list[Gap]:
+        return [gap for gap in self.gaps if gap.since_ms <= until_ms and gap.until_ms > since_ms]
+
 
 class Candidates(Struct, frozen=True):
     """One batch of rows, newest first."""
@@ -79,11 +93,20 @@ class Candidates(Struct, frozen=True):
     extent: Extent
 
 
+class LevelRow(NamedTuple):
+    """The serving instances in one interval: before its first change, the fewest after any, and after the last."""
+
+    start_s: int
+    first: int
+    minimum: int
+    last: int
+
+
 class Levels(Struct, frozen=True):
     """The levels of a service from some time on, and the last one before it."""
 
-    rows: list[tuple[int, int, int, int]]
-    """The start in seconds, and the first, minimum and last number of serving instances. The oldest first."""
+    rows: list[LevelRow]
+    """The oldest first."""
     extent: Extent
     """``horizon_ms`` is the time before which levels were evicted. Events have a retention of their own."""
 
@@ -91,67 +114,33 @@ class Levels(Struct, frozen=True):
 def select(connection: Connection, selection: Selection) -> Candidates:
     """Read one batch of candidates."""
     exact, prefixes = _subjects(selection)
-    service, instance = selection.service_id, selection.instance_id
-    before = selection.before or (INT64_MAX, INT64_MAX, INT64_MAX)
+    before_ms, before_source, before_number = selection.before or (INT64_MAX, INT64_MAX, INT64_MAX)
     arguments = {
-        "exact": json.encode(exact).decode(),
-        "prefixes": json.encode(prefixes).decode(),
-        "places": json.encode(selection.places).decode(),
-        "instance": schema.tag(instance),
+        "exact": _json(exact),
+        "prefixes": _json(prefixes),
+        "places": _json(selection.places),
+        "own": schema.subject(schema.INSTANCES_OF, selection.service_id),
+        "instance": schema.tag(selection.instance_id),
         "wide": schema.WIDE_ACTIONS,
         "since": selection.since_ms,
-        "until": min(selection.until_ms, before[0]),
-        "source": min(before[1], INT64_MAX),
-        "number": min(before[2], INT64_MAX),
-        "at": min(before[0], INT64_MAX),
+        "until": min(selection.until_ms, before_ms),
+        "at": before_ms,
+        "source": before_source,
+        "number": before_number,
         "limit": selection.limit,
         # As it is written within a JSON string, because it may be one of several names of tokens.
-        "actor": json.encode(selection.actor).decode()[1:-1],
+        "actor": _json(selection.actor)[1:-1],
     }
-    # Subjects are in ASCII, so DEL sorts after every name with a prefix.
-    selected = """
-        SELECT id FROM subjects WHERE name IN (SELECT value FROM json_each(:exact))
-        UNION ALL SELECT subjects.id FROM json_each(:prefixes) CROSS JOIN subjects
-        ON name >= value AND name < value || char(127)
-    """
-    is_of_all = not service and selection.scope is None
-
-    effects = "FROM events AS effect INDEXED BY effects WHERE effect.action = events.number"
-    if service:
-        effects += " AND effect.subject = (SELECT id FROM subjects WHERE name = :own)"
-        arguments["own"] = schema.subject(schema.INSTANCES_OF, service)
-    elif not is_of_all:
-        effects += f" AND +effect.subject IN ({selected})"
-    if instance:
-        effects += " AND effect.tag = :instance"
+    effects = _effects(selection)
     serving = f"""
         SELECT json_extract(last.body, '$[{_SERVING_POSITION}]') FROM events AS last
         WHERE (last.subject, last.at, last.source, last.number) = (
             SELECT effect.subject, effect.at, effect.source, effect.number {effects} ORDER BY effect.number DESC LIMIT 1
         )
     """
-    is_of_one_service = "true" if service else "subject IS NOT (SELECT id FROM subjects WHERE name = :wide)"
-
-    conditions = [
-        "at BETWEEN :since AND :until AND (+at, +source, +number) < (:at, :source, :number)",
-        f"flags & {selection.categories} AND NOT flags & {selection.excluded_flags}",
-    ]
-    if selection.required_flag:
-        conditions.append(f"flags & {selection.required_flag}")
-    if selection.actor:
-        conditions.append("instr(body, :actor)")
-    if service:
-        # Only instances and actions on places have tags.
-        is_other_instance = "tag != :instance" if instance else "false"
-        is_other_place = f"tag NOT IN (SELECT value FROM json_each(:places)) AND NOT EXISTS (SELECT 1 {effects})"
-        conditions.append(f"NOT (tag != 0 AND iif(source = {LOG_ROW}, {is_other_place}, {is_other_instance}))")
-    # The index by time lacks the body, and fetching a million bodies through it is slower than reading all subjects.
-    if is_of_all and not selection.actor:
-        table = "events INDEXED BY events_by_time"
-    else:
-        table = "events NOT INDEXED"
-        conditions.append(f"subject IN ({selected})")
-
+    is_of_one_service = (
+        "true" if selection.service_id else "subject IS NOT (SELECT id FROM subjects WHERE name = :wide)"
+    )
     ((text,),) = connection.execute(
         f"""
         SELECT group_concat(line) FROM (
@@ -160,7 +149,7 @@ def select(connection: Connection, selection: Selection) -> Candidates:
                     iif(source = {LOG_ROW}, (SELECT count(*) {effects}), 0),
                     coalesce(iif(source = {LOG_ROW} AND {is_of_one_service}, ({serving}), NULL), 'null')
                 ) AS line FROM (
-                    SELECT subject, at, source, number, flags, body FROM {table} WHERE {" AND ".join(conditions)}
+                    SELECT subject, at, source, number, flags, body {_candidates(selection)}
                     ORDER BY {_NEWEST_FIRST} LIMIT :limit
                 ) AS events
             )
@@ -168,12 +157,60 @@ def select(connection: Connection, selection: Selection) -> Candidates:
         """,
         arguments,
     )
-    rows = sorted(_rows_decoder.decode(f"[{text or ''}]"), key=lambda row: row.position, reverse=True)
-    ((subject_horizon_ms,),) = connection.execute(
-        f"SELECT coalesce(max(horizon), 0) FROM subjects WHERE id IN ({selected})", arguments
-    )
+    rows = sorted(_decode_rows(text), key=lambda row: row.position, reverse=True)
     has_more = len(rows) == selection.limit or len(text or "") >= RESULT_BYTES_MAX
-    return Candidates(rows, has_more, _extent(connection, "horizon", subject_horizon_ms))
+    return Candidates(rows, has_more, _extent(connection, "horizon", _subject_horizon_ms(connection, exact, prefixes)))
+
+
+def _effects(selection: Selection) -> str:
+    """The FROM and WHERE clauses for the selected effects of the action ``events``."""
+    effects = "FROM events AS effect INDEXED BY effects WHERE effect.action = events.number"
+    if selection.service_id:
+        effects += " AND effect.subject = (SELECT id FROM subjects WHERE name = :own)"
+    elif selection.scope is not None:
+        effects += f" AND +effect.subject IN ({_SELECTED})"
+    return f"{effects} AND effect.tag = :instance" if selection.instance_id else effects
+
+
+def _candidates(selection: Selection) -> str:
+    """The FROM and WHERE clauses for the candidates."""
+    conditions = [
+        "at BETWEEN :since AND :until AND (+at, +source, +number) < (:at, :source, :number)",
+        f"flags & {selection.categories} AND NOT flags & {selection.excluded_flags}",
+    ]
+    if selection.required_flag:
+        conditions.append(f"flags & {selection.required_flag}")
+    if selection.actor:
+        conditions.append("instr(body, :actor)")
+    if selection.service_id:
+        # Only instances and actions on places have tags.
+        is_other_instance = "tag != :instance" if selection.instance_id else "false"
+        is_other_place = "tag NOT IN (SELECT value FROM json_each(:places))"
+        is_other_place += f" AND NOT EXISTS (SELECT 1 {_effects(selection)})"
+        conditions.append(f"NOT (tag != 0 AND iif(source = {LOG_ROW}, {is_other_place}, {is_other_instance}))")
+    # The index by time lacks the body, and fetching a million bodies through it is slower than reading all subjects.
+    if not selection.service_id and selection.scope is None and not selection.actor:
+        return f"FROM events INDEXED BY events_by_time WHERE {' AND '.join(conditions)}"
+    return f"FROM events NOT INDEXED WHERE {' AND '.join(conditions)} AND subject IN ({_SELECTED})"
+
+
+def _subject_horizon_ms(connection: Connection, exact: list[str], prefixes: list[str]) -> int:
+    """The latest horizon of these subjects. Whole kinds, of which there may be millions, are looked up in an index."""
+    ((of_names, of_kinds),) = connection.execute(
+        f"""
+        SELECT (SELECT max(horizon) FROM subjects WHERE id IN ({_SELECTED})), (
+            SELECT max((
+                SELECT max(horizon) FROM subjects INDEXED BY horizons WHERE substr(name, 1, 1) = +value AND horizon > 0
+            )) FROM json_each(:kinds)
+        )
+        """,
+        {
+            "exact": _json(exact),
+            "prefixes": _json([each for each in prefixes if len(each) > 1]),
+            "kinds": _json([each for each in prefixes if len(each) == 1]),
+        },
+    )
+    return max(of_names or 0, of_kinds or 0)
 
 
 def _subjects(selection: Selection) -> tuple[list[str], list[str]]:
@@ -188,19 +225,54 @@ def _subjects(selection: Selection) -> tuple[list[str], list[str]]:
         names = [*scope.exact, *(f"{name}@{region}" for name in scope.exact for region in scope.regions)]
         exact += [schema.subject(kind, name) for kind in kinds for name in names]
         prefixes += [schema.subject(kind, prefix) for kind in kinds for prefix in scope.prefixes]
-    if not selection.categories & (LOCAL_INSTANCES | IMPORTED_INSTANCES):
+    if not selection.categories & (Flag.LOCAL_INSTANCES | Flag.IMPORTED_INSTANCES):
         # The events of a busy service are many, and none of them is wanted. Their subject still counts effects.
         exact = [name for name in exact if not name.startswith(schema.INSTANCES_OF)]
-    if selection.categories & KEYS:
+    if selection.categories & Flag.KEYS:
         prefixes += [schema.subject(schema.KEYS_IN, schema.folder_of(prefix)) for prefix in selection.key_prefixes]
-    if selection.categories & TOKENS:
+    if selection.categories & Flag.TOKENS:
         exact.append(schema.ALL_TOKENS)
-    if selection.categories & LEADERS:
+    if selection.categories & Flag.LEADERS:
         exact.append(schema.ALL_LEADERS)
     return exact, prefixes
 
 
-def select_levels(connection: Connection, service_id: str, width_s: int, since_s: int) -> Levels:
+def latest(connection: Connection, service_id: str, instance_id: str, limit: int) -> Candidates:
+    """Read the last changes of a service's instances in the order of the log, whatever their times. The last first."""
+    condition = f"tag = {schema.tag(instance_id)}" if instance_id else "true"
+    return _latest_changes(connection, service_id, condition, limit)
+
+
+def outage_start(connection: Connection, service_id: str) -> Candidates:
+    """Read the change after which nothing has served a service. No row if the database lacks it."""
+    found = _latest_changes(connection, service_id, f"flags & {Flag.OUTAGE}", 1)
+    if not found.rows:
+        return found
+    # Eviction goes by time, so with a wrong clock an earlier outage can outlast the last one.
+    ((has_ended,),) = connection.execute(
+        f"SELECT EXISTS (SELECT 1 FROM {_OWN_CHANGES} AND number > :number"
+        f" AND json_extract(body, '$[{_SERVING_POSITION}]') > 0)",
+        {"own": schema.subject(schema.INSTANCES_OF, service_id), "number": found.rows[0].number},
+    )
+    return Candidates([], False, found.extent) if has_ended else found
+
+
+def _latest_changes(connection: Connection, service_id: str, condition: str, limit: int) -> Candidates:
+    name = schema.subject(schema.INSTANCES_OF, service_id)
+    ((text,),) = connection.execute(
+        f"""
+        SELECT group_concat(printf('[%d,%d,%d,%d,%s]', at, source, number, flags, body)) FROM (
+            SELECT * FROM {_OWN_CHANGES} AND {condition} ORDER BY number DESC LIMIT :limit
+        )
+        """,
+        {"own": name, "limit": limit},
+    )
+    rows = sorted(_decode_rows(text), key=lambda row: row.number, reverse=True)
+    horizon_ms = _subject_horizon_ms(connection, [name], [])
+    return Candidates(rows, len(rows) == limit, _extent(connection, "horizon", horizon_ms))
+
+
+def levels(connection: Connection, service_id: str, width_s: int, since_s: int) -> Levels:
     """Read the levels of a service (canonical id) that begin at ``since_s`` or later, and the one before them."""
     of_service = "subject = (SELECT id FROM subjects WHERE name = :name) AND width = :width"
     ((text,),) = connection.execute(
@@ -213,7 +285,7 @@ def select_levels(connection: Connection, service_id: str, width_s: int, since_s
         """,
         {"name": schema.subject(schema.INSTANCES_OF, service_id), "width": width_s, "since": since_s},
     )
-    rows = sorted(json.decode(text, type=list[tuple[int, int, int, int]]))
+    rows = sorted(json.decode(text, type=list[LevelRow]))
     return Levels(rows, _extent(connection, f"levels_horizon_{width_s}", 0))
 
 
@@ -228,3 +300,12 @@ def _extent(connection: Connection, horizon_name: str, subject_horizon_ms: int) 
         gaps=progress.gaps,
         mark=progress.mark or Mark(),
     )
+
+
+def _decode_rows(text: str | None) -> list[Row]:
+    """Decode the JSON arrays of rows, which are separated by commas."""
+    return _rows_decoder.decode(f"[{text or ''}]")
+
+
+def _json(value: object) -> str:
+    return json.encode(value).decode()

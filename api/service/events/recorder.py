@@ -1,6 +1,6 @@
 """Records the events of one member, and reads them back.
 
-Applying an entry only queues its observations. A background task converts them, and a thread writes them in batches.
+Applying an entry only queues its observations. Once a second, a *round* converts them, and a thread writes them.
 A full queue, a failing disk, a damaged file or a bug in the conversion ends the ``Session``. The next one imports what
 the state has, and records a gap. None of them reaches the registry.
 """
@@ -10,37 +10,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
-
-from msgspec import Struct
-from msgspec.structs import replace
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from artemis.api.service.clock import WallClock
-from artemis.api.service.events import queries
-from artemis.api.service.events.model import LEADERS, TERM, DeletedToken, Gap, LeaderEvent, Mark, Row
-from artemis.api.service.events.queries import Candidates, Levels, Selection
-from artemis.api.service.events.retained import Retained
-from artemis.api.service.events.session import Batch, Session, expired_leases
-from artemis.api.service.events.store import (
-    READ_TIMEOUT_S,
-    EncodedRow,
-    Progress,
-    Registrant,
-    Store,
-    StoreUnusable,
-    encode_row,
-    is_damage,
-)
-from artemis.api.service.events.threads import CallThread, InlineCalls
+from artemis.api.service.events.errors import StoreBlocked, StoreDamaged, StoreUnusable
+from artemis.api.service.events.leaders import LeaderWatch
+from artemis.api.service.events.session import Session
+from artemis.api.service.events.store import READ_TIMEOUT_S, Store
+from artemis.api.service.events.threads import Threads
+from artemis.api.service.events.writer import Writer
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import slices
-from artemis.auth.tokens import Tokens
-from artemis.changes import InstanceChange
-from artemis.observations import EntryEnd
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -49,36 +32,44 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-WRITE_INTERVAL_S = 1.0
-EARLY_WRITE_OBSERVATIONS = 2_000
-"""With this many queued, a write begins at once."""
+ROUND_INTERVAL_S = 1.0
+EARLY_WRITE_OBSERVATIONS = 5_000
+"""With this many queued, a round begins at once."""
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
-IDLE_WRITE_INTERVAL_S = 60.0
-"""How often the size and the age are enforced without new events."""
 RETRY_S = 10.0
 FLUSH_TIMEOUT_S = 0.5
 """How long a read waits for the queue to be written. It then adds the newer events from the replicated state."""
 READS_WAITING_MAX = 32
-GAPS_MAX = 50
-"""Older gaps are merged into one."""
 REPORTED_S = 3_600.0
-"""How long a problem stays a finding after recording has resumed."""
+"""How long a gap stays a finding after recording has resumed."""
 
 
-class StoredEvents(Struct, frozen=True):
-    """The result of ``Recorder.select``."""
-
-    candidates: Candidates | None
-    """None if the database cannot be read."""
-    problem: str | None
-    """Why the result may lack events that this member has applied."""
+class Recording(NamedTuple):
+    """The last round wrote all that was queued, or there has been none yet."""
 
 
-class StoredLevels(Struct, frozen=True):
-    """The result of ``Recorder.levels``."""
+class Paused(NamedTuple):
+    """Another process is in the way. The queue keeps filling, and the database can be read."""
 
-    levels: Levels | None
-    problem: str | None
+    cause: str
+
+
+class Failed(NamedTuple):
+    """The database is closed, and nothing is queued."""
+
+    cause: str
+    retry_at: float
+    """In monotonic seconds."""
+    is_damage: bool = False
+
+
+State = Recording | Paused | Failed
+
+
+class _LastGap(NamedTuple):
+    cause: str
+    at: float
+    """In monotonic seconds."""
 
 
 class Recorder:
@@ -89,33 +80,19 @@ class Recorder:
         self._node = node
         self._clock = WallClock(node, now_ms)
         self._store = store
-        is_on_disk = store is not None and store.path is not None
-        self._writer = CallThread("history writer") if is_on_disk else InlineCalls()
-        self._reader = CallThread("history reader") if is_on_disk else InlineCalls()
-        self._flush_timeout_s = FLUSH_TIMEOUT_S if is_on_disk else None
+        self._threads = Threads.for_disk(FLUSH_TIMEOUT_S) if store and store.is_on_disk else Threads.inline()
+        self._leaders = LeaderWatch(node)
+        self._state: State = Recording()
+        self._last_gap: _LastGap | None = None
         self._session: Session | None = None
-        self._progress: Progress | None = None
-        """As it was last saved. None while the database is not open."""
-        self._deleted_tokens: list[DeletedToken] = []
-        self._writing: asyncio.Task[None] | None = None
+        self._writer: Writer | None = None
+        """None while the database is not open."""
+        self._skipped_index: int | None = None
+        """While the member replays entries that the database has: the last of them. No session begins before it."""
+        self._round: asyncio.Task[None] | None = None
         self._is_running = False
-        self._saved_at = 0.0
-        self._is_gap_open = False
-        """Whether the last gap ends at the time of its import, because no later entry has been recorded yet."""
-        self._has_seen_leader = False
-        self._is_damaged = False
-        """Whether the file has to be set aside."""
-        self._damage: Exception | None = None
-        """What a read has found. The next write acts on it, because the writer owns the file."""
-        self._failure: str | None = None if store is not None else "history_bytes is 0"
-        """Why nothing is recorded now."""
-        self._retry_at = 0.0
-        self._last_problem: tuple[float, str] | None = None
-        self.disk_bytes = 0
-        """The size of the database's files after the last write."""
         if store is not None:
-            self._begin_session()
-            node.on_applied(self._on_applied)
+            self._start(store)
 
     @classmethod
     def in_directory(
@@ -124,45 +101,67 @@ class Recorder:
         """A recorder with a file of at most ``size_bytes``, or none if that is 0."""
         return cls(node, now_ms, Store(directory, size_bytes) if size_bytes else None)
 
+    @property
+    def disk_bytes(self) -> int:
+        """The size of the database's files in the last round."""
+        return 0 if self._store is None else self._store.budget.measured_bytes
+
     def problems(self) -> Iterator[str]:
         """Yield the current problem, or a recent one."""
-        if self._store is None:
-            return
-        if self._failure is not None:
-            yield f"it records no history, because {self._failure}"
-        elif self._last_problem is not None and time.monotonic() - self._last_problem[0] < REPORTED_S:
-            yield f"its history has a gap, because {self._last_problem[1]}; other members may have those events"
+        state, gap = self._state, self._last_gap
+        if isinstance(state, Failed):
+            yield f"it records no history, because {state.cause}"
+        elif isinstance(state, Paused):
+            yield f"it has paused its history, because {state.cause}"
+        elif gap is not None and time.monotonic() - gap.at < REPORTED_S:
+            yield f"its history has a gap, because {gap.cause}; other members may have those events"
 
     # Observing
 
+    def _start(self, store: Store) -> None:
+        # This read blocks, like that of the log just before it. The node does not serve yet.
+        saved = store.saved_progress()
+        is_own = saved.mark is not None and saved.cluster_id == self._node.serving_status().cluster_id
+        if is_own and saved.skipped_index > self._node.registry.applied_index:
+            self._skipped_index = saved.skipped_index
+        else:
+            self._begin_session()
+        self._node.on_applied(self._on_applied)
+
     def _begin_session(self) -> None:
+        self._end_session()
         self._session = Session(self._node.registry, self._clock.offset_ms())
 
-    def _end_session(self, problem: str) -> None:
-        self._session = None
-        self._node.registry.stop_observing()
-        if self._last_problem is None or self._last_problem[1] != problem:
-            logger.warning("the history gets a gap, because %s", problem)
-        self._last_problem = time.monotonic(), problem
+    def _end_session(self) -> None:
+        if self._session is not None:
+            self._session.end()
+        self._session = self._skipped_index = None
 
-    def _on_applied(self, _index: int) -> None:
+    def _note_gap(self, cause: str) -> None:
+        if self._last_gap is None or self._last_gap.cause != cause:
+            logger.warning("the history gets a gap, because %s", cause)
+        self._last_gap = _LastGap(cause, time.monotonic())
+
+    def _on_applied(self, index: int) -> None:
         try:
-            self._collect()
+            if self._session is not None:
+                self._collect(self._session)
+            elif self._skipped_index is not None and index >= self._skipped_index:
+                self._begin_session()
         except Exception as exc:  # noqa: BLE001
             self._fail(exc)
 
-    def _collect(self) -> None:
-        session = self._session
-        if session is None:
-            return
+    def _collect(self, session: Session) -> None:
         if session.registry is not self._node.registry:  # a snapshot has replaced it
             self._begin_session()
             return
         session.collect()
+        state = self._state
         if session.queued_bytes > QUEUE_BYTES_MAX:
-            self._end_session("changes came faster than its disk took them")
-        elif self._is_running and len(session) >= EARLY_WRITE_OBSERVATIONS:
-            self._start_writing()
+            self._end_session()
+            self._note_gap(state.cause if isinstance(state, Paused) else "changes came faster than its disk took them")
+        elif len(session) >= EARLY_WRITE_OBSERVATIONS and self._is_running and isinstance(state, Recording):
+            self._start_round()
 
     # Writing
 
@@ -171,8 +170,8 @@ class Recorder:
         self._is_running = self._store is not None
         try:
             while self._is_running:
-                await asyncio.sleep(WRITE_INTERVAL_S)
-                self._start_writing()
+                await asyncio.sleep(ROUND_INTERVAL_S)
+                self._start_round()
         finally:
             self._is_running = False
 
@@ -180,212 +179,95 @@ class Recorder:
         """Wait briefly until the database has all applied entries. Returns whether it has."""
         if self._store is None:
             return False
-        # A write that is under way may have taken its batch before the latest entries.
-        for _ in range(1 if self._writing is None or self._writing.done() else 2):
-            writing = self._start_writing()
-            await asyncio.wait([writing], timeout=self._flush_timeout_s)
-            if not writing.done():
+        # A round that is under way may have taken its batch before the latest entries.
+        for _ in range(1 if self._round is None or self._round.done() else 2):
+            done, _ = await asyncio.wait([self._start_round()], timeout=self._threads.patience_s)
+            if not done:
                 return False
-        return self._failure is None and self._session is not None and self._session.retained is None
+        is_imported = self._session is not None and self._session.retained is None
+        return isinstance(self._state, Recording) and (is_imported or self._skipped_index is not None)
 
-    def _start_writing(self) -> asyncio.Task[None]:
-        if self._writing is None or self._writing.done():
+    def _start_round(self) -> asyncio.Task[None]:
+        if self._round is None or self._round.done():
             # In an empty context, so that the work is not charged to the request that happens to be running.
-            self._writing = asyncio.create_task(self._write_guarded(), name="write history", context=Context())
-        return self._writing
+            self._round = asyncio.create_task(self._guarded_round(), name="write history", context=Context())
+        return self._round
 
-    async def _write_guarded(self) -> None:
+    async def _guarded_round(self) -> None:
         store = self._store
-        if store is None or time.monotonic() < self._retry_at:
-            return
+        assert store is not None
         try:
             await self._write(store)
+        except StoreBlocked as exc:
+            if not isinstance(self._state, Paused):
+                logger.warning("the history pauses, because %s", exc)
+            self._state = Paused(str(exc))
         except asyncio.CancelledError:
-            self._session = self._progress = None  # a part of its batch is lost
-            self._node.registry.stop_observing()
+            self._writer = None  # a part of its batch is lost
+            self._end_session()
             raise
         except Exception as exc:  # noqa: BLE001
             self._fail(exc)
-            await self._close_store(store)
-
-    def _fail(self, error: Exception) -> None:
-        is_expected = isinstance(error, StoreUnusable | OSError | ImportError) or type(error).__module__ == "sqlite3"
-        was_damaged, self._is_damaged = self._is_damaged, is_damage(error)
-        if self._is_damaged:
-            self._failure = f"its file was damaged ({error})"
-        elif is_expected:
-            self._failure = str(error) if isinstance(error, StoreUnusable) else f"its database fails ({error})"
-        else:
-            logger.error("internal error in the history", exc_info=error)
-            self._failure = f"of an internal error ({type(error).__name__})"
-        # A new file replaces a damaged one at once.
-        self._retry_at = 0.0 if self._is_damaged and not was_damaged else time.monotonic() + RETRY_S
-        self._progress = None
-        self._end_session(self._failure)
-
-    async def _close_store(self, store: Store) -> None:
-        try:
-            await self._writer.call(store.close)
-        except Exception as exc:  # noqa: BLE001
-            logger.debug("the history's database cannot be closed: %s", exc)
+            await self._threads.writer.call(store.close)
 
     async def _write(self, store: Store) -> None:
-        if not self._node.registry.applied_index:
-            return  # a new member learns its cluster id before its first entry
-        if (damage := self._damage) is not None:
-            self._damage = None
-            raise damage
-        cluster_id = self._node.serving_status().cluster_id
-        if self._progress is not None and self._progress.cluster_id != cluster_id:
-            self._session = self._progress = None
-        if self._session is None or self._session.registry is not self._node.registry:
+        state, thread = self._state, self._threads.writer
+        is_waiting = isinstance(state, Failed) and time.monotonic() < state.retry_at
+        is_stale = self._session is None or self._session.registry is not self._node.registry
+        if is_stale and not is_waiting and self._skipped_index is None:
             self._begin_session()
-        if self._progress is None:
-            if self._is_damaged:
-                await self._writer.call(store.set_aside)
-                self._is_damaged = False
-            self._progress, self._deleted_tokens = await self._writer.call(partial(store.open, cluster_id))
-        session, progress = self._session, replace(self._progress)
-        if session is None:
-            return
+        await thread.call(store.give_way)
+        # A new member learns its cluster id before its first entry.
+        if not is_waiting and (self._node.registry.applied_index or self._skipped_index):
+            writer = await self._open(store)
+            await writer.write(self._session, self._leaders)
+            if self._writer is writer:  # nothing has failed meanwhile
+                self._state = Recording()
 
-        if session.retained is not None:
-            session.deleted_tokens = {each.name: each for each in self._deleted_tokens}
-            await self._import(store, session, session.retained, progress)
-            if self._session is not session:
-                return
-        assert progress.mark is not None
-        batch = session.take_batch()
-        if batch.observations:
-            await self._record(store, session, batch, progress)
-        if batch.mark.index > progress.mark.index and (
-            batch.observations or not batch.mark.has_same_events(progress.mark)
-        ):
-            progress.mark = batch.mark
-        await self._record_leader(store, progress)
-        await self._save(store, session, progress)
-        session.retained = self._failure = None
+    async def _open(self, store: Store) -> Writer:
+        cluster_id, thread = self._node.serving_status().cluster_id, self._threads.writer
+        if self._writer is not None and self._writer.progress.cluster_id != cluster_id:
+            self._writer = None
+            self._begin_session()
+        if self._writer is None:
+            progress, deleted_tokens = await thread.call(partial(store.open, cluster_id))
+            self._writer = Writer(store, thread, self._clock, progress, deleted_tokens)
+            if self._skipped_index not in (None, progress.skipped_index):  # it is no longer the file that was there
+                self._begin_session()
+        return self._writer
 
-    async def _import(self, store: Store, session: Session, retained: Retained, progress: Progress) -> None:
-        """Import what the state had at the start of a session, and the database lacks."""
-        mark, start, now_ms = progress.mark, session.start, self._clock.now_ms()
-        if mark is None:
-            mark, progress.started_ms = Mark(tokens_digest=Tokens().digest), now_ms
-            progress.mark, self._is_gap_open = mark, True
-        if start.index <= mark.index or start.has_same_events(mark):
-            return
-        registry = self._node.registry
-        await self._writer.call(partial(store.keep_registrants, registry.lease_ids()))
-        await self._add_rows(store, retained.rows_after(mark, registry))
-        async for changes in slices(retained.changes):
-            for change in changes:
-                if (
-                    isinstance(change, InstanceChange)
-                    and change.actor is not None
-                    and change.because in (None, "replaced")
-                ):
-                    record = registry.find(change.key)
-                    if record is not None and record.revision == change.revision and not record.permanent:
-                        session.registrants[record.lease_id] = Registrant(change.actor.token, change.revision)
-
-        imported_since_ms = retained.complete_since_ms if retained.oldest_revision > mark.revision else 0
-        gaps = [*progress.gaps, Gap(mark.at_ms, imported_since_ms, max(now_ms, mark.at_ms))]
-        if len(gaps) > GAPS_MAX:
-            first, second = gaps[:2]
-            gaps[:2] = [Gap(first.since_ms, max(first.imported_since_ms, second.imported_since_ms), second.until_ms)]
-        progress.gaps, self._is_gap_open = tuple(gaps), True
-        progress.mark = replace(start, at_ms=start.at_ms or now_ms)
-
-    async def _record(self, store: Store, session: Session, batch: Batch, progress: Progress) -> None:
-        assert progress.mark is not None
-        expired = expired_leases(batch)
-        registrants = await self._writer.call(partial(store.registrants, expired)) if expired else {}
-        await self._add_rows(store, session.rows(batch, registrants, progress.mark.index))
-        levels, session.levels = list(session.levels.values()), {}
-        for start in range(0, len(levels), store.rows_max):
-            await self._writer.call(partial(store.add_levels, levels[start : start + store.rows_max]))
-
-        # Entries that are replayed after a snapshot are older than its import.
-        first_ms = next(each.at_ms for each in batch.observations if isinstance(each, EntryEnd))
-        if self._is_gap_open and first_ms:
-            progress.started_ms = min(progress.started_ms, first_ms)
-            if progress.gaps and (last := progress.gaps[-1]).since_ms <= first_ms < last.until_ms:
-                progress.gaps = (*progress.gaps[:-1], replace(last, until_ms=first_ms))
-        self._is_gap_open = False
-
-    async def _add_rows(self, store: Store, rows: AsyncIterator[Row]) -> None:
-        chunk: list[EncodedRow] = []
-        size = 0
-        async for row in rows:
-            chunk.append(encode_row(row))
-            size += len(chunk[-1].body)
-            if len(chunk) == store.rows_max or size >= store.bytes_max:
-                await self._writer.call(partial(store.add_events, chunk))
-                chunk, size = [], 0
-        if chunk:
-            await self._writer.call(partial(store.add_events, chunk))
-
-    async def _record_leader(self, store: Store, progress: Progress) -> None:
-        status, last = self._node.serving_status(), progress.leader
-        if status.known_leader and status.leader_id is not None:
-            # The time of the event is that of an election only if this process has seen the term before it.
-            is_new = self._has_seen_leader and last is not None and last.term != status.term
-            event = LeaderEvent("leader-elected" if is_new else "leader-found", status.leader_id, status.term)
-            self._has_seen_leader = True
-            if last is not None and last.event != "leader-lost" and last.term == status.term:
-                return
-        elif last is not None and self._has_seen_leader:  # a member that starts knows no leader either
-            event = LeaderEvent("leader-lost", last.member, last.term)
+    def _fail(self, error: Exception) -> None:
+        if isinstance(error, StoreUnusable):
+            cause = str(error)
         else:
-            return
-        if event != last:
-            now_ms = self._clock.now_ms()
-            number = 2 * event.term + 1 if event.event == "leader-lost" else 2 * event.term
-            await self._writer.call(partial(store.add_events, [encode_row(Row(now_ms, TERM, number, LEADERS, event))]))
-            progress.leader = event
-
-    async def _save(self, store: Store, session: Session, progress: Progress) -> None:
-        if progress == self._progress and time.monotonic() - self._saved_at < IDLE_WRITE_INTERVAL_S:
-            return
-        deleted_tokens = list(session.deleted_tokens.values())
-        changed_tokens = None if deleted_tokens == self._deleted_tokens else deleted_tokens
-        registrants, session.registrants = session.registrants, {}
-        self.disk_bytes = await self._writer.call(
-            partial(store.save, progress, registrants, changed_tokens, self._clock.now_ms())
-        )
-        self._progress, self._deleted_tokens, self._saved_at = progress, deleted_tokens, time.monotonic()
+            logger.error("internal error in the history", exc_info=error)
+            cause = f"of an internal error ({type(error).__name__})"
+        state, is_damage = self._state, isinstance(error, StoreDamaged)
+        # A new file replaces a damaged one at once, unless that has just been tried.
+        is_replaced = is_damage and not (isinstance(state, Failed) and state.is_damage)
+        self._state = Failed(cause, 0.0 if is_replaced else time.monotonic() + RETRY_S, is_damage)
+        self._writer = None
+        self._end_session()
+        self._note_gap(cause)
 
     # Reading
 
-    async def select(self, selection: Selection) -> StoredEvents:
-        """Read one batch of candidates, after writing the queue."""
-        return StoredEvents(*await self._read(lambda connection: queries.select(connection, selection)))
-
-    async def levels(self, service_id: str, width_s: int, since_s: int) -> StoredLevels:
-        """``queries.select_levels``, after writing the queue."""
-        return StoredLevels(*await self._read(lambda each: queries.select_levels(each, service_id, width_s, since_s)))
-
-    async def _read(self, query: Callable[[Connection], T]) -> tuple[T | None, str | None]:
-        """The result of a query or None, and why it may be incomplete."""
+    async def read(self, query: Callable[[Connection], T]) -> tuple[T | None, str | None]:
+        """Write the queue, and run a query in a thread. Returns its result or None, and why it may be incomplete."""
         is_current = await self.flush()
-        store = self._store
-        if store is None or self._progress is None:
-            return None, self._failure or "its database is not open yet"
-        if self._reader.waiting >= READS_WAITING_MAX:
+        store, state, thread = self._store, self._state, self._threads.reader
+        if store is None:
+            return None, "history_bytes is 0"
+        cause = None if isinstance(state, Recording) else state.cause
+        if self._writer is None:
+            return None, cause or "its database is not open yet"
+        if thread.waiting >= READS_WAITING_MAX:
             return None, "too many reads are waiting for its database"
-
-        def read() -> T:
-            with store.reading() as connection:
-                return query(connection)
-
         try:
-            async with asyncio.timeout(None if self._flush_timeout_s is None else READ_TIMEOUT_S):
-                result = await self._reader.call(read)
+            async with asyncio.timeout(None if self._threads.patience_s is None else READ_TIMEOUT_S):
+                result = await thread.call(partial(store.read, query))
         except TimeoutError:
             return None, f"its database did not respond within {READ_TIMEOUT_S:g} s"
         except Exception as exc:  # noqa: BLE001
-            if is_damage(exc):
-                self._damage = exc
-            self._saved_at = -IDLE_WRITE_INTERVAL_S  # so that the next write checks the files, even without events
-            return None, f"its database cannot be read ({exc})"
-        return result, None if is_current else "its database is behind"
+            return None, f"its database cannot be read ({exc.__cause__ or exc})"
+        return result, None if is_current else cause or "its database is behind"

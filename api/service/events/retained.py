@@ -15,11 +15,13 @@ from typing import NamedTuple, TypeVar
 from artemis.api.service.events.actions import RouteNames, action_rows, route_names
 from artemis.api.service.events.conversion import instance_row, keys_row, removal_row, time_of
 from artemis.api.service.events.model import Mark, Row
+from artemis.api.service.events.schema import Registrant
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, slices, weight
 from artemis.catalog.tombstones import Tombstone
 from artemis.changes import ALL_SOURCES, LOCAL, Change, InstanceChange, Sources
 from artemis.keys.model import KeysChanged
 from artemis.management.model import LinkChange, LogRow
+from artemis.model import InstanceKey
 from artemis.registry import Registry
 
 T = TypeVar("T")
@@ -63,30 +65,41 @@ class Retained(NamedTuple):
             complete_since_ms=complete_since_ms(registry, LOCAL, offset_ms),
         )
 
-    async def rows_after(self, mark: Mark, registry: Registry) -> AsyncIterator[Row]:
-        """Yield all events after ``mark``. ``registry`` provides the names of rules and groups."""
+    async def rows_after(self, mark: Mark, registry: Registry) -> AsyncIterator[list[Row]]:
+        """Yield all events after ``mark``, in slices. ``registry`` provides the names of rules and groups."""
+        removals: set[tuple[InstanceKey, int]] = set()
+        async for changes in slices(self.changes, HEAVY_BATCH_SIZE):
+            new = [each for each in changes if isinstance(each, InstanceChange) and each.revision > mark.revision]
+            removals.update((each.key, each.at_ms) for each in new if each.type == "delete")
+            yield [instance_row(each, self.offset_ms) for each in new]
+        async for tombstones in slices(self.tombstones, HEAVY_BATCH_SIZE):
+            later = [each for each in tombstones if _is_after(each, mark)]
+            yield [removal_row(each) for each in later if (each.key, each.at_ms) not in removals]
         slicer = Slicer(HEAVY_BATCH_SIZE)
-        removals = set()
-        for change in self.changes:
-            if isinstance(change, InstanceChange) and change.revision > mark.revision:
-                yield instance_row(change, self.offset_ms)
-                if change.type == "delete":
-                    removals.add((change.key, change.at_ms))
-            await slicer.spend(weight(change))
-        for tombstone in self.tombstones:
-            is_new = tombstone.revision > mark.revision if tombstone.revision else tombstone.at_ms > mark.at_ms
-            if is_new and (tombstone.key, tombstone.at_ms) not in removals:
-                yield removal_row(tombstone)
-            await slicer.spend()
         for keys in self.key_changes:
             if keys.revision > mark.revision:
-                yield keys_row(keys)
+                yield [keys_row(keys)]
             await slicer.spend(1 + len(keys.writes) // 50)
-        names = await route_names(registry)
         log = (each for each in enumerate(self.log, self.first_log_number) if each[0] >= mark.operations)
-        for row, _ in action_rows(log, names):
-            yield row
+        for action in action_rows(log, await route_names(registry)):
+            yield [action.row]
             await slicer.spend()
+
+    async def registrants(self, registry: Registry) -> list[tuple[int, Registrant]]:
+        """The lease id and the registrant of each current instance whose registration is retained."""
+        found = []
+        async for changes in slices(self.changes):
+            for change in changes:
+                if isinstance(change, InstanceChange) and change.actor and change.because in (None, "replaced"):
+                    record = registry.find(change.key)
+                    if record is not None and record.revision == change.revision and not record.permanent:
+                        found.append((record.lease_id, Registrant(change.actor.token, change.revision)))
+        return found
+
+
+def _is_after(tombstone: Tombstone, mark: Mark) -> bool:
+    """Before log format 9, a tombstone has no revision."""
+    return tombstone.revision > mark.revision if tombstone.revision else tombstone.at_ms > mark.at_ms
 
 
 class NewestRows:
@@ -165,6 +178,6 @@ class NewestRows:
                     requests.append(list(rows))
 
         def rows_of(request: NumberedRows) -> Iterator[Row]:
-            return (row for row, _ in action_rows(request, names))
+            return (action.row for action in action_rows(request, names))
 
         await self.search(requests, until_ms, lambda request: request[0][1].by.at_ms, rows_of)

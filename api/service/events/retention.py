@@ -7,10 +7,11 @@ deletes a limited number of rows, which bounds the write-ahead log.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from artemis.api.service.events.model import MINOR
-from artemis.api.service.events.schema import HOUR_S, MINUTE_S
+from artemis.api.service.events.disk import PAGE_BYTES, DiskBudget
+from artemis.api.service.events.model import Flag
+from artemis.api.service.events.schema import HOUR_S, IS_LARGE_SUBJECT, MINUTE_S
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -22,20 +23,28 @@ LEVEL_BYTES = 24
 """The approximate size of a level. Levels may use a quarter of the database."""
 NEWEST_PROTECTED = 100
 """The minor events among this many newest of a subject are not evicted before its older ones."""
-SMALL_SUBJECT_BYTES = 8_192
-"""If no subject is larger, the database is full of many subjects, not of busy ones. Then the oldest events go."""
 
 _POSITION = "subject, at, source, number"
+
+
+class _Size(NamedTuple):
+    file_bytes: int
+    used_bytes: int
+    levels: int
 
 
 class Retention:
     """Deletes old rows of one connection."""
 
-    def __init__(self, connection: Connection, rows_max: int, after_write: Callable[[], None]) -> None:
-        """``rows_max``: of one transaction. ``after_write``: called after each."""
+    def __init__(self, connection: Connection, budget: DiskBudget, before_transaction: Callable[[], None]) -> None:
+        """``before_transaction`` may change the budget's allowance, or end the eviction with an exception."""
         self._connection = connection
-        self._rows_max = rows_max
-        self._after_write = after_write
+        self._budget = budget
+        self._before_transaction = before_transaction
+
+    @property
+    def _rows_max(self) -> int:
+        return self._budget.allowance.rows_max
 
     def expire(self, now_ms: int, clock: int) -> None:
         """Delete what is too old both by the wall clock and by the database's own ``clock``."""
@@ -48,35 +57,47 @@ class Retention:
                 self._delete_levels(width, now_ms // 1000 - hours * HOUR_S - width, clock - hours)
         self._forget_empty_subjects()
 
-    def fit(self, size_bytes: int) -> None:
-        """Evict until the used pages fit into ``size_bytes``, and give the pages beyond it back to the file system."""
-        while self._value("SELECT value FROM meta WHERE name = 'level_count'") * LEVEL_BYTES > size_bytes // 4:
-            self._evict_levels()
-        while self._used_bytes() > size_bytes:
-            if not self._evict_from_largest(size_bytes):
-                has_evicted = self._delete_oldest("1", ())
-                self._forget_empty_subjects()
-                if not has_evicted:
-                    break
-        # Free pages are reused, so a file that is only one transaction too large is left as it is.
-        excess_pages = self._value("PRAGMA page_count") - size_bytes // self._value("PRAGMA page_size")
-        while excess_pages > self._rows_max and self._value("PRAGMA freelist_count"):
-            self._connection.executescript(f"PRAGMA incremental_vacuum({self._rows_max})")
-            self._after_write()
-            excess_pages -= self._rows_max
+    def fit(self) -> None:
+        """Evict until the database fits into its allowance. Each step gives the pages that it has freed back."""
+        while True:
+            size, allowance = self._size(), self._budget.allowance
+            # Free pages are reused, so a file that is only one transaction too large is left as it is.
+            excess_bytes = size.file_bytes - allowance.pages_bytes
+            if min(excess_bytes, size.file_bytes - size.used_bytes) > allowance.rows_max * PAGE_BYTES:
+                if not self._release_pages(size):
+                    return
+            elif size.levels * LEVEL_BYTES > allowance.pages_bytes // 4:
+                self._evict_levels()
+            elif size.used_bytes <= allowance.pages_bytes or not (self._evict_from_largest() or self._evict_oldest()):
+                return
 
-    def _used_bytes(self) -> int:
-        pages = self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count")
-        return pages * self._value("PRAGMA page_size")
+    def _size(self) -> _Size:
+        ((pages, free_pages, levels),) = self._connection.execute(
+            "SELECT page_count, freelist_count, (SELECT value FROM meta WHERE name = 'level_count')"
+            " FROM pragma_page_count, pragma_freelist_count"
+        )
+        return _Size(pages * PAGE_BYTES, (pages - free_pages) * PAGE_BYTES, levels or 0)
 
-    def _evict_from_largest(self, size_bytes: int) -> bool:
+    def _release_pages(self, before: _Size) -> bool:
+        """Give some free pages back to the file system. Returns whether the file has shrunk."""
+        self._before_transaction()
+        self._connection.executescript(f"PRAGMA incremental_vacuum({self._rows_max})")
+        return self._size().file_bytes < before.file_bytes
+
+    def _evict_oldest(self) -> bool:
+        """Evict some of the oldest events of all subjects. Returns whether there were any."""
+        has_evicted = self._delete_oldest("1", ()) > 0
+        self._forget_empty_subjects()
+        return has_evicted
+
+    def _evict_from_largest(self) -> bool:
         """Evict up to a quarter of the events of the largest subjects. False if all subjects are small."""
         largest = self._connection.execute(
-            "SELECT id, events, bytes FROM subjects WHERE bytes > ? AND events > 1 ORDER BY bytes DESC LIMIT 32",
-            (SMALL_SUBJECT_BYTES,),
+            f"SELECT id, events, bytes FROM subjects INDEXED BY large_subjects WHERE {IS_LARGE_SUBJECT}"
+            " ORDER BY bytes DESC LIMIT 32"
         ).fetchall()
         for subject_id, events, subject_bytes in largest:
-            if subject_bytes < largest[0][2] * 3 // 4 or self._used_bytes() <= size_bytes:
+            if subject_bytes < largest[0][2] * 3 // 4 or self._size().used_bytes <= self._budget.allowance.pages_bytes:
                 break
             count = min(self._rows_max, max(1, events // 4))
             if not self._evict_minor(subject_id, count):
@@ -91,7 +112,7 @@ class Retention:
         )
         start = self._value("SELECT minor_until FROM subjects WHERE id = ?", (subject_id,))
         oldest = (
-            f"SELECT {_POSITION} FROM events WHERE subject = ? AND at BETWEEN ? AND ? AND flags & {MINOR}"
+            f"SELECT {_POSITION} FROM events WHERE subject = ? AND at BETWEEN ? AND ? AND flags & {Flag.MINOR}"
             " ORDER BY at, source, number LIMIT ?"
         )
         arguments = subject_id, start, boundary, count
@@ -112,7 +133,7 @@ class Retention:
 
     def _forget_empty_subjects(self) -> None:
         """Delete the subjects without events. The horizon of the whole history then stands in for theirs."""
-        empty = f"SELECT id FROM subjects WHERE events = 0 ORDER BY id LIMIT {self._rows_max}"
+        empty = f"SELECT id FROM subjects INDEXED BY empty_subjects WHERE events = 0 ORDER BY id LIMIT {self._rows_max}"
         while horizon := self._value(f"SELECT max(horizon) + 1 FROM subjects WHERE id IN ({empty})"):
             self._write("UPDATE meta SET value = max(value, ?) WHERE name = 'horizon'", (horizon - 1,))
             self._write(f"DELETE FROM levels WHERE subject IN ({empty})", ())
@@ -142,6 +163,5 @@ class Retention:
         return (rows[0][0] or 0) if rows else 0
 
     def _write(self, statement: str, arguments: Sequence[Any]) -> int:
-        changed = self._connection.execute(statement, arguments).rowcount
-        self._after_write()
-        return changed
+        self._before_transaction()
+        return self._connection.execute(statement, arguments).rowcount

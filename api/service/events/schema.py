@@ -6,8 +6,10 @@ pages. A subject is a letter for its kind, followed by a name in ASCII.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
+
+from msgspec import json
 
 from artemis.api.service.events.model import (
     Event,
@@ -15,6 +17,7 @@ from artemis.api.service.events.model import (
     KeyEvent,
     LeaderEvent,
     OperatorEvent,
+    Row,
     TokenEvent,
 )
 from artemis.machines import canonical_address
@@ -22,10 +25,12 @@ from artemis.management.model import Target
 from artemis.model import canonical
 
 VERSION: Final = 1
-"""``PRAGMA user_version``. A later version must migrate older files. A newer file is set aside."""
+"""``PRAGMA user_version``. A file of another version is set aside, so a rollback would lose it. Use ``ADDITIONS``."""
 MINUTE_S: Final = 60
 HOUR_S: Final = 3_600
 ROW_OVERHEAD_BYTES: Final = 50
+IS_LARGE_SUBJECT: Final = "bytes > 8192 AND events > 1"
+"""If no subject is large, the database is full of many subjects, not of busy ones. Then the oldest events go."""
 
 # ``clock`` is the database's own clock: the hours for which it has been open. Rows expire only when they are old by
 # both clocks, so a wrong wall clock deletes nothing.
@@ -75,6 +80,15 @@ END;
 CREATE TABLE registrants (lease_id INTEGER PRIMARY KEY, tokens TEXT, revision INTEGER);
 """
 
+# Added to a file when it is opened. Version 0.8.0 goes on using such a file: SQLite maintains the indexes for it, but
+# it knows no new table, and it reuses the ids of evicted subjects. So a new table must refer to subjects by name.
+# A change of a statement here or in ``TABLES`` needs a new name, or ``damage`` takes the old one for damaged.
+ADDITIONS: Final = {
+    "large_subjects": f"CREATE INDEX large_subjects ON subjects (bytes) WHERE {IS_LARGE_SUBJECT}",
+    "empty_subjects": "CREATE INDEX empty_subjects ON subjects (id) WHERE events = 0",
+    "horizons": "CREATE INDEX horizons ON subjects (substr(name, 1, 1), horizon) WHERE horizon > 0",
+}
+
 INSTANCES_OF: Final = "i"
 ACTIONS_ON: Final = "a"
 """Actions have subjects of their own, so that the changes of a busy service do not evict them."""
@@ -83,6 +97,47 @@ WIDE_ACTIONS: Final = "w"
 """Actions on machines, on whole zones and on the failover of all services."""
 ALL_TOKENS: Final = "t"
 ALL_LEADERS: Final = "l"
+
+_encoder = json.Encoder()
+
+
+class EncodedRow(NamedTuple):
+    """A row of the table ``events``, with the name of its subject."""
+
+    subject: str
+    at: int
+    source: int
+    number: int
+    flags: int
+    tag: int
+    action: int | None
+    body: str
+
+
+class Level(NamedTuple):
+    """A row of the table ``levels``."""
+
+    service_id: str
+    width_s: int
+    start_s: int
+    first: int
+    minimum: int
+    last: int
+
+
+class Registrant(NamedTuple):
+    """Who registered an instance."""
+
+    tokens: str
+    """As in ``Actor.token``."""
+    revision: int
+
+
+def encode_row(row: Row) -> EncodedRow:
+    event = row.event
+    action = event.action.number if isinstance(event, InstanceEvent) and event.action is not None else None
+    body = _encoder.encode(event).decode()
+    return EncodedRow(subject_of(event), row.at, row.source, row.number, int(row.flags), tag_of(event), action, body)
 
 
 def subject(kind: str, name: str) -> str:

@@ -2,113 +2,43 @@
 
 Each call into SQLite releases and retakes the GIL, so a batch of rows is written in one statement. Commits are not
 fsynced: after a power cut the database is consistent but older, and the member replays its log or reports a gap.
+Every failure is raised as a ``StoreUnusable``.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 import threading
 import time
 import weakref
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, TypeVar
 
-from msgspec import DecodeError, Struct, json
+from msgspec import DecodeError, json
 
 from artemis.api.service.events import schema
-from artemis.api.service.events.model import DeletedToken, Gap, InstanceEvent, LeaderEvent, Mark, Row
+from artemis.api.service.events.disk import FILE_NAME, MIB, PAGE_BYTES, DiskBudget, previous_of
+from artemis.api.service.events.errors import StoreBlocked, StoreDamaged, StoreUnusable
+from artemis.api.service.events.model import DeletedToken
+from artemis.api.service.events.progress import Progress
 from artemis.api.service.events.retention import Retention
+from artemis.api.service.events.schema import EncodedRow, Level, Registrant
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
-FILE_NAME = "history.sqlite"
-PREVIOUS_FILE_NAME = "history-previous.sqlite"
-"""The last file that was set aside."""
-MEMORY_BYTES = 64 * 1024 * 1024
+T = TypeVar("T")
+
+MEMORY_BYTES = 64 * MIB
 """The size of a database in memory."""
-SIZE_BYTES_MIN = 1024 * 1024
-"""With less room on the disk, the database is deleted."""
-RESERVE_BYTES_MAX = 1024 * 1024 * 1024
-"""The history leaves this much free for the log and the snapshots, or a third of a smaller volume."""
-WAL_BYTES_MAX = 12 * 1024 * 1024
 READ_TIMEOUT_S = 3.0
-BLOCK_BYTES = 4_096
-"""SQLite's page size."""
+BUSY_TIMEOUT_S = 0.1
+"""How long the writer waits for another process. It must stay free to give way when the disk fills up."""
 
-_SUFFIXES = ("", "-wal", "-shm")
-"""The files of one database."""
 _encoder = json.Encoder()
-
-
-class StoreUnusable(Exception):
-    """The database cannot be used now. The message is for the operator."""
-
-
-class Progress(Struct, array_like=True):
-    """What the recorder needs to continue after a restart."""
-
-    cluster_id: str = ""
-    mark: Mark | None = None
-    """None until the first import is complete."""
-    started_ms: int = 0
-    """When recording began."""
-    uptime_s: int = 0
-    """For how long the database has been open in all."""
-    gaps: tuple[Gap, ...] = ()
-    """The oldest first."""
-    leader: LeaderEvent | None = None
-
-
-class Registrant(NamedTuple):
-    """Who registered an instance."""
-
-    tokens: str
-    """As in ``Actor.token``."""
-    revision: int
-
-
-class Level(NamedTuple):
-    """A row of the table ``levels``."""
-
-    service_id: str
-    width_s: int
-    start_s: int
-    first: int
-    minimum: int
-    last: int
-
-
-class EncodedRow(NamedTuple):
-    """A row of the table ``events``, with the name of its subject."""
-
-    subject: str
-    at: int
-    source: int
-    number: int
-    flags: int
-    tag: int
-    action: int | None
-    body: str
-
-
-def encode_row(row: Row) -> EncodedRow:
-    event = row.event
-    action = event.action[1] if isinstance(event, InstanceEvent) and event.action is not None else None
-    body = _encoder.encode(event).decode()
-    return EncodedRow(
-        schema.subject_of(event), row.at, row.source, row.number, row.flags, schema.tag_of(event), action, body
-    )
-
-
-def is_damage(error: BaseException) -> bool:
-    """Whether an error shows that the file is damaged, so that trying again cannot help."""
-    name = getattr(error, "sqlite_errorname", "")
-    return isinstance(error, DecodeError | UnicodeError) or name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB"))
 
 
 class Store:
@@ -116,226 +46,250 @@ class Store:
 
     def __init__(self, directory: Path | None, size_bytes: int = MEMORY_BYTES) -> None:
         """``directory``: None for a database in memory. ``size_bytes`` includes the write-ahead log."""
-        self.path = None if directory is None else directory / FILE_NAME
-        self._size_bytes = size_bytes
-        self._wal_bytes = _wal_share(size_bytes)
-        # A row may change a page in each of three trees, and a transaction must fit into half of the log.
-        self.rows_max = max(4, min(500, self._wal_bytes // (6 * BLOCK_BYTES)))
-        """The most rows that one call may write."""
-        self.bytes_max = self._wal_bytes // 16
-        """The size of events from which a call should end."""
+        self.budget = DiskBudget(directory, size_bytes)
+        self._files = self.budget.files
         self._connection: Connection | None = None
-        self._reading = threading.Lock()
+        self._descriptor: int | None = None
+        """For reading the header. It stays open, because closing a descriptor releases SQLite's locks on the file."""
+        self._inodes: list[int | None] | None = None
+        """Those of the open files. None until ``open`` has succeeded."""
+        self._reading = threading.RLock()
         """Held while a reader's connection is open, because closing it may delete the log file by its name."""
-        self._uptime_s = 0.0
-        self._opened_at = 0.0
+        self._damage: StoreDamaged | None = None
+        """What either thread has found. The next ``open`` sets the file aside."""
+        self._created_at = 0.0
+        """When the database would have been created had it always been open, in monotonic seconds."""
         self._expired_at_clock = -1
-        self._opened_inodes: list[int | None] = []
+
+    @property
+    def is_on_disk(self) -> bool:
+        return self._files is not None
 
     # Opening and closing
 
     def open(self, cluster_id: str) -> tuple[Progress, list[DeletedToken]]:
-        """Open or create the database. One of another cluster or of a later version is set aside."""
-        self._room_bytes()
-        connection = self._connect()
-        version = connection.execute("PRAGMA user_version").fetchone()[0]
-        progress = Progress(cluster_id)
-        if version == schema.VERSION:
-            progress = json.decode(self._meta("progress") or "[]", type=Progress)
-        if version not in (0, schema.VERSION) or progress.cluster_id not in ("", cluster_id):
-            self.set_aside()
-            return self.open(cluster_id)
-        if version == 0:
+        """Open or create the database. One that is damaged, of another cluster or of a later version is set aside."""
+        with self._classifying():
+            if self._damage is not None:
+                self._set_aside()
+            progress = self._load()
+            if progress is None or progress.cluster_id not in ("", cluster_id):
+                self._set_aside()
+                progress = self._load() or Progress()
+            progress.cluster_id = cluster_id
+            self._created_at = time.monotonic() - progress.uptime_s
+            self._add_missing_definitions()
+            self._inodes = [] if self._files is None else self._files.inodes()
+            return progress, json.decode(_meta(self._writer, "deleted_tokens"), type=list[DeletedToken])
+
+    def _load(self) -> Progress | None:
+        """Connect, and create the tables of an empty file. None if the file is not of this version."""
+        connection = self._connection or self._connect()
+        ((version, definitions),) = connection.execute(
+            "SELECT user_version, (SELECT count(*) FROM sqlite_master) FROM pragma_user_version"
+        )
+        if not version and not definitions:
             connection.executescript(f"BEGIN; {schema.TABLES} PRAGMA user_version = {schema.VERSION}; COMMIT")
-        progress.cluster_id = cluster_id
-        self._opened_inodes = self._inodes()
-        self._uptime_s, self._opened_at = progress.uptime_s, time.monotonic()
-        return progress, json.decode(self._meta("deleted_tokens") or "[]", type=list[DeletedToken])
+        elif version != schema.VERSION:
+            return None
+        return json.decode(_meta(connection, "progress"), type=Progress)
 
     def _connect(self) -> Connection:
-        import sqlite3  # Python can be built without it
+        import sqlite3
 
-        if self._connection is not None:
-            return self._connection
-        if self.path is not None and not self.path.exists():
-            self._remove(self.path)  # the log of a deleted database would damage the new one
-            os.close(os.open(self.path, os.O_CREAT | os.O_WRONLY, 0o600))  # SQLite gives its other files this mode
-        connection = sqlite3.connect(self.path or ":memory:", isolation_level=None, check_same_thread=False)
+        if self._files is not None:
+            self._files.create()
+            self._descriptor = os.open(self._files.path, os.O_RDONLY | getattr(os, "O_BINARY", 0))
+        path = ":memory:" if self._files is None else self._files.path
+        connection = sqlite3.connect(path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+        connection.text_factory = bytes.decode  # so that invalid text raises UnicodeError, and not a generic error
         self._connection = connection
-        if self.path is None:
+        if self._files is None:
             weakref.finalize(self, connection.close)  # nothing else closes it, and Python 3.13 warns of that
+        limit_bytes = self.budget.allowance.wal_bytes // 4
         connection.executescript(f"""
-            PRAGMA page_size = {BLOCK_BYTES};
+            PRAGMA page_size = {PAGE_BYTES};
             PRAGMA auto_vacuum = INCREMENTAL;
             PRAGMA journal_mode = WAL;
             PRAGMA synchronous = NORMAL;
             PRAGMA temp_store = MEMORY;
-            PRAGMA wal_autocheckpoint = {max(1, min(1_000, self._wal_bytes // 4 // BLOCK_BYTES))};
-            PRAGMA journal_size_limit = {self._wal_bytes // 4};
+            PRAGMA wal_autocheckpoint = {max(1, limit_bytes // PAGE_BYTES)};
+            PRAGMA journal_size_limit = {limit_bytes};
         """)
         return connection
 
-    def close(self) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.close()
+    def _add_missing_definitions(self) -> None:
+        present = {name for (name,) in self._writer.execute("SELECT name FROM sqlite_master")}
+        for name, statement in schema.ADDITIONS.items():
+            if name not in present:
+                self._write(statement, ())
 
-    def set_aside(self) -> None:
-        """Close the database, and rename its file, so that ``open`` creates a new one."""
+    def close(self) -> None:
+        with self._reading:
+            connection, descriptor = self._connection, self._descriptor
+            self._connection = self._descriptor = self._inodes = None
+            if connection is not None:
+                connection.close()
+            if descriptor is not None:
+                with suppress(OSError):  # nothing was written through it
+                    os.close(descriptor)
+
+    def _set_aside(self) -> None:
         with self._reading:
             self.close()
-            if self.path is not None:
-                previous = self.path.with_name(PREVIOUS_FILE_NAME)
-                self._remove(previous)
-                for suffix in ("-wal", ""):
-                    with suppress(FileNotFoundError):
-                        os.rename(f"{self.path}{suffix}", f"{previous}{suffix}")
-                self._remove(self.path)
+            if self._files is not None:
+                self._files.move_to(previous_of(self._files))
+            self._damage = None
 
-    def _remove(self, path: Path) -> None:
-        for suffix in _SUFFIXES:
-            Path(f"{path}{suffix}").unlink(missing_ok=True)
+    @contextmanager
+    def _classifying(self, reader: Connection | None = None) -> Iterator[None]:
+        """Raise every failure of the disk or the database as the ``StoreUnusable`` that says what it means."""
+        try:
+            import sqlite3
 
-    # Writing
+            from artemis.api.service.events.damage import classify
+        except ImportError as exc:  # Python can be built without it
+            raise StoreUnusable(f"its database fails ({exc})") from exc
+        try:
+            yield
+        except (sqlite3.Error, DecodeError, UnicodeError, OSError) as exc:
+            if isinstance(exc, sqlite3.Error):
+                with self._reading:
+                    error = classify(exc, reader or self._connection, self._descriptor)
+            elif isinstance(exc, OSError):
+                error = StoreUnusable(f"its database fails ({exc})")
+            else:
+                error = StoreDamaged(f"its file was damaged ({exc})")
+            if isinstance(error, StoreDamaged):
+                self._damage = error
+            raise error from exc
+
+    # Staying within the budget
+
+    def give_way(self) -> None:
+        """Shrink or delete the database if the disk is short of space. Call this often, even while it is closed."""
+        with self._classifying():
+            self._measure()
+            if self._inodes is None:
+                return
+            if self._damage is not None:
+                raise self._damage
+            # SQLite goes on writing to a file that was deleted, where nobody can read it.
+            if self._files is not None and self._files.inodes() != self._inodes:
+                raise StoreUnusable("its files were deleted or replaced")
+            if self.budget.is_exceeded():
+                self._empty_wal()  # on a full disk, this makes the room that evictions need
+                self._retention().fit()
+                self._empty_wal()
+
+    def _measure(self) -> None:
+        if not self.budget.measure():
+            assert self._files is not None
+            with self._reading:
+                self.close()
+                self._files.delete()
+                self._damage = None
+            self.budget.used_bytes()
+            raise StoreUnusable("the disk of data_dir is nearly full, and the log needs the rest")
+
+    def _before_transaction(self) -> None:
+        if self.budget.is_measurement_due():
+            self._measure()
+        if self.budget.is_wal_full():
+            self._empty_wal()
+
+    def _empty_wal(self) -> None:
+        with self._reading:
+            ((is_blocked, _, _),) = self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        if is_blocked:
+            raise StoreBlocked(f"another process keeps a transaction open in {FILE_NAME}")
+
+    def _retention(self) -> Retention:
+        return Retention(self._writer, self.budget, self._before_transaction)
+
+    # Writing. Each call takes at most ``budget.allowance.rows_max`` rows, and can be repeated after ``StoreBlocked``.
 
     def add_events(self, rows: Sequence[EncodedRow]) -> None:
         """Insert events. One that exists already stays, so that a replay of the log changes nothing."""
-        self._add_subjects({row.subject for row in rows})
-        self._write(
-            "INSERT OR IGNORE INTO events (subject, at, source, number, flags, tag, action, body, clock)"
-            " SELECT subjects.id, column2, column3, column4, column5, column6, column7, column8, ?"
-            f" FROM ({_values(rows)}) CROSS JOIN subjects ON name = column1",
-            [self._clock(), *chain.from_iterable(rows)],
-        )
-        self._fit()
+        names = [(name,) for name in dict.fromkeys([row.subject for row in rows])]
+        with self._classifying():
+            self._retention().fit()
+            self._write(f"INSERT OR IGNORE INTO subjects (name) {_values(names)}", [*chain.from_iterable(names)])
+            self._write(
+                "INSERT OR IGNORE INTO events (subject, at, source, number, flags, tag, action, body, clock)"
+                " SELECT subjects.id, column2, column3, column4, column5, column6, column7, column8, ?"
+                f" FROM ({_values(rows)}) CROSS JOIN subjects ON name = column1",
+                [self._clock(), *chain.from_iterable(rows)],
+            )
 
     def add_levels(self, levels: Sequence[Level]) -> None:
         """Merge levels into those that are stored. Add the events first, which creates their subjects."""
         rows = [(schema.subject(schema.INSTANCES_OF, service_id), *values) for service_id, *values in levels]
-        self._write(
-            "INSERT INTO levels SELECT subjects.id, column2, column3, column4, column5, column6, ?"
-            f" FROM ({_values(rows)}) CROSS JOIN subjects ON name = column1 WHERE true"
-            " ON CONFLICT (subject, width, start)"
-            " DO UPDATE SET minimum = min(minimum, excluded.minimum), last = excluded.last",
-            [self._clock(), *chain.from_iterable(rows)],
-        )
+        with self._classifying():
+            self._retention().fit()
+            self._write(
+                "INSERT INTO levels SELECT subjects.id, column2, column3, column4, column5, column6, ?"
+                f" FROM ({_values(rows)}) CROSS JOIN subjects ON name = column1 WHERE true"
+                " ON CONFLICT (subject, width, start)"
+                " DO UPDATE SET minimum = min(minimum, excluded.minimum), last = excluded.last",
+                [self._clock(), *chain.from_iterable(rows)],
+            )
+
+    def add_registrants(self, registrants: Sequence[tuple[int, Registrant]]) -> None:
+        """Store who has registered the instances with these lease ids."""
+        rows = [(lease_id, *registrant) for lease_id, registrant in registrants]
+        with self._classifying():
+            self._retention().fit()
+            self._write(f"INSERT OR REPLACE INTO registrants {_values(rows)}", [*chain.from_iterable(rows)])
+
+    def delete_registrants(self, lease_ids: Sequence[int]) -> None:
+        with self._classifying():
+            statement = "DELETE FROM registrants WHERE lease_id IN (SELECT value FROM json_each(?))"
+            self._write(statement, (_json(lease_ids),))
 
     def registrants(self, lease_ids: Collection[int]) -> dict[int, Registrant]:
         """Who has registered the instances with these leases, as far as it is known."""
-        ((found,),) = self._writer.execute(
-            "SELECT json_group_array(json_array(lease_id, json_array(tokens, revision))) FROM registrants"
-            " WHERE lease_id IN (SELECT value FROM json_each(?))",
-            (_json(list(lease_ids)),),
-        )
-        return dict(json.decode(found, type=list[tuple[int, Registrant]]))
+        with self._classifying():
+            ((found,),) = self._writer.execute(
+                "SELECT json_group_array(json_array(lease_id, json_array(tokens, revision))) FROM registrants"
+                " WHERE lease_id IN (SELECT value FROM json_each(?))",
+                (_json(list(lease_ids)),),
+            )
+            return dict(json.decode(found, type=list[tuple[int, Registrant]]))
 
-    def keep_registrants(self, lease_ids: Sequence[int]) -> None:
-        """Delete the registrants of all other leases, which may have ended during a gap."""
-        self._write(
-            "DELETE FROM registrants WHERE lease_id NOT IN (SELECT value FROM json_each(?))", [_json(lease_ids)]
-        )
+    def other_leases(self, lease_ids: Sequence[int]) -> list[int]:
+        """The leases that have a registrant, and are not among ``lease_ids``."""
+        with self._classifying():
+            ((found,),) = self._writer.execute(
+                "SELECT json_group_array(lease_id) FROM registrants"
+                " WHERE lease_id NOT IN (SELECT value FROM json_each(?))",
+                (_json(lease_ids),),
+            )
+            return json.decode(found, type=list[int])
 
-    def save(
-        self,
-        progress: Progress,
-        registrants: Mapping[int, Registrant | None],
-        deleted_tokens: Sequence[DeletedToken] | None,
-        now_ms: int,
-    ) -> int:
-        """Complete a batch in one transaction, and delete old rows. Returns ``disk_bytes``.
-
-        ``registrants``: None for a lease that has ended. ``deleted_tokens``: None if they have not changed.
-        """
-        progress.uptime_s = self._uptime()
-        meta = {"progress": _json(progress)}
+    def save(self, progress: Progress, deleted_tokens: Sequence[DeletedToken] | None, now_ms: int) -> None:
+        """Complete a batch, and delete old rows. ``deleted_tokens``: None if they have not changed."""
+        progress.uptime_s = self._uptime_s()
+        meta = [("progress", _json(progress))]
         if deleted_tokens is not None:
-            meta["deleted_tokens"] = _json(deleted_tokens)
-        ended = [lease_id for lease_id, registrant in registrants.items() if registrant is None]
-        begun = [(lease_id, *registrant) for lease_id, registrant in registrants.items() if registrant is not None]
-        with self._writer as connection:
-            connection.execute("BEGIN")
-            connection.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", meta.items())
-            if ended:
-                statement = "DELETE FROM registrants WHERE lease_id IN (SELECT value FROM json_each(?))"
-                connection.execute(statement, (_json(ended),))
-            for start in range(0, len(begun), self.rows_max):
-                rows = begun[start : start + self.rows_max]
-                connection.execute(f"INSERT OR REPLACE INTO registrants {_values(rows)}", [*chain.from_iterable(rows)])
-        if (clock := self._clock()) != self._expired_at_clock:
-            self._retention().expire(now_ms, clock)
-            self._expired_at_clock = clock
-        self._fit()
-        return self.disk_bytes()
-
-    def _add_subjects(self, names: Collection[str]) -> None:
-        self._write(f"INSERT OR IGNORE INTO subjects (name) {_values([(name,) for name in names])}", list(names))
+            meta.append(("deleted_tokens", _json(deleted_tokens)))
+        with self._classifying():
+            self._write(f"INSERT OR REPLACE INTO meta {_values(meta)}", [*chain.from_iterable(meta)])
+            if (clock := self._clock()) != self._expired_at_clock:
+                self._retention().expire(now_ms, clock)
+                self._expired_at_clock = clock
+            self._retention().fit()
+            self.budget.used_bytes()
 
     def _write(self, statement: str, arguments: Sequence[object]) -> None:
+        self._before_transaction()
         self._writer.execute(statement, arguments)
-        self._limit_log()
 
-    def _limit_log(self) -> None:
-        """Restart a write-ahead log that has grown, which happens if reads leave no pause for that."""
-        if self._file_bytes("-wal") > self._wal_bytes // 2:
-            with self._reading:
-                self._writer.executescript("PRAGMA wal_checkpoint(TRUNCATE)")
-
-    def _fit(self) -> None:
-        # SQLite goes on writing to a file that was deleted, where nobody can read it.
-        if self._inodes() != self._opened_inodes:
-            raise StoreUnusable("its files were deleted or replaced")
-        # A transaction adds its pages before the next eviction. They get half as much as the write-ahead log.
-        room_bytes = self._room_bytes()
-        self._retention().fit(room_bytes - _wal_share(room_bytes) * 3 // 2)
-
-    def _room_bytes(self) -> int:
-        """The size that the setting and the free space allow. Raises ``StoreUnusable`` if there is too little."""
-        if self.path is None:
-            return self._size_bytes
-        room_bytes = self._available_bytes(self.path)
-        if room_bytes < self._size_bytes:
-            self._remove(self.path.with_name(PREVIOUS_FILE_NAME))
-            room_bytes = self._available_bytes(self.path)
-        if room_bytes < min(SIZE_BYTES_MIN, self._size_bytes):
-            with self._reading:
-                self.close()
-                self._remove(self.path)
-            raise StoreUnusable("the disk of data_dir is nearly full, and the log needs the rest")
-        return min(self._size_bytes, room_bytes)
-
-    def _available_bytes(self, path: Path) -> int:
-        usage = shutil.disk_usage(path.parent)
-        return self.disk_bytes() + usage.free - min(RESERVE_BYTES_MAX, usage.total // 3)
-
-    def disk_bytes(self) -> int:
-        """The size of the database's files."""
-        return sum(map(self._file_bytes, _SUFFIXES))
-
-    def _file_bytes(self, suffix: str) -> int:
-        status = self._stat(suffix)
-        return 0 if status is None else status.st_size
-
-    def _inodes(self) -> list[int | None]:
-        return [None if status is None else status.st_ino for status in map(self._stat, _SUFFIXES)]
-
-    def _stat(self, suffix: str) -> os.stat_result | None:
-        try:
-            return None if self.path is None else os.stat(f"{self.path}{suffix}")
-        except FileNotFoundError:
-            return None
-
-    def _retention(self) -> Retention:
-        return Retention(self._writer, self.rows_max, self._limit_log)
-
-    def _uptime(self) -> int:
-        return int(self._uptime_s + time.monotonic() - self._opened_at)
+    def _uptime_s(self) -> int:
+        return int(time.monotonic() - self._created_at)
 
     def _clock(self) -> int:
-        return self._uptime() // schema.HOUR_S
-
-    def _meta(self, name: str) -> str | None:
-        rows = self._writer.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchall()
-        return str(rows[0][0]) if rows else None
+        return self._uptime_s() // schema.HOUR_S
 
     @property
     def _writer(self) -> Connection:
@@ -345,24 +299,42 @@ class Store:
 
     # Reading
 
-    @contextmanager
-    def reading(self) -> Iterator[Connection]:
-        """A connection that sees one state of the database. Its queries fail after ``READ_TIMEOUT_S``."""
-        import sqlite3
+    def read(self, query: Callable[[Connection], T]) -> T:
+        """The result of a query on one state of the database. It fails after ``READ_TIMEOUT_S``."""
+        with self._classifying():
+            if self._files is None:
+                return query(self._writer)
+            with self._reading, closing(_connect_reader(self._files.path)) as connection, self._classifying(connection):
+                connection.executescript("PRAGMA query_only = ON; PRAGMA temp_store = MEMORY; BEGIN")
+                return query(connection)
 
-        if self.path is None:
-            yield self._writer
-            return
-        deadline = time.monotonic() + READ_TIMEOUT_S
-        uri = f"{self.path.absolute().as_uri()}?mode=rw"
-        with self._reading, closing(sqlite3.connect(uri, uri=True, isolation_level=None, timeout=1)) as connection:
-            connection.set_progress_handler(lambda: time.monotonic() > deadline, 200_000)
-            connection.executescript("PRAGMA query_only = ON; PRAGMA temp_store = MEMORY; BEGIN")
-            yield connection
+    def saved_progress(self) -> Progress:
+        """The progress in a file that is not open yet. It is empty if there is no usable file."""
+
+        def query(connection: Connection) -> Progress:
+            ((version,),) = connection.execute("PRAGMA user_version")
+            return json.decode(_meta(connection, "progress") if version == schema.VERSION else "[]", type=Progress)
+
+        with suppress(StoreUnusable):
+            return self.read(query)
+        self._damage = None  # ``open`` finds it again, and then it is reported
+        return Progress()
 
 
-def _wal_share(size_bytes: int) -> int:
-    return min(size_bytes // 8, WAL_BYTES_MAX)
+def _connect_reader(path: Path) -> Connection:
+    import sqlite3
+
+    deadline = time.monotonic() + READ_TIMEOUT_S
+    connection = sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, isolation_level=None, timeout=1)
+    connection.text_factory = bytes.decode
+    connection.set_progress_handler(lambda: time.monotonic() > deadline, 200_000)
+    return connection
+
+
+def _meta(connection: Connection, name: str) -> str:
+    """A JSON array from the table ``meta``. It is empty if the row is missing."""
+    rows = connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchall()
+    return str(rows[0][0]) if rows else "[]"
 
 
 def _values(rows: Sequence[Sequence[object]]) -> str:

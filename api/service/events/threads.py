@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 T = TypeVar("T")
 
@@ -54,3 +54,23 @@ class InlineCalls:
     async def call(self, function: Callable[[], T]) -> T:
         await asyncio.sleep(0)
         return function()
+
+
+Calls = CallThread | InlineCalls
+
+
+class Threads(NamedTuple):
+    """Where the calls of one database run."""
+
+    writer: Calls
+    reader: Calls
+    patience_s: float | None
+    """How long a read waits for the writer. None for no limit, and then reads have none either."""
+
+    @classmethod
+    def for_disk(cls, patience_s: float) -> Threads:
+        return cls(CallThread("history writer"), CallThread("history reader"), patience_s)
+
+    @classmethod
+    def inline(cls) -> Threads:
+        return cls(InlineCalls(), InlineCalls(), None)

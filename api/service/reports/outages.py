@@ -10,16 +10,18 @@ from collections.abc import Sequence
 from msgspec.structs import astuple
 
 from artemis.api.service.events.chart import serving_now
+from artemis.api.service.events.matching import HistoryQuery
 from artemis.api.service.events.model import (
-    AFTER_TOKEN_DELETION,
     LOG_ROW,
-    OUTAGE,
+    REVISION,
     DeletedToken,
+    Flag,
     InstanceEvent,
     OperatorEvent,
+    Row,
     RuleEvent,
 )
-from artemis.api.service.events.search import HistoryQuery, HistorySearch
+from artemis.api.service.events.search import HistorySearch
 from artemis.api.service.history import EventFilter, actor_suffix
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.diagnosis import FINDINGS_MAX, Finding, count_finding, format_time, removal_finding
@@ -65,10 +67,9 @@ class OutageReport:
 
     async def _recorded_removals(self, service: str, instance: str | None, *, may_list_tokens: bool) -> list[Finding]:
         """A finding for each instance whose latest event is its removal, the most recent first."""
-        query = HistoryQuery(canonical(service), canonical(instance), 0, 10 * FINDINGS_MAX)
         findings: list[Finding] = []
         seen: set[InstanceKey] = set()
-        for row in (await self._history.page(query)).rows:
+        for row in await self._latest_rows(canonical(service), canonical(instance)):
             event = row.event
             if not isinstance(event, InstanceEvent) or (key := _key_of(event)) in seen:
                 continue
@@ -78,24 +79,34 @@ class OutageReport:
                 findings.append(_with_deletion(finding, event.deleted_token, may_list_tokens=may_list_tokens))
         return findings
 
+    async def _latest_rows(self, service_id: str, instance_id: str) -> list[Row]:
+        """The latest events of a service or an instance in the order of the log, because a clock may have erred."""
+        limit = 10 * FINDINGS_MAX
+        # The page has what only the replicated state retains, too.
+        rows = list((await self._history.page(HistoryQuery(service_id, instance_id, 0, limit))).rows)
+        if (found := (await self._history.stored.latest(service_id, instance_id, limit)).found) is not None:
+            rows += [row for row in found.rows if instance_id in ("", _instance_id_of(row))]
+        # Only removals before log format 9 have no revision. They stay in the order of their times.
+        return sorted(rows, key=lambda row: row.number if row.source == REVISION else 0, reverse=True)
+
     async def _outage(self, service: str) -> Finding | None:
         """Since when a service has had no serving instance, and what began that. None if one serves."""
         service_id = canonical(service)
         if await serving_now(self._node, service_id):
             return None
-        found = await self._history.page(HistoryQuery(service_id, "", 0, 1, required_flag=OUTAGE))
-        if found.problem:
-            return Finding("outage", f"This member cannot tell since when none is available, because {found.problem}.")
-        row = found.rows[0] if found.rows else None
-        gap_end_ms = max([gap.until_ms for gap in found.gaps], default=0)
-        if row is not None and isinstance(row.event, InstanceEvent) and row.at >= gap_end_ms:
-            cause = await self._cause(service_id, row.event)
-            return Finding("outage", f"None has been available since {format_time(row.at)}, when {cause}")
-        if not found.detailed_since_ms:
+        stored = await self._history.stored.outage_start(service_id)
+        if stored.problem or stored.found is None:
+            return Finding("outage", f"This member cannot tell since when none is available, because {stored.problem}.")
+        extent = stored.found.extent
+        for row in stored.found.rows:
+            if isinstance(row.event, InstanceEvent) and not any(gap.ends_after(row) for gap in extent.gaps):
+                cause = await self._cause(service_id, row.event)
+                return Finding("outage", f"None has been available since {format_time(row.at)}, when {cause}")
+        if not extent.detailed_since_ms:
             return Finding("outage", "None has ever been available.")
         return Finding(
             "outage",
-            f"None has been available since {format_time(found.detailed_since_ms)} or earlier. This member's history"
+            f"None has been available since {format_time(extent.detailed_since_ms)} or earlier. This member's history"
             " is incomplete before then; another member may know more.",
         )
 
@@ -139,7 +150,7 @@ class OutageReport:
             since_ms=min(expired_at.values()),
             limit=10 * FINDINGS_MAX,
             filter=EventFilter(until_ms=max(expired_at.values())),
-            required_flag=AFTER_TOKEN_DELETION,
+            required_flag=Flag.AFTER_TOKEN_DELETION,
         )
         if len(expired_at) == 1:
             query = query._replace(instance_id=next(iter(expired_at)).instance_id)
@@ -155,6 +166,10 @@ class OutageReport:
             else each
             for each in findings
         ]
+
+
+def _instance_id_of(row: Row) -> str:
+    return canonical(row.event.instance_id) if isinstance(row.event, InstanceEvent) else ""
 
 
 def _key_of(event: InstanceEvent) -> InstanceKey:

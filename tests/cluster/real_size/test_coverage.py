@@ -61,6 +61,7 @@ OFF_THE_PATH = {
     "api.bridge api.kubernetes api.mirror api.service.mirror": "the bridge and the sync with Kubernetes",
     "api.protocols.artemis api.protocols.dns api.protocols.xds api.service.consul": "protocols that no command speaks",
     "api.console": "the console",
+    "api.service.events.disk api.service.events.writer": "writes of the history, which test_history_store.py exceeds",
     "api.jobs api.service.regions regions": "background jobs, and the link between regions",
     "api.load api.server api.service.access consensus.tls consensus.transport": "connections, and their scheduling",
     "api.http.compression.DECOMPRESS api.http.requests": "compressed requests, which no command sends",

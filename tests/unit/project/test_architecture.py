@@ -200,10 +200,9 @@ A dotted name gives one file another layer than the rest of its package. ``__ini
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
-    "api/service/events/recorder.py:_write_guarded": "no failure of the history may reach the registry",
+    "api/service/events/recorder.py:_guarded_round": "no failure of the history may reach the registry",
     "api/service/events/recorder.py:_on_applied": "an exception in a listener would stop the node",
-    "api/service/events/recorder.py:_close_store": "the database has failed already",
-    "api/service/events/recorder.py:_read": "a read of the history falls back to the replicated state",
+    "api/service/events/recorder.py:read": "a read of the history falls back to the replicated state",
     "api/service/events/threads.py:_complete": "the border of a thread: the caller gets the exception",
     "api/load/queue.py:metered": "passes everything on to the coroutine that it wraps, as yield from does",
     "api/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
@@ -218,6 +217,7 @@ BROAD_EXCEPTS = {
 
 CACHES = {
     "api/protocols/views/service_metrics.py:_shown_states": "1,024 tuples of seven numbers",
+    "api/service/events/conversion.py:_instance_flags": "32 combinations of five flags",
     "artemis/machines.py:origin_of": "1,024 addresses",
     "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
     "api/service/access/authenticator.py:__init__": "4,096 addresses",

@@ -5,11 +5,12 @@ import shutil
 import sqlite3
 import sys
 import threading
+import time
 from collections import Counter
 
 import pytest
 
-from artemis.api.service.events import conversion, model, recorder, session, store
+from artemis.api.service.events import conversion, disk, entries, model, recorder
 from artemis.api.service.events.chart import PERIODS
 from artemis.api.service.events.conversion import public_url
 from artemis.auth.scopes import ServiceScope
@@ -129,7 +130,7 @@ async def test_events_expire_after_30_days_but_not_by_a_wrong_clock(member, monk
     register(member, *[at("lab", "other", number) for number in range(30)])
 
     async def days_later(wall_days, real_days):
-        member.store._uptime_s = real_days * 86_400
+        member.store._created_at = time.monotonic() - real_days * 86_400
         member.clock_error_ms = wall_days * DAY_MS
         register(member, at("lab", "other"))
         await member.sync()
@@ -171,15 +172,15 @@ async def test_the_history_shrinks_and_then_stops_when_the_disk_runs_low(member,
 
 def damage_header(member, _monkeypatch):
     member.close()
-    member.store.path.write_bytes(b"not a database" * 1_000)
+    member.path.write_bytes(b"not a database" * 1_000)
     member.save_snapshot()
     member.start()
 
 
 def damage_pages(member, _monkeypatch):
     member.close()
-    content = member.store.path.read_bytes()
-    member.store.path.write_bytes(content[:8_192] + b"\xff" * (len(content) - 8_192))
+    content = member.path.read_bytes()
+    member.path.write_bytes(content[:8_192] + b"\xff" * (len(content) - 8_192))
     member.save_snapshot()
     member.start()
 
@@ -201,7 +202,7 @@ def fail_writes(member, monkeypatch):
 
 
 def fail_conversion(_member, monkeypatch):
-    monkeypatch.setattr(session, "instance_row", lambda *_: 1 / 0)
+    monkeypatch.setattr(entries, "instance_row", lambda *_: 1 / 0)
 
 
 def overflow(_member, monkeypatch):
@@ -243,7 +244,7 @@ async def test_a_fault_makes_a_gap_and_a_finding_and_reads_go_on(member, monkeyp
 async def test_recording_resumes_after_any_of_its_files_is_deleted(member, monkeypatch, suffix):
     monkeypatch.setattr(recorder, "RETRY_S", 0)
     await outage(member, "orders")
-    (member.directory / f"{store.FILE_NAME}{suffix}").unlink()
+    (member.directory / f"{disk.FILE_NAME}{suffix}").unlink()
     await outage(member, "stock")
     assert "deleted" in next(member.recorder.problems())
     await member.sync()
@@ -254,14 +255,14 @@ async def test_recording_resumes_after_any_of_its_files_is_deleted(member, monke
 
 async def test_a_hanging_disk_delays_a_read_only_briefly_and_loses_nothing(member, monkeypatch):
     await outage(member, "orders")
-    member.recorder._flush_timeout_s = 0.01
+    member.set_patience(0.01)
     released, add_events = threading.Event(), member.store.add_events
     monkeypatch.setattr(member.store, "add_events", lambda rows: released.wait(60) and add_events(rows))
     apply(member, Unregister((at("lab", "orders").key,)))
     page = await member.page("orders")
     assert (page.problem, [row.event.serving for row in page.rows]) == ("its database is behind", [None, 1, 0, 1])
 
-    member.recorder._flush_timeout_s = None
+    member.set_patience(None)
     released.set()
     page = await member.page("orders")
     assert (page.problem, page.gaps, [row.event.serving for row in page.rows]) == (None, [], [0, 1, 0, 1])
@@ -275,7 +276,7 @@ async def test_the_file_of_another_cluster_is_set_aside_and_all_files_are_privat
     member.start()
     await outage(member, "stock")
     assert await names(member, "orders") == []
-    assert (member.directory / store.PREVIOUS_FILE_NAME).exists()
+    assert (member.directory / disk.PREVIOUS_FILE_NAME).exists()
     assert {path.stat().st_mode & 0o777 for path in member.directory.iterdir()} == {0o600}
 
 
@@ -285,7 +286,7 @@ async def test_changes_of_leader_are_recorded_once_also_across_a_restart(member)
         member.cluster.advance(10)
         await member.sync()
     member.start()
-    found = [(row.event.event, row.event.member) for row in await member.rows(optional_categories=model.LEADERS)]
+    found = [(row.event.event, row.event.member) for row in await member.rows(optional_categories=model.Flag.LEADERS)]
     assert found == [("leader-elected", "n2"), ("leader-lost", "n1"), ("leader-found", "n1")]
     assert await member.rows() == []
 
@@ -293,7 +294,9 @@ async def test_changes_of_leader_are_recorded_once_also_across_a_restart(member)
     member.cluster.leader_id, member.cluster.term = "n3", 5
     member.cluster.advance(10)
     member.start()
-    assert (await member.rows(optional_categories=model.LEADERS))[0].event == model.LeaderEvent("leader-found", "n3", 5)
+    assert (await member.rows(optional_categories=model.Flag.LEADERS))[0].event == model.LeaderEvent(
+        "leader-found", "n3", 5
+    )
 
 
 @pytest.mark.parametrize("name", ["a\x00b", "back\\slash", "größe😀", "%_*?[", "'\"", "\x7f"])

@@ -12,7 +12,7 @@ from artemis.api.service import slicing
 from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
-from artemis.api.service.events.search import HistoryQuery
+from artemis.api.service.events.matching import HistoryQuery
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.validation import EUREKA_FIELDS, WritePolicy
 from artemis.api.service.writes.commit import commit, optimistic, update

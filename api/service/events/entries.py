@@ -1,0 +1,175 @@
+"""Converts the observations of a batch into the rows of the database, one log entry at a time."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+
+from msgspec import Struct
+
+from artemis.api.service.events.actions import ActionRow, RouteNames, action_rows, route_names
+from artemis.api.service.events.causes import Registrants
+from artemis.api.service.events.conversion import Circumstances, instance_row, keys_row, primary_event, token_event
+from artemis.api.service.events.model import ENTRY, Flag, OperatorEvent, Row
+from artemis.api.service.events.serving import Levels, Step, step_of
+from artemis.api.service.events.session import Batch, Session
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE
+from artemis.api.service.work import pause
+from artemis.auth.tokens import TokenObservation
+from artemis.coordination.primaries import ElectionObservation
+from artemis.keys.model import KeysChanged
+from artemis.management.model import LinkChange
+from artemis.observations import EntryEnd, InstanceObservation, OperationObservation
+
+ENTRY_EVENTS_MAX = 100_000
+"""More than the changes of tokens and elections that one log entry can have. Part of the numbers of their events."""
+
+
+class _Entry(Struct):
+    """The observations of one log entry."""
+
+    observations: list[object] = []
+    """In their order, with a ``Step`` in place of each change of an instance."""
+    steps: list[Step] = []
+    end: EntryEnd = EntryEnd(0, 0, is_sweeping=False)
+
+    def others(self) -> list[object]:
+        """The observations that are not about instances. Most entries have none."""
+        if len(self.steps) == len(self.observations):
+            return []
+        return [each for each in self.observations if not isinstance(each, Step)]
+
+
+def expired_leases(batch: Batch) -> list[int]:
+    """The lease ids of the instances that expired in a batch."""
+    return [
+        each.former.lease_id
+        for each in batch.observations
+        if isinstance(each, InstanceObservation) and each.change.because == "expired" and each.former is not None
+    ]
+
+
+class BatchConversion:
+    """Converts one batch. Afterwards, ``levels`` and ``registrants`` have the changes of their tables."""
+
+    def __init__(self, session: Session, batch: Batch, registrants: Registrants, recorded_index: int) -> None:
+        """``recorded_index``: the database has the events of the log entries up to this one."""
+        self._session = session
+        self._batch = batch
+        self._recorded_index = recorded_index
+        self._names = RouteNames()
+        self._work = 0
+        """Since the last pause, in the units of ``slicing``."""
+        self.registrants = registrants
+        self.levels = Levels()
+
+    async def slices(self) -> AsyncIterator[list[Row]]:
+        """Yield the events, and let other tasks run after each list."""
+        entries = await self._entries()
+        if any(_is_about_weights(each) for entry in entries for each in entry.others()):
+            self._names = await route_names(self._session.registry)
+        rows: list[Row] = []
+        for entry in entries:
+            for row in self._rows_of(entry):
+                rows.append(row)
+                self._work += 1
+                if self._work >= HEAVY_BATCH_SIZE:
+                    yield rows
+                    rows = []
+                    await self._pause()
+        yield rows
+        for service_id in self._batch.gone:
+            del self._session.serving[service_id]
+
+    async def _pause(self) -> None:
+        self._work = 0
+        await pause()
+
+    async def _entries(self) -> list[_Entry]:
+        """Split the batch into its entries, and count the services that change for the first time."""
+        entries = [_Entry()]
+        deltas = dict.fromkeys(self._batch.listed, 0)
+        for each in self._batch.observations:
+            if isinstance(each, InstanceObservation):
+                step = step_of(each)
+                entries[-1].observations.append(step)
+                entries[-1].steps.append(step)
+                if step.service_id in deltas:
+                    deltas[step.service_id] += step.delta
+                self._work += 1 + len(each.change.encoded) // INSTANCE_BYTES
+                if self._work >= MEDIUM_BATCH_SIZE:
+                    await self._pause()
+            elif isinstance(each, EntryEnd):
+                entries[-1].end = each
+                entries.append(_Entry())
+            else:
+                entries[-1].observations.append(each)
+        await self._session.serving.count(self._batch.listed, deltas)
+        return entries[:-1]
+
+    def _rows_of(self, entry: _Entry) -> Iterator[Row]:
+        operations = [(each.number, each.row) for each in entry.others() if isinstance(each, OperationObservation)]
+        actions = {each.row.number: each for each in action_rows(operations, self._names)} if operations else {}
+        if entry.end.index > self._recorded_index:
+            self._session.serving.advance(entry.steps, entry.end.at_ms, self.levels)
+            yield from [each.row for each in actions.values()]
+            yield from self._changes(entry, actions)
+            yield from _unnumbered_rows(entry)
+        else:  # it is replayed, and only later entries need to know about it
+            self._session.serving.advance(entry.steps, entry.end.at_ms, None)
+            for action in actions.values():
+                self._begin(action, entry)
+        if not entry.end.is_sweeping:
+            self._session.actions.clear()
+
+    def _changes(self, entry: _Entry, actions: dict[int, ActionRow]) -> Iterator[Row]:
+        """Yield the events of instances and keys. Their causes depend on the order within the entry."""
+        for each in entry.observations:
+            if isinstance(each, Step):
+                yield self._instance_row(each)
+            elif isinstance(each, KeysChanged):
+                self._work += len(each.writes) // 50
+                yield keys_row(each)
+            elif isinstance(each, TokenObservation):
+                self.registrants.note_token(each, entry.end.at_ms)
+            elif isinstance(each, OperationObservation) and each.number in actions:
+                self._begin(actions[each.number], entry)
+
+    def _begin(self, action: ActionRow, entry: _Entry) -> None:
+        if isinstance(action.row.event, OperatorEvent):
+            self._session.actions.begin(action.row.event, action.id, entry.end.index)
+
+    def _instance_row(self, step: Step) -> Row:
+        observed, session = step.observed, self._session
+        self._work += len(observed.change.encoded) // INSTANCE_BYTES
+        known = Circumstances(
+            former=observed.former,
+            stored=observed.stored,
+            serving=session.serving[step.service_id],
+            alters_availability=step.delta != 0,
+            begins_outage=step.begins_outage,
+            action=session.actions.cause_of(observed) if observed.targets else None,
+            deleted_token=self.registrants.follow(observed),
+        )
+        return instance_row(observed.change, session.offset_ms, known)
+
+
+def _is_about_weights(observation: object) -> bool:
+    return isinstance(observation, OperationObservation) and isinstance(observation.row.subject, LinkChange)
+
+
+def _unnumbered_rows(entry: _Entry) -> list[Row]:
+    """The events of tokens and elections, which have no revision."""
+    if not (others := entry.others()):
+        return []
+    elections: defaultdict[str, list[ElectionObservation]] = defaultdict(list)
+    for each in others:
+        if isinstance(each, ElectionObservation):
+            elections[each.service_id].append(each)
+    tokens = [token_event(each) for each in others if isinstance(each, TokenObservation)]
+    primaries = [primary_event(each[0], each[-1]) for each in elections.values()]
+    first = entry.end.index * ENTRY_EVENTS_MAX
+    at_ms = entry.end.at_ms
+    rows = [Row(at_ms, ENTRY, number, Flag.TOKENS, event) for number, event in enumerate(tokens, first) if event]
+    numbered = enumerate(primaries, first + len(tokens))
+    return rows + [Row(at_ms, ENTRY, number, Flag.PRIMARIES, event) for number, event in numbered if event]

@@ -1,0 +1,168 @@
+"""Writes what sessions observe to one open database: the import after a gap, the batches, and changes of leader."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from operator import attrgetter
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from artemis.api.service.clock import WallClock
+from artemis.api.service.events.causes import Registrants
+from artemis.api.service.events.disk import Allowance
+from artemis.api.service.events.entries import BatchConversion, expired_leases
+from artemis.api.service.events.errors import StoreBlocked
+from artemis.api.service.events.leaders import LeaderWatch, leader_row
+from artemis.api.service.events.model import DeletedToken, Gap, Mark, Row
+from artemis.api.service.events.progress import Progress
+from artemis.api.service.events.retained import Retained
+from artemis.api.service.events.schema import EncodedRow, encode_row
+from artemis.api.service.events.session import Batch, Session
+from artemis.api.service.events.store import Store
+from artemis.api.service.events.threads import Calls
+from artemis.auth.tokens import Tokens
+from artemis.observations import EntryEnd
+
+T = TypeVar("T")
+
+IDLE_SAVE_INTERVAL_S = 60.0
+"""How often the age of events is enforced without new ones."""
+SORTED_ROWS_MAX = 5_000
+"""Up to this many events are sorted by subject, so that each transaction changes fewer pages."""
+
+
+class Writer:
+    """The recorder discards its writer after any error but ``StoreBlocked``."""
+
+    def __init__(
+        self, store: Store, thread: Calls, clock: WallClock, progress: Progress, deleted_tokens: list[DeletedToken]
+    ) -> None:
+        self._store = store
+        self._thread = thread
+        self._clock = clock
+        self.progress = progress
+        """As it will be once the backlog is written."""
+        self._deleted_tokens = deleted_tokens
+        self._saved: tuple[Progress, list[DeletedToken]] = replace(progress), deleted_tokens
+        self._save_due_at = 0.0
+        self._is_gap_open = False
+        """Whether the last gap ends at the time of its import, because no later entry has been recorded yet."""
+        self._backlog: deque[Callable[[], None]] = deque()
+        """The transactions that wait for another process to get out of the way. They are of one batch or import."""
+
+    async def write(self, session: Session | None, leaders: LeaderWatch) -> None:
+        """Write all that a session has observed, and a change of leader. Raises ``StoreUnusable``."""
+        await self._write_backlog()
+        if session is not None and session.retained is not None:
+            await self._import(session, session.retained)
+            session.retained = None
+            await self._save()
+        if session is not None and not session.has_ended:
+            await self._record(session, session.take_batch())
+        if (event := leaders.change(self.progress.leader)) is not None:
+            await self._submit_events([encode_row(leader_row(event, self._clock.now_ms()))])
+            self.progress.leader = event
+        await self._save()
+
+    async def _import(self, session: Session, retained: Retained) -> None:
+        """Import what the state had at the start of a session, and the database lacks."""
+        progress, start, now_ms = self.progress, session.start, self._clock.now_ms()
+        if progress.mark is None:
+            progress.mark, progress.started_ms = Mark(tokens_digest=Tokens().digest), now_ms
+            self._is_gap_open = True
+        mark = progress.mark
+        if start.index <= mark.index or start.has_same_events(mark):
+            return
+        registry = session.registry
+        ended = await self._thread.call(partial(self._store.other_leases, registry.lease_ids()))
+        await self._submit_in_chunks(self._store.delete_registrants, ended)
+        await self._add_events(retained.rows_after(mark, registry))
+        await self._submit_in_chunks(self._store.add_registrants, await retained.registrants(registry))
+
+        imported_since_ms = retained.complete_since_ms if retained.oldest_revision > mark.revision else 0
+        progress.add_gap(Gap(mark.at_ms, imported_since_ms, max(now_ms, mark.at_ms), start.revision))
+        progress.mark, progress.sweep_index = replace(start, at_ms=start.at_ms or now_ms), 0
+        self._is_gap_open = True
+
+    async def _record(self, session: Session, batch: Batch) -> None:
+        progress = self.progress
+        assert progress.mark is not None
+        if batch.observations:
+            await self._add_batch(session, batch, progress.mark.index)
+            first_ms = next(each.at_ms for each in batch.observations if isinstance(each, EntryEnd))
+            if self._is_gap_open and first_ms:
+                progress.resume_at(first_ms)
+            self._is_gap_open = False
+        has_changes = batch.observations or not batch.mark.has_same_events(progress.mark)
+        if has_changes and batch.mark.index > progress.mark.index:
+            progress.mark, progress.sweep_index = batch.mark, session.actions.first_index
+
+    async def _add_batch(self, session: Session, batch: Batch, recorded_index: int) -> None:
+        store, expired = self._store, expired_leases(batch)
+        stored = await self._thread.call(partial(store.registrants, expired)) if expired else {}
+        registrants = Registrants(stored, self._deleted_tokens)
+        conversion = BatchConversion(session, batch, registrants, recorded_index)
+        await self._add_events(conversion.slices())
+        await self._submit_in_chunks(store.add_levels, list(conversion.levels))
+        await self._submit_in_chunks(store.delete_registrants, registrants.ended)
+        await self._submit_in_chunks(store.add_registrants, list(registrants.begun.items()))
+        self._deleted_tokens = list(registrants.deleted_tokens.values())
+
+    async def _add_events(self, slices: AsyncIterator[list[Row]]) -> None:
+        encoded: list[EncodedRow] = []
+        async for rows in slices:
+            encoded += map(encode_row, rows)
+            if len(encoded) >= SORTED_ROWS_MAX:
+                await self._submit_events(encoded)
+                encoded = []
+        await self._submit_events(encoded)
+
+    async def _submit_events(self, rows: list[EncodedRow]) -> None:
+        rows.sort(key=attrgetter("subject"))
+        for chunk in _transactions(rows, self._store.budget.allowance):
+            await self._submit(partial(self._store.add_events, chunk))
+
+    async def _save(self) -> None:
+        """Complete what was submitted. Raises ``StoreBlocked`` if a backlog remains."""
+        _, deleted_tokens = self._saved
+        if (self.progress, self._deleted_tokens) != self._saved or time.monotonic() >= self._save_due_at:
+            changed_tokens = None if self._deleted_tokens == deleted_tokens else self._deleted_tokens
+            self._backlog.append(
+                partial(self._store.save, replace(self.progress), changed_tokens, self._clock.now_ms())
+            )
+            self._saved = replace(self.progress), self._deleted_tokens
+            self._save_due_at = time.monotonic() + IDLE_SAVE_INTERVAL_S
+        await self._write_backlog()
+
+    async def _submit_in_chunks(self, write: Callable[[Sequence[T]], None], rows: Sequence[T]) -> None:
+        rows_max = self._store.budget.allowance.rows_max
+        for start in range(0, len(rows), rows_max):
+            await self._submit(partial(write, rows[start : start + rows_max]))
+
+    async def _submit(self, transaction: Callable[[], None]) -> None:
+        """Run a transaction, or keep it for later. The conversion of a batch cannot stop halfway."""
+        self._backlog.append(transaction)
+        if len(self._backlog) == 1:
+            with suppress(StoreBlocked):
+                await self._write_backlog()
+
+    async def _write_backlog(self) -> None:
+        while self._backlog:
+            await self._thread.call(self._backlog[0])
+            self._backlog.popleft()
+
+
+def _transactions(rows: list[EncodedRow], allowance: Allowance) -> Iterator[list[EncodedRow]]:
+    """Split events into chunks that each fit into a transaction."""
+    rows_max, bytes_max = allowance.rows_max, allowance.bodies_bytes_max
+    start = size = 0
+    for end, row in enumerate(rows, 1):
+        size += len(row.body)
+        if end - start == rows_max or size >= bytes_max or end == len(rows):
+            yield rows[start:end]
+            start, size = end, 0
