@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import faulthandler
 import logging
@@ -68,6 +69,7 @@ from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import OWN_FILE, Authorizer, own_token
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, installed
 from artemis.api.service.endpoints import address_of
+from artemis.api.service.events.disk import make_room
 from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.identity.findings import issuer_findings
 from artemis.api.service.reports.health import HealthFinding
@@ -75,6 +77,8 @@ from artemis.api.workers.pool import WorkerPool
 from artemis.auth.tokens import Token
 from artemis.consensus.node import ConsensusNode, NodeConfig
 from artemis.consensus.settings import StartPolicy, Timing
+from artemis.consensus.storage.disk import FileDisk
+from artemis.consensus.storage.recovery import recovery_bytes
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
@@ -116,6 +120,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     xds_ports = [_check_xds_address(key, address) for key, address in xds_addresses(config).items()]
     _create_data_dir(config.data_dir)
     logs.configure(config.log_level, config.log_format)
+    _make_room_for_log(config)
     if warning := port_mapping_warning(config):
         logger.warning("%s", warning)
     try:
@@ -412,6 +417,20 @@ def _create_data_dir(path: Path) -> None:
     except OSError as exc:
         reason = write_failure(path, exc, is_directory=True)
         raise StartError(f"data_dir = {path}: cannot be created: {reason}") from exc
+
+
+def _make_room_for_log(config: Config) -> None:
+    """Delete the history if the log cannot be opened beside it."""
+    if not config.history_bytes:
+        return
+    disk = FileDisk(config.data_dir)
+    with contextlib.suppress(OSError):  # the start then fails too, and explains why
+        disk.lock()  # otherwise a second process could delete the history of a running member
+        try:
+            for path in make_room(config.data_dir, recovery_bytes(config.data_dir)):
+                logger.warning("deleted %s, because the disk of data_dir is nearly full", path.name)
+        finally:
+            disk.unlock()
 
 
 def _start_error(config: Config, exc: OSError) -> StartError:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, TypeAlias
 
 from artemis.consensus.environment import Disk
@@ -50,6 +51,7 @@ REPLACE: Final = (
 
 
 _NAME: Final = re.compile(r"journal-(\d{12})\.log")
+_START_BYTES: Final = 64 * 1024
 _SNAPSHOT: Final = re.compile(r"snapshot-.*\.bin")
 
 Precheck: TypeAlias = Callable[[Disk, list[LogEntry]], None]
@@ -95,6 +97,17 @@ def recover(
     for number in numbers[: len(numbers) - len(run)]:
         disk.remove(segment_name(number))
     return RecoveredLog(replay.state, replay.entries, replay.cut_bytes, created=False)
+
+
+def recovery_bytes(directory: Path) -> int:
+    """The free space that ``recover`` needs for its copy of the newest segment, and a start for its first records."""
+    sizes = {path.name: path.stat().st_size for path in directory.glob("*") if _is_journal_file(path.name)}
+    left_over_bytes = sizes.pop(TEMPORARY, 0)  # deleted before the copy is made
+    return (sizes[max(sizes)] if sizes else 0) - left_over_bytes + _START_BYTES
+
+
+def _is_journal_file(name: str) -> bool:
+    return name == TEMPORARY or _NAME.fullmatch(name) is not None
 
 
 def _clean_up(disk: Disk, names: list[str]) -> None:

@@ -179,10 +179,20 @@ def previous_of(files: DatabaseFiles) -> DatabaseFiles:
     return DatabaseFiles(files.path.with_name(PREVIOUS_FILE_NAME))
 
 
-def delete_history(directory: Path) -> bool:
-    """Delete all files of the history, which must not be open in this process. Returns whether that freed any space."""
-    files = DatabaseFiles(directory / FILE_NAME)
-    size_bytes = files.size_bytes() + previous_of(files).size_bytes()
-    files.delete()
-    previous_of(files).delete()
-    return size_bytes > 0
+def make_room(directory: Path, needed_bytes: int) -> list[Path]:
+    """Delete the history if that is what it takes to have ``needed_bytes`` free. Returns the deleted databases.
+
+    For a member that has not started yet, and so cannot shrink its history.
+    """
+    current = DatabaseFiles(directory / FILE_NAME)
+    missing_bytes = needed_bytes - shutil.disk_usage(directory).free
+    databases = [each for each in (previous_of(current), current) if each.size_bytes()]
+    if missing_bytes > sum(each.size_bytes() for each in databases):
+        return []
+    deleted = []
+    for files in databases:
+        if missing_bytes > 0:
+            missing_bytes -= files.size_bytes()
+            files.delete()
+            deleted.append(files.path)
+    return deleted
