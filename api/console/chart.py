@@ -23,6 +23,8 @@ class Interval(NamedTuple):
     until_ms: int
     serving: int | None
     """The fewest serving instances. None if the member has no record."""
+    is_incomplete: bool
+    """Whether the member did not record a part of it, so that fewer may have served."""
     actions: list[Row]
     url: str
     """The events of that time."""
@@ -31,7 +33,20 @@ class Interval(NamedTuple):
     def text(self) -> str:
         if self.serving is None:
             return "no record"
-        return "none available" if self.serving == 0 else f"at least {self.serving:,} available"
+        if self.serving == 0:
+            return "none available"
+        if self.is_incomplete:
+            return f"incomplete: {self.serving:,} available in the recorded part"
+        return f"at least {self.serving:,} available"
+
+    @property
+    def style(self) -> str:
+        """The class of its bar."""
+        if self.serving is None:
+            return "unknown"
+        if self.serving == 0:
+            return "none"
+        return "incomplete" if self.is_incomplete else "serving"
 
 
 class Chart(NamedTuple):
@@ -58,20 +73,24 @@ def chart_of(service: str, found: Row) -> Chart:
         # The node that accepted an action has stamped it, and its clock may be ahead.
         actions[min((action["at"] - since_ms) // step_ms, len(found["serving"]) - 1)].append(action)
 
+    def has_gap(number: int) -> bool:
+        start_ms = since_ms + number * step_ms
+        return any(gap["since"] < start_ms + step_ms and gap["until"] > start_ms for gap in found.get("gaps", ()))
+
     def interval(first: int, last: int) -> Interval:
         start_ms, end_ms = since_ms + first * step_ms, since_ms + (last + 1) * step_ms
         url = build_url("history", service=service, since=_iso(start_ms), until=_iso(end_ms - 1000))
         serving = found["serving"][first]
-        return Interval(start_ms, end_ms, None if serving < 0 else serving, actions[first], url)
+        return Interval(start_ms, end_ms, None if serving < 0 else serving, has_gap(first), actions[first], url)
 
     numbers = range(len(found["serving"]))
+    columns = [interval(number, number) for number in numbers]
     runs = []
     # An interval with actions is a run of its own.
-    for _, same in groupby(numbers, lambda number: (found["serving"][number], number if actions[number] else None)):
+    for _, same in groupby(numbers, lambda number: (columns[number].text, number if actions[number] else None)):
         run = list(same)
         runs.append(interval(run[0], run[-1]))
     known = [count for count in found["serving"] if count >= 0]
-    columns = [interval(number, number) for number in numbers]
     return Chart(
         columns, runs, min(known, default=None), max(known, default=None), found["truncated"], found.get("degraded")
     )

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import cast
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict
 
 from artemis.api.http.auth import credentials_of
@@ -26,6 +26,7 @@ from artemis.api.service.events.model import (
     POSITION_LENGTH,
     FieldChange,
     Flag,
+    Gap,
     InstanceEvent,
     OperatorEvent,
     Row,
@@ -79,7 +80,7 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         events = [_event_fields(row, collapse=collapse) for row in found.rows]
         optional = {
             "older": format_position(found.older),
-            "gaps": [HistoryGap(gap.since_ms, gap.until_ms) for gap in found.gaps] or UNSET,
+            "gaps": _gaps(found.gaps),
             "degraded": found.problem or UNSET,
             "not_permitted": [name for name, flag in OPTIONAL_CATEGORIES.items() if flag & included & forbidden]
             or UNSET,
@@ -104,12 +105,16 @@ async def availability(deps: Dependencies, request: DialectRequest) -> ApiRespon
     async def query() -> Fields:
         chart = await deps.layer.charts.chart(service_id, period)
         fields = {"since": chart.since_ms, "step_ms": chart.step_ms, "truncated": chart.has_more_actions}
-        return to_fields(fields | {"degraded": chart.problem or UNSET}) | {
+        return to_fields(fields | {"gaps": _gaps(chart.gaps), "degraded": chart.problem or UNSET}) | {
             "serving": [-1 if count is None else count for count in chart.serving],
             "actions": [_event_fields(row, collapse=True) for row in chart.actions],
         }
 
     return await report(deps, request, query)
+
+
+def _gaps(gaps: Sequence[Gap]) -> list[HistoryGap] | UnsetType:
+    return [HistoryGap(gap.since_ms, gap.until_ms) for gap in gaps] or UNSET
 
 
 def _parse_included(given: Mapping[str, str]) -> Flag:

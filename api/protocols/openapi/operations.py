@@ -335,6 +335,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 serving=schemas.described(list[int], "-1 for an interval of which the member has no record."),
                 actions=list[schemas.Event],
                 truncated=admin.Truncated,
+                gaps=schemas.described(list[admin.HistoryGap], "In these, fewer may have served than `serving` says."),
                 degraded=_DEGRADED,
             ),
             {

@@ -6,17 +6,18 @@ their own, and outlast the events of a busy service.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from artemis.api.service.clock import WallClock
 from artemis.api.service.events.matching import HistoryQuery
-from artemis.api.service.events.model import Row
-from artemis.api.service.events.queries import Levels
+from artemis.api.service.events.model import Gap, Row
+from artemis.api.service.events.queries import Extent, Levels
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S
 from artemis.api.service.events.search import HistorySearch
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
+from artemis.api.service.validation import INT64_MAX
 from artemis.model import is_available
 
 ACTIONS_MAX = 200
@@ -48,6 +49,8 @@ class Chart(NamedTuple):
     step_ms: int
     serving: list[int | None]
     """None for an interval of which this member has no record."""
+    gaps: list[Gap]
+    """The periods in which the number may have been lower than ``serving`` says."""
     actions: list[Row]
     has_more_actions: bool
     problem: str | None
@@ -63,16 +66,23 @@ class ChartService:
 
     async def chart(self, service_id: str, period: Period) -> Chart:
         """The chart of a service (canonical id), which the caller may read."""
+        # Before the database is read, so that it is not newer than the levels.
+        current = await serving_now(self._node, service_id)
         # The clock of the leader, which stamps the entries, may be ahead of this node's.
         now_s = max(self._clock.now_ms(), self._node.registry.at_ms) // 1000
         since_s = now_s - now_s % period.step_s - (period.points - 1) * period.step_s
         stored = await self._search.stored.levels(service_id, period.width_s, since_s)
         serving: list[int | None] = [None] * period.points
+        gaps: list[Gap] = []
         if stored.found is not None:
-            serving = minimums(stored.found, await serving_now(self._node, service_id), period, since_s, now_s)
+            window = _Window(since_s * 1000, now_s * 1000 + 1000, period)
+            serving = window.minimums(_spans(stored.found, current, window, is_behind=bool(stored.problem)))
+            gaps = stored.found.extent.gaps_within(window.since_ms, INT64_MAX)
         query = HistoryQuery(service_id, "", since_s * 1000, ACTIONS_MAX, collapse=True, has_instances=False)
         actions = await self._search.page(query)
-        return Chart(since_s * 1000, period.step_s * 1000, serving, actions.rows, actions.truncated, stored.problem)
+        return Chart(
+            since_s * 1000, period.step_s * 1000, serving, gaps, actions.rows, actions.truncated, stored.problem
+        )
 
 
 async def serving_now(node: ReplicatedRegistry, service_id: str) -> int | None:
@@ -91,49 +101,73 @@ class _Span(NamedTuple):
     serving: int
 
 
-def minimums(levels: Levels, current: int | None, period: Period, since_s: int, now_s: int) -> list[int | None]:
-    """The minimum of each interval from ``since_s`` on. ``current``: as from ``serving_now``."""
-    found: list[int | None] = [None] * period.points
-    step_ms = period.step_s * 1000
-    for span in _spans(levels, current, period.width_s * 1000, now_s * 1000 + 1000):
-        if span.since_ms >= span.until_ms:
-            continue
-        first = max(0, (span.since_ms - since_s * 1000) // step_ms)
-        last = min(period.points - 1, (span.until_ms - 1 - since_s * 1000) // step_ms)
-        for point in range(first, last + 1):
-            known = found[point]
-            found[point] = span.serving if known is None else min(known, span.serving)
-    return found
+class _Window(NamedTuple):
+    """The time that a chart shows, in milliseconds."""
+
+    since_ms: int
+    now_ms: int
+    period: Period
+
+    @property
+    def last_interval_ms(self) -> int:
+        """The start of the last interval."""
+        return self.since_ms + (self.period.points - 1) * self.period.step_s * 1000
+
+    def minimums(self, spans: Iterable[_Span]) -> list[int | None]:
+        """The minimum of each interval."""
+        found: list[int | None] = [None] * self.period.points
+        step_ms = self.period.step_s * 1000
+        for span in spans:
+            if span.since_ms >= span.until_ms:
+                continue
+            first = max(0, (span.since_ms - self.since_ms) // step_ms)
+            last = min(self.period.points - 1, (span.until_ms - 1 - self.since_ms) // step_ms)
+            for point in range(first, last + 1):
+                known = found[point]
+                found[point] = span.serving if known is None else min(known, span.serving)
+        return found
 
 
-def _spans(levels: Levels, current: int | None, width_ms: int, now_ms: int) -> list[_Span]:
-    """Each level, and the periods between them, in which the number stayed the same unless there was a gap."""
-    extent = levels.extent
-    gaps = [(gap.since_ms, gap.until_ms) for gap in extent.gaps]
+def _spans(levels: Levels, current: int | None, window: _Window, *, is_behind: bool) -> list[_Span]:
+    """Each level, and the periods between them, in which the number stayed the same unless there was a gap.
+
+    ``current``: as from ``serving_now``. ``is_behind``: whether the database may lack the latest changes.
+    """
+    extent, width_ms = levels.extent, window.period.width_s * 1000
     spans = []
     previous_ms = max(extent.started_ms, extent.horizon_ms)
     earlier: int | None = None
-    for number, (start_s, first, minimum, last) in enumerate(levels.rows):
-        start_ms, end_ms = start_s * 1000, start_s * 1000 + width_ms
+    for number, level in enumerate(levels.rows):
+        start_ms, end_ms = level.start_s * 1000, level.start_s * 1000 + width_ms
         # Before its first instance served, a service may not have existed. That is no outage.
-        before = None if number == 0 and not first else first
-        spans.append(_Span(start_ms, end_ms, minimum if before is None else min(before, minimum)))
-        # With a gap in its interval, a level does not say what held at either end.
-        has_gap = any(since_ms < end_ms and until_ms >= start_ms for since_ms, until_ms in gaps)
-        spans += _between(previous_ms, start_ms, earlier, None if has_gap else before, gaps)
-        previous_ms, earlier = end_ms, None if has_gap else last
+        before = None if number == 0 and not level.first else level.first
+        spans.append(_Span(start_ms, end_ms, level.minimum if before is None else min(before, level.minimum)))
+        if start_ms < window.now_ms:
+            # With a gap in its interval, a level does not say what held at either end.
+            has_gap = any(gap.since_ms < end_ms and gap.until_ms >= start_ms for gap in extent.gaps)
+            spans += _between(previous_ms, start_ms, earlier, None if has_gap else before, extent)
+            previous_ms, earlier = end_ms, None if has_gap else level.last
     if current is None and levels.rows:
         current = 0  # the service has existed, and is gone
-    return spans + _between(previous_ms, now_ms, earlier, current, gaps)
+
+    # The last level by time is not the last one in the log if a clock was wrong. The state has the true one.
+    ahead = [level for level in levels.rows if level.start_s * 1000 >= window.now_ms]
+    if ahead and current is not None:
+        # The time of those changes is unknown, so the true number is certain only for the present.
+        if earlier is None and ahead[0].first:
+            earlier = ahead[0].first
+        past = _between(previous_ms, window.last_interval_ms, earlier, None, extent)
+        return [*spans, *past, _Span(window.last_interval_ms, window.now_ms, current)]
+    if not is_behind and not extent.gaps_within(previous_ms, window.now_ms):
+        earlier = current
+    return spans + _between(previous_ms, window.now_ms, earlier, current, extent)
 
 
-def _between(
-    since_ms: int, until_ms: int, earlier: int | None, later: int | None, gaps: Sequence[tuple[int, int]]
-) -> list[_Span]:
+def _between(since_ms: int, until_ms: int, earlier: int | None, later: int | None, extent: Extent) -> list[_Span]:
     """The spans of a period without recorded changes. ``earlier`` held at its start, and ``later`` at its end."""
-    within = [(start, end) for start, end in gaps if start < until_ms and end > since_ms]
+    within = extent.gaps_within(since_ms, until_ms - 1)
     if not within:
         known = later if earlier is None else earlier
         return [] if known is None else [_Span(since_ms, until_ms, known)]
-    spans = [] if earlier is None else [_Span(since_ms, within[0][0], earlier)]
-    return spans if later is None else [*spans, _Span(within[-1][1], until_ms, later)]
+    spans = [] if earlier is None else [_Span(since_ms, within[0].since_ms, earlier)]
+    return spans if later is None else [*spans, _Span(within[-1].until_ms, until_ms, later)]
