@@ -2,7 +2,8 @@
 
 The events are generated, and written through the node's own store, in batches, before the node starts. They are
 registrations and removals with a token, spread evenly over 30 days. One busy service has a fifth of them, and 999
-others share the rest. Each read is timed at the client. ``fleet --without-history`` measures the cost of recording.
+others share the rest. With ``--jobs``, an eviction is timed too. Each read is timed at the client.
+``fleet --without-history`` and ``request-cost --without-history`` measure the cost of recording.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import httpx
 
 from artemis.api.config.sources import load
 from artemis.api.service.events.conversion import Circumstances, instance_row
+from artemis.api.service.events.disk import PAGE_BYTES, Allowance, DiskBudget
 from artemis.api.service.events.model import Mark, Row
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S, Level, encode_row
 from artemis.api.service.events.store import Store
@@ -32,6 +34,7 @@ from jepsen_lite.cluster import Cluster
 
 DAY_MS = 86_400_000
 SERVICES = 1_000
+EVICTED_BYTES = 3 * 1024 * 1024
 READS = {
     "last 100 of the busy service": "/api/history?service=service-0&collapse=true",
     "last 100 of another service": "/api/history?service=service-500&collapse=true",
@@ -47,13 +50,17 @@ READS = {
 @click.option("--events", type=click.IntRange(1_000), default=1_000_000, show_default=True)
 @click.option("--rounds", type=click.IntRange(1, 1_000), default=21, show_default=True)
 @click.option("--history-bytes", type=click.IntRange(8 << 20), help="[default: that of the setting]")
-def main(events: int, rounds: int, history_bytes: int | None) -> None:
+@click.option("--jobs", type=click.IntRange(0), default=0, help="Short-lived services, which have the oldest events.")
+def main(events: int, jobs: int, rounds: int, history_bytes: int | None) -> None:
     """Measure reads of a large history, and its size for each event."""
     size_bytes = history_bytes or load({}, {}).history_bytes
     with scratch("history") as directory:
         click.echo(machine(directory, "one Python client"))
         cluster = Cluster(directory, size=1, arguments=[f"--history-bytes={size_bytes}"])
-        _fill(cluster.data_dir("n1"), size_bytes, events)
+        cluster.data_dir("n1").mkdir(mode=0o700)
+        click.echo(fill(cluster.data_dir("n1"), size_bytes, events, jobs=jobs))
+        if jobs:
+            click.echo(_evict(cluster.data_dir("n1")))
         with cluster, httpx.Client(base_url=cluster.addresses["n1"].url, timeout=60, trust_env=False) as http:
             click.echo("\n| read: ms | first | median | worst |\n|---|---|---|---|")
             for name, path in READS.items():
@@ -70,12 +77,12 @@ def _timed_ms(http: httpx.Client, path: str) -> float:
     return response.elapsed.total_seconds() * 1000
 
 
-def _fill(directory: Path, size_bytes: int, count: int) -> None:
-    directory.mkdir(mode=0o700)
+def fill(directory: Path, size_bytes: int, count: int, *, jobs: int = 0) -> str:
+    """Write a history of ``count`` events, of which the oldest are those of ``jobs``, and describe it."""
     store, now_ms = Store(directory, size_bytes), int(time.time() * 1000)
     progress, _ = store.open("")
     progress.started_ms, progress.mark = now_ms - 30 * DAY_MS, Mark(tokens_digest=Tokens().digest)
-    largest_bytes, rows = 0, _rows(count, now_ms)
+    largest_bytes, rows = 0, _rows(count, jobs, now_ms)
     while batch := [row for _, row in zip(range(store.budget.allowance.rows_max // 2), rows, strict=False)]:
         store.add_events([encode_row(row) for row, _ in batch])
         store.add_levels([level for _, levels in batch for level in levels])
@@ -83,17 +90,34 @@ def _fill(directory: Path, size_bytes: int, count: int) -> None:
     store.save(progress, None, now_ms)
     ((stored,),) = store.read(lambda connection: connection.execute("SELECT sum(events) FROM subjects").fetchall())
     store.close()
-    click.echo(
+    return (
         f"The history holds {stored:,} of {count:,} events in {store.budget.used_bytes() / 2**20:.0f} MiB. With the"
         f" write-ahead log, it took at most {largest_bytes / 2**20:.0f} of {size_bytes / 2**20:.0f} MiB."
     )
 
 
-def _rows(count: int, now_ms: int) -> Iterator[tuple[Row, list[Level]]]:
+def _evict(directory: Path) -> str:
+    """Open the history with an allowance that is ``EVICTED_BYTES`` too small, and describe the eviction."""
+    before_bytes = DiskBudget(directory, 0).used_bytes()
+    size_bytes = before_bytes - EVICTED_BYTES
+    while Allowance(size_bytes).pages_bytes < before_bytes - EVICTED_BYTES:
+        size_bytes += PAGE_BYTES
+    store = Store(directory, size_bytes)
+    progress, _ = store.open("")
+    started = time.perf_counter()
+    store.save(progress, None, int(time.time() * 1000))
+    seconds = time.perf_counter() - started
+    store.close()
+    return f"Evicting {EVICTED_BYTES / 2**20:.0f} MiB takes {seconds:.2f} s."
+
+
+def _rows(count: int, jobs: int, now_ms: int) -> Iterator[tuple[Row, list[Level]]]:
     rng, changes = Random(0), Counter[int]()
     for number in range(count):
         at_ms = now_ms - 30 * DAY_MS + 30 * DAY_MS * number // count
         service = 0 if rng.random() < 0.2 else rng.randrange(1, SERVICES)
+        if number < 2 * jobs:
+            service = SERVICES + number // 2
         changes[service] += 1
         is_new, host = changes[service] % 2 == 1, (changes[service] + 1) // 2
         ip = f"10.{service % 256}.{host >> 8 & 255}.{host & 255}"

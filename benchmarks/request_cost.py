@@ -27,6 +27,7 @@ from benchmarks.report import as_text, machine
 from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import send_all
 from benchmarks.wrk import BenchmarkError
+from jepsen_lite.cluster import node_command
 from jepsen_lite.process import ClusterError
 from tools.releases import Release, ReleaseUnavailable, git, releases
 
@@ -95,14 +96,25 @@ def compare(earlier: Artemis, ours: Artemis, operation: str, connections: int, r
 
 
 @click.command()
-@click.option("--against", metavar="VERSION", required=True, help="An earlier release, such as 0.2.0, or a commit.")
+@click.option("--against", metavar="VERSION", help="An earlier release, such as 0.2.0, or a commit.")
+@click.option("--without-history", is_flag=True, help="The nodes to compare with record no history.")
 @click.option("--only", default="", help="Measure only the operations that have this text in their name, such as miss.")
 @click.option("--connections", type=click.IntRange(1), multiple=True, default=(1, peers.CPU_AT), show_default=True)
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True, help="Pairs of samples for each row.")
 @click.option("--size", type=click.IntRange(100), default=10_000, show_default=True, help="Instances.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
-def main(against: str, only: str, connections: Sequence[int], rounds: int, size: int, as_json: bool) -> None:
+def main(
+    against: str | None,
+    without_history: bool,
+    only: str,
+    connections: Sequence[int],
+    rounds: int,
+    size: int,
+    as_json: bool,
+) -> None:
     """Compare the CPU time of single requests on real nodes with that of an earlier release."""
+    if against is None and not without_history:
+        raise click.UsageError("give --against, --without-history, or both")
     known = (*cache_misses.OPERATIONS, *key_writes.OPERATIONS, *OPERATIONS)
     operations = [name for name in known if only in name] if only else OPERATIONS
     if not operations:
@@ -111,11 +123,12 @@ def main(against: str, only: str, connections: Sequence[int], rounds: int, size:
     flags = ["--consul"] if has_misses else []
     try:
         wrk.require()
-        program = find_release(against).install() / "artemis-node"
+        program = node_command() if against is None else [str(find_release(against).install() / "artemis-node")]
+        earlier_flags = [*flags, "--history-bytes=0"] if without_history else flags
         about = machine(RESULTS, "wrk with one thread, at the leader")
         with ExitStack() as stack:
             directory = stack.enter_context(scratch("request-cost"))
-            earlier = stack.enter_context(Artemis(directory / "earlier", size, [str(program)], flags=flags))
+            earlier = stack.enter_context(Artemis(directory / "earlier", size, program, flags=earlier_flags))
             ours = stack.enter_context(Artemis(directory / "ours", size, flags=flags))
             for cluster in (earlier, ours):
                 cluster.grow(0, size)
@@ -126,5 +139,6 @@ def main(against: str, only: str, connections: Sequence[int], rounds: int, size:
             rows = [compare(earlier, ours, name, count, rounds) for name in operations for count in connections]
     except (BenchmarkError, ClusterError, ReleaseUnavailable) as exc:
         raise click.ClickException(str(exc)) from exc
-    report = Report(about=about, against=against, rows=rows)
+    name = f"{against or 'this tree'} without history" if without_history else str(against)
+    report = Report(about=about, against=name, rows=rows)
     print(as_text(report) if as_json else report.table())

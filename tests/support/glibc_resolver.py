@@ -3,12 +3,7 @@
 import asyncio
 import contextlib
 import functools
-import importlib
-import json
-import os
 import shutil
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
@@ -25,17 +20,16 @@ from jepsen_lite.waiting import until_async
 from tests.support.environment import require
 from tests.support.loopback import LoopbackCluster
 from tests.support.name_server import HOST, in_order, instance, name_server
+from tests.support.namespaces import own_directory, run_in_namespaces
 
 MYHOSTNAME = "libnss_myhostname.so.2"
 """``.ci/install`` puts this library on PATH."""
+TIMEOUT_S = 60
 FILES = ("hosts", "host.conf", "nsswitch.conf", "resolv.conf")
 SETUP = f"""
 for name in {" ".join(FILES)}; do mount --bind "$0/$name" "/etc/$name" || exit; done
 if [ -d /run/nscd ]; then mount -t tmpfs none /run/nscd || exit; fi  # that daemon would query for us, from outside
-ip link set lo up && exec "$@"
 """
-TIMEOUT_S = 60
-ROOT = Path(__file__).parents[2]
 
 
 def with_glibc(test):
@@ -43,17 +37,12 @@ def with_glibc(test):
 
     @functools.wraps(test)
     def run(**parameters):
-        require("unshare", "ip", MYHOSTNAME)
+        require(MYHOSTNAME)
         with tempfile.TemporaryDirectory() as etc:
             for name in FILES:
                 Path(etc, name).touch()
-            prefix = ["unshare", "--map-root-user", "--mount", "--net", "sh", "-c", SETUP, etc]
-            if subprocess.run([*prefix, "true"], check=False, timeout=TIMEOUT_S).returncode:
-                pytest.skip("cannot create mount and network namespaces")
-            module = ".".join(Path(test.__code__.co_filename).relative_to(ROOT).with_suffix("").parts)
-            command = [*prefix, sys.executable, "-m", __name__, etc, module, test.__name__, json.dumps(parameters)]
-            environment = {**os.environ, "LD_LIBRARY_PATH": str(Path(shutil.which(MYHOSTNAME)).resolve().parent)}
-            assert subprocess.run(command, check=False, cwd=ROOT, env=environment, timeout=600).returncode == 0
+            libraries = {"LD_LIBRARY_PATH": str(Path(shutil.which(MYHOSTNAME)).resolve().parent)}
+            run_in_namespaces(test, parameters, etc, SETUP, libraries)
 
     return run
 
@@ -149,7 +138,7 @@ class Machine:
 
 
 def write_hosts(content):
-    Path(sys.argv[1], "hosts").write_text(content)
+    (own_directory() / "hosts").write_text(content)
 
 
 @contextlib.asynccontextmanager
@@ -160,7 +149,7 @@ async def machine(
 
     ``first_server`` is asked before the ``Recursor``. ``extra`` is added to ``resolv.conf``.
     """
-    etc = Path(sys.argv[1])
+    etc = own_directory()
     servers = "".join(f"nameserver {each}\n" for each in (first_server, HOST) if each)
     settings = f"{servers}search {search}\noptions ndots:{ndots} timeout:1 attempts:1\n"
     (etc / "resolv.conf").write_bytes(settings.encode() + extra)
@@ -185,9 +174,3 @@ async def machine(
             transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: recursor, (HOST, 53))
             with contextlib.closing(transport):
                 yield Machine(node, server, recursor, resolutions)
-
-
-if __name__ == "__main__":
-    _, _, module_name, test_name, parameters_json = sys.argv
-    wrapped = getattr(importlib.import_module(module_name), test_name).__wrapped__
-    asyncio.run(wrapped(**json.loads(parameters_json)))

@@ -14,18 +14,17 @@ from artemis.api.service.events import conversion, disk, entries, model, recorde
 from artemis.api.service.events.chart import PERIODS
 from artemis.api.service.events.conversion import public_url
 from artemis.auth.scopes import ServiceScope
-from artemis.catalog.commands import Register, Registration, Unregister
-from artemis.commands import Proposal
+from artemis.catalog.commands import Unregister
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.part import StateLimits
+from tests.support.history_writes import DAY_MS, apply, names, outage, register
 from tests.support.linked_node import at
 from tests.support.loopback import EPOCH_MS, LoopbackCluster
 from tests.support.recorded import MIB, RecordingMember
 
 pytestmark = pytest.mark.anyio
 
-DAY_MS = 86_400_000
 SHORT = StateLimits(changes_max=20)
 
 
@@ -39,29 +38,6 @@ def member(tmp_path):
     member = RecordingMember(LoopbackCluster("n1", limits=SHORT), tmp_path / "n1", 2 * MIB, SHORT)
     yield member
     member.close()
-
-
-def apply(member, command, after_ms=10):
-    cluster = member.cluster
-    cluster.clock_ms += after_ms
-    cluster.order(Proposal("tests", 1, len(cluster.log), None, cluster.clock_ms, command))
-    member.node.catch_up()
-
-
-def register(member, *instances, after_ms=10):
-    apply(member, Register(tuple(Registration(each, 400 * DAY_MS) for each in instances)), after_ms)
-
-
-async def outage(member, service_id):
-    """An instance is removed, and returns."""
-    register(member, at("lab", service_id))
-    apply(member, Unregister((at("lab", service_id).key,)), 60_000)
-    register(member, at("lab", service_id))
-    await member.sync()
-
-
-async def names(member, service_id, **fields):
-    return [row.event.event for row in await member.rows(service_id, **fields)]
 
 
 async def test_a_busy_service_loses_its_own_minor_events_first_and_the_files_stay_within_the_size(member):
