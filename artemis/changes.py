@@ -74,6 +74,8 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
     """The verdicts after the change, or before a removal. None if no check is involved."""
     source: Source = "own"
     actor: Actor | None = None
+    crash: str | None = None
+    """For an unregistration: the exit status or the signal with which the instance's program crashed, if it did."""
 
     @property
     def imported_from(self) -> str | None:
@@ -200,6 +202,8 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     """Since format 6, like ``native``. The two fields are left out if they and ``actor`` are all None."""
     actor: Actor | None = None
     """Since format 9. Left out if it is None."""
+    crash: str | None = None
+    """Since format 12. Left out if it is None."""
 
 
 class ChangeHistory(Part):
@@ -265,9 +269,9 @@ class ChangeHistory(Part):
         """Publish an ``InstanceChange`` and return its revision. Call this before changing the index."""
         revision = state.revision = state.revision + 1
         because = cause if state.log_format >= formats.CHANGE_DETAILS else None
-        clock_ms, address, at_ms = state.clock_ms, state.address, state.at_ms
+        clock_ms, address, at_ms, actor, crash = state.clock_ms, state.address, state.at_ms, state.actor, state.crash
         change = InstanceChange(
-            revision, kind, key, encoded, clock_ms, because, address, hidden, at_ms, native, health, "own", state.actor
+            revision, kind, key, encoded, clock_ms, because, address, hidden, at_ms, native, health, "own", actor, crash
         )
         self.ring.append(change)
         if state.observer is not None:
@@ -346,12 +350,20 @@ def _rows(changes: deque[Change], log_format: int) -> Iterator[object]:
         row = change.revision, change.type, msgspec.Raw(encoded_wire_instance(change)), change.clock_ms
         if log_format < formats.CHANGE_DETAILS:
             yield row
-        elif isinstance(change, InstanceChange) and (change.native, change.health, change.actor) != (None, None, None):
-            health = None if change.health is None else change.health.stored()
-            actor = () if change.actor is None else (change.actor,)
-            yield *row, change.because, change.address, change.hidden, change.at_ms, change.native, health, *actor
         else:
-            yield *row, change.because, change.address, change.hidden, change.at_ms
+            yield *row, change.because, change.address, change.hidden, change.at_ms, *_optional_fields(change)
+
+
+def _optional_fields(change: Change) -> tuple[object, ...]:
+    """The fields of ``_Row`` from ``native`` on, without the last ones that are not set."""
+    if not isinstance(change, InstanceChange):
+        return ()
+    health = None if change.health is None else change.health.stored()
+    if change.crash is not None:
+        return change.native, health, change.actor, change.crash
+    if change.actor is not None:
+        return change.native, health, change.actor
+    return () if change.native is None and health is None else (change.native, health)
 
 
 def _change_of(row: _Row, source: Source) -> Change:
@@ -359,5 +371,5 @@ def _change_of(row: _Row, source: Source) -> Change:
     key = decode_instance(encoded).key
     if row.type == "reload":
         return RoutesChange(row.revision, key.service_id, row.clock_ms, row.address, row.at_ms, source)
-    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health, source, row.actor
+    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health, source, row.actor, row.crash
     return InstanceChange(row.revision, row.type, key, encoded, row.clock_ms, *details)

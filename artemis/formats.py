@@ -165,3 +165,8 @@ FORGETTING: Final = 12
 RESERVED_MOVES: Final = 12
 """A new address of a Consul node reserves the bytes that its services will gain, in the shares of their teams
 (``nodes.sweep``)."""
+CRASHES: Final = 12
+"""An unregistration may report a crash, which its change and its tombstone store (``UnregisterCrashed``)."""
+INTERRUPTIONS: Final = 12
+"""The state records the services whose last serving instance has failed. A dismissal ends that too
+(``interruptions``)."""

@@ -25,6 +25,7 @@ from artemis.catalog.alarms import node_name_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
 from artemis.health.part import Health
+from artemis.interruptions import Interruptions
 from artemis.leases.table import renewed_ms
 from artemis.model import Cause, Instance, InstanceKey, Record, canonical
 from artemis.nodes.registrations import consul_id, decode
@@ -45,9 +46,9 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class DismissLosses(Command, frozen=True, tag=160):
-    """Stop reporting the current losses of services (canonical ids).
+    """Stop reporting the current losses and interruptions of services (canonical ids).
 
-    ``Reported.skipped`` has the positions of the services that have no loss.
+    ``Reported.skipped`` has the positions of the services that have neither.
     """
 
     since_format = 9
@@ -114,6 +115,7 @@ class Losses(Part):
     def __init__(self, state: State) -> None:
         self._catalog = state.part(Catalog)
         self._health = state.part(Health)
+        self._interruptions = state.part(Interruptions)
         self._by_service = OrderedDict[str, ServiceLoss]()
         """The oldest first. Includes dismissed ones."""
         self._lifetimes: dict[str, _Lifetime] = {}
@@ -204,10 +206,12 @@ class Losses(Part):
         skipped = []
         for position, service_id in enumerate(command.service_ids):
             loss = self._by_service.get(service_id)
-            if loss is None or loss.dismissed:
-                skipped.append(position)
+            if loss is not None and not loss.dismissed:
+                self._dismiss(loss)
+            elif self._interruptions.is_stored(service_id):
+                self._interruptions.end(service_id)
             else:
-                self._put(replace(loss, dismissed=True))
+                skipped.append(position)
         if len(skipped) < len(command.service_ids):
             state.next_revision()  # so that a read at another member can wait for the dismissal
         return Reported(state.revision, tuple(skipped))
@@ -216,7 +220,12 @@ class Losses(Part):
         # Only unregistering the last instance dismisses the loss. Cleaning up an instance that died earlier does not
         # show that the whole service was shut down on purpose.
         if self.is_last_removed(key):
-            self._put(replace(self._by_service[key.service_id], dismissed=True))
+            self._dismiss(self._by_service[key.service_id])
+
+    def _dismiss(self, loss: ServiceLoss) -> None:
+        self._put(replace(loss, dismissed=True))
+        # Both page, so whatever dismisses a loss has to end the interruption too.
+        self._interruptions.end(loss.key.service_id)
 
     # Following the instances
 

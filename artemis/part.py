@@ -260,6 +260,12 @@ class Part:
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         """Called before an instance is removed."""
 
+    def on_serving(self, service_id: str) -> None:
+        """Called after an own or failover record began to serve (``catalog.serving``), or was registered again."""
+
+    def on_check_failed(self, record: Record, state: State) -> None:
+        """Called before a check or a Consul node hides a listed record."""
+
     def on_unregister_missing(self, key: InstanceKey) -> None:
         """Called when a client unregisters an instance that does not exist."""
 
@@ -334,6 +340,8 @@ class State:
         """IP address of the client whose command is being executed."""
         self.actor: Actor | None = None
         """The authenticated client behind the current changes. None if unknown, or if the cluster initiated them."""
+        self.crash: str | None = None
+        """``UnregisterCrashed.crash`` of the command that is being executed."""
         self.work = 0
         """Roughly how many instances the last entry searched or expired.
 
@@ -352,6 +360,7 @@ class State:
         self.registering_parts = self._overriding("on_register")
         self.indexing_parts = self._overriding("on_stored")
         self.observing_parts = self._overriding("on_replace_checked", "on_remove", "on_unregister_missing")
+        self.serving_parts = self._overriding("on_serving", "on_check_failed")
         self.leasing_parts = self._overriding("renew_lease")
         self.session_parts = self._overriding("on_session_end")
         self.key_parts = self._overriding("on_keys_written")

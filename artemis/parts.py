@@ -12,6 +12,7 @@ from artemis.coordination.primaries import Primaries
 from artemis.coordination.sessions import Sessions
 from artemis.deduplication import Deduplication
 from artemis.health.part import Health
+from artemis.interruptions import Interruptions
 from artemis.key_versions import KeyVersions
 from artemis.keys.part import Keys
 from artemis.leases.overload import Overload
@@ -47,6 +48,7 @@ PARTS: tuple[type[Part], ...] = (
     Locks,
     Primaries,
     Ownership,
+    Interruptions,  # before Losses, which dismisses them
     Losses,
     Issuers,
     KeyVersions,

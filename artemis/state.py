@@ -29,6 +29,7 @@ from artemis.coordination.sessions import Sessions
 from artemis.deduplication import Deduplication, LastProposal, RequestId
 from artemis.health.part import Health
 from artemis.health.table import Check
+from artemis.interruptions import Interruptions
 from artemis.key_versions import KeyVersions
 from artemis.keys.part import Keys
 from artemis.leases.overload import Overload, Reporter
@@ -70,6 +71,7 @@ class RegistryState(State):
         self.keys = self.part(Keys)
         self.key_versions = self.part(KeyVersions)
         self.losses = self.part(Losses)
+        self.interruptions = self.part(Interruptions)
         self.teams = self.part(Teams)
         self.overload = self.part(Overload)
         self._catalog = self.part(Catalog)

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from artemis import formats
 from artemis.model import Instance, InstanceKey
 from artemis.part import Command, Precondition
 from artemis.teams.accounts import Amounts
@@ -88,6 +89,14 @@ class Unregister(Command, frozen=True, tag=3):
 
     def work(self) -> int:
         return len(self.keys)
+
+
+class UnregisterCrashed(Unregister, frozen=True, tag=210):
+    """Remove instances whose program has crashed. Their cause is still ``unregistered``."""
+
+    since_format = formats.CRASHES
+    crash: str = ""
+    """The exit status, such as ``3``, or the name of the signal. The proposer has validated it."""
 
 
 class Quota(

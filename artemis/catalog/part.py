@@ -29,10 +29,12 @@ from artemis.catalog.commands import (
     RenewGroups,
     SetQuota,
     Unregister,
+    UnregisterCrashed,
 )
 from artemis.catalog.copies import Copies, add_count
 from artemis.catalog.roles import Roles
 from artemis.catalog.services import ServiceIndex
+from artemis.catalog.serving import Serving
 from artemis.changes import ChangeHistory, InstanceChangeType
 from artemis.errors import DataDamaged
 from artemis.leases.part import Leases
@@ -124,12 +126,15 @@ class Catalog(Part):
     """The part that holds the instances. Other parts change them with ``put``, ``refresh`` and ``remove``."""
 
     name = "catalog"
-    commands = (Register, Renew, RenewGroups, Unregister, SetQuota)
+    commands = (Register, Renew, RenewGroups, Unregister, UnregisterCrashed, SetQuota)
     steps = (Register, Renew, Unregister)
     conditions = (InstanceIs,)
 
     def __init__(self, state: State) -> None:
         self.index = ServiceIndex()
+        self.serving = Serving(self.index)
+        self._restored_down: list[Record] = []
+        """While a snapshot is loaded, its own records whose status is not ``up``."""
         self.quota = Quota()
         self.leases: Leases[Record] = state.part(Leases)
         self._machines = LeaseLists()
@@ -242,6 +247,7 @@ class Catalog(Part):
             if replaced.health is not None:
                 for part in state.observing_parts:
                     part.on_replace_checked(replaced)
+            self.serving.on_unlisted(replaced)
             table.drop(replaced.lease_id)
             self._machines.compact(table.by_id)
             self._derived_machines.compact(table.by_id)
@@ -290,6 +296,8 @@ class Catalog(Part):
             used["bytes"] += growth
             if replaced is None:
                 used["instances"] += 1
+        if not hidden:
+            self.serving.on_listed(record, instance, state)
         for part in state.indexing_parts:
             part.on_stored(replaced, record, instance, state)
         return record
@@ -313,6 +321,10 @@ class Catalog(Part):
         kind: InstanceChangeType = "delete" if hidden else "new"
         publish = state.part(ChangeHistory).instance_changed
         self.index.hide(record, publish(kind, key, record.encoded, cause, False, state, record.native), hidden=hidden)
+        if hidden:
+            self.serving.on_unlisted(record)
+        else:
+            self.serving.on_listed(record, instance, state)
 
     def set_verdicts(self, record: Record, checks: tuple[CheckStatus, ...], state: State) -> Record:
         """Store and publish new statuses of a record's checks. ``Record.revision`` does not change."""
@@ -367,6 +379,9 @@ class Catalog(Part):
             kind = "delete"
         else:
             kind = "new"
+        if kind == "delete" and cause == "check-failed":
+            for part in state.serving_parts:
+                part.on_check_failed(record, state)
         publish = state.part(ChangeHistory).instance_changed
         revision = publish(kind, record.key, record.encoded, cause, unseen, state, amended.native, health)
         if health is not None and not health.checks and health.node is None:
@@ -374,6 +389,10 @@ class Catalog(Part):
         self.leases.table.replace(amended)
         _count_edit(record, amended, state)
         self.index.replace(record, amended, revision, hidden=hidden)
+        if kind == "delete":
+            self.serving.on_unlisted(amended)
+        elif kind == "new":
+            self.serving.on_listed(amended, amended.instance, state)
         for part in state.indexing_parts:
             part.on_stored(record, amended, None, state)
         return amended
@@ -399,6 +418,7 @@ class Catalog(Part):
         publish = state.part(ChangeHistory).instance_changed
         revision = publish("delete", key, record.encoded, cause, hidden, state, record.native, record.health)
         self.index.remove(key, record, revision)
+        self.serving.on_unlisted(record)
         if state.accounts is not None:
             used = state.accounts.of_service[key.service_id].used
             used["instances"] -= 1
@@ -506,7 +526,11 @@ class Catalog(Part):
     def _unregister(self, command: Unregister, state: State) -> Unregistered | Refused:
         if self.any_reserved(command.keys):
             return Refused(state.revision, "reserved")
-        return self._remove_keys(command, state)
+        if isinstance(command, UnregisterCrashed):
+            state.crash = command.crash or None
+        outcome = self._remove_keys(command, state)
+        state.crash = None
+        return outcome
 
     def _remove_keys(self, command: Unregister, state: State) -> Unregistered:
         existed: list[bool] = []
@@ -684,6 +708,8 @@ class Catalog(Part):
                 self._count_suffix(record.instance_id, 1)
             table.add(record, held_until_ms)
             self._index_machine(instance, record.lease_id)
+            if instance.status != "up" and not is_available(instance):  # the first test is only for speed
+                self._restored_down.append(record)
         # Find inconsistencies here rather than through a KeyError in a later entry.
         if max(table.by_id, default=0) >= self.leases.next_id:
             raise DataDamaged("snapshot: would give a lease id a second time")
@@ -693,6 +719,11 @@ class Catalog(Part):
             raise DataDamaged("snapshot: two records share a lease")
         if len(index) != count:
             raise DataDamaged("snapshot: holds a service twice")
+
+    def after_restore(self, state: State) -> None:
+        # Not in ``restore``: in old formats, only ``Management.after_restore`` finds out which records are hidden.
+        self.serving.restore(self._restored_down)
+        self._restored_down = []
 
 
 def keys_and_encodings(items: Iterable[Registration]) -> tuple[list[InstanceKey], list[bytes]]:

@@ -12,7 +12,6 @@ from itertools import chain
 import msgspec
 
 from artemis import formats
-from artemis.attribution import stored_fields
 from artemis.auth.actor import Actor
 from artemis.leases.table import renewed_ms
 from artemis.machines import machine_of
@@ -42,10 +41,17 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     revision: int = 0
     """Revision of the removal, which orders the tombstone among other history events. 0 before format 9."""
     actor: Actor | None = None
+    crash: str | None = None
+    """How the instance's program crashed, if its unregistration said so. Since format 12."""
 
     def stored(self) -> tuple[object, ...]:
-        """The fields to encode. A tombstone from before format 9 omits ``revision`` and ``actor``."""
-        return stored_fields(self) if self.revision else msgspec.structs.astuple(self)[:-2]
+        """The fields to encode. The last ones are left out unless they are set, because older formats lack them."""
+        fields = msgspec.structs.astuple(self)
+        if self.crash is not None:
+            return fields
+        if not self.revision:
+            return fields[:-3]
+        return fields[:-2] if self.actor is None else fields[:-1]
 
     @property
     def size(self) -> int:
@@ -92,7 +98,9 @@ class Tombstones(Part):
             if not ip and state.log_format >= formats.MACHINE_IN_TOMBSTONE:
                 ip = machine_of(instance) or ip
             revision = state.revision + 1 if state.log_format >= formats.REVISION_IN_TOMBSTONE else 0
-            tombstone = Tombstone(record.key, ip, cause, state.at_ms, silent_ms, state.address, revision, state.actor)
+            tombstone = Tombstone(
+                record.key, ip, cause, state.at_ms, silent_ms, state.address, revision, state.actor, state.crash
+            )
             self._add(tombstone, instance.service_id)
 
     def _add(self, tombstone: Tombstone, spelling: str | None = None) -> None:

@@ -120,6 +120,7 @@ def status_reads(service):
     yield f"history?service={service}", None
     yield f"history/availability?service={service}", None
     yield "why?ip=127.0.1.1", None
+    yield f"why?service={service}-crashed&instance=crashed", None
     for name in ("plain", "changed", "down", "gone", "expired", "out", "on-machine", "in-zone", "in-group", "never"):
         yield f"history?service={service}&instance={name}", None
         yield f"why?service={service}&instance={name}", None

@@ -148,6 +148,9 @@ class Writer:
             ("unregister", {"instance_keys": [key(service, "bare")]}),
         ):
             self.send("POST", f"/api/registry/{operation}", body)
+        self.register(instance(f"{service}-crashed", "crashed"))
+        crashed = {"instance_keys": [key(f"{service}-crashed", "crashed")]}
+        self.send("POST", "/api/registry/unregister", crashed, headers={"x-artemis-crash": "SIGABRT"}, variant="crash")
         self.register(instance(service, "expired", lease_ttl_ms=1000))
         until(lambda: "expired" not in self.listed(service), "the lease expires")
         self.send("POST", "/api/lost-services/dismiss", {"service_ids": [service]})

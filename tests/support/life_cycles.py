@@ -14,7 +14,7 @@ from artemis.auth.tokens import (
     Token,
     UseTokens,
 )
-from artemis.catalog.commands import Quota, Renew, RenewGroups, SetQuota
+from artemis.catalog.commands import Quota, Renew, RenewGroups, SetQuota, UnregisterCrashed
 from artemis.coordination.commands import (
     Acquire,
     CloseSession,
@@ -110,6 +110,9 @@ def leases(name, registry):
     yield ReportOverload("n1")
     yield unregister(leaving)
     yield DismissLosses((name,))
+    crashing = instance(f"{name}-crashed", name)
+    yield register(crashing)
+    yield UnregisterCrashed((crashing.key,), crash="SIGABRT")
 
 
 def checks(name, registry):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from artemis.api.cli.api_client import need_leader, read, write
+from artemis import formats
+from artemis.api.cli.api_client import log_format, need_leader, read, write
 from artemis.api.cli.options import CliCommand, single_option
 from artemis.api.cli.output import CommandError, duration, printable, show, table, time_of, warn
 from artemis.model import canonical
@@ -40,9 +41,11 @@ def lost(text: str, team: str | None) -> None:
 
 @click.command(cls=CliCommand, short_help="Stop reporting that a service is lost.")
 @click.argument("services", metavar="[SERVICE]...", nargs=-1)
-@single_option("--prefix", metavar="TEXT", strict=True, help="All lost services whose name begins with TEXT.")
+@single_option("--prefix", metavar="TEXT", strict=True, help="All lost or interrupted services that begin with TEXT.")
 def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
     """End the finding service-lost for each SERVICE. If the service returns and is lost again, it is reported again.
+
+    This also ends an interruption, which pages after the last serving instance has failed.
 
     Example: artemis dismiss --prefix batch-
     """
@@ -52,7 +55,10 @@ def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
     if prefix:
         need_leader()
         rows = read("lost-services", text=prefix, limit=1000)["services"]
-        wanted = [row["service_id"] for row in rows if row["service_id"].startswith(canonical(prefix))]
+        if log_format() >= formats.INTERRUPTIONS:  # older members refuse the parameter
+            rows += read("lost-services", text=prefix, interrupted="true", limit=1000)["services"]
+        names = dict.fromkeys(row["service_id"] for row in rows)
+        wanted = [name for name in names if name.startswith(canonical(prefix))]
     dismissed: list[str] = []
     for start in range(0, len(wanted), BATCH_SIZE):
         reply = write("lost-services/dismiss", {"service_ids": wanted[start : start + BATCH_SIZE]})

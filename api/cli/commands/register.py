@@ -16,6 +16,7 @@ from artemis.api.cli.api_client import (
     REQUEST_ID,
     TIMEOUT_S,
     connect,
+    log_format,
     need_leader,
     read,
     servers,
@@ -212,9 +213,7 @@ def _lost_last(service: str, instance: str) -> list[Mapping[str, Any]]:
 
     Unregistering that instance, although it is already gone, dismisses the report of the loss.
     """
-    with connect() as client:
-        log_format = client.request("/api/status/report").content.get("log_format", 0)
-    if log_format < formats.STORED_LOSSES:
+    if log_format() < formats.STORED_LOSSES:
         return []  # some member is too old to list or dismiss losses
     rows = read("lost-services", text=service, limit=1000)["services"]
     return [row for row in rows if (row["service_id"], row["instance_id"]) == (canonical(service), canonical(instance))]

@@ -14,7 +14,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.cursors import decode_cursor, encode_cursor
-from artemis.api.protocols.admin.reports import DEFAULT_LIMIT
+from artemis.api.protocols.admin.reports import DEFAULT_LIMIT, read_flag
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
@@ -29,22 +29,30 @@ class Dismissal(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """List the lost services whose id contains ``text`` or is ``service``, the longest-lived first."""
-    given = read_parameters(request.query, ("text", "service", "team", "after", "limit", *READ_PARAMETERS))
+    """List the lost services whose id contains ``text`` or is ``service``, the longest-lived first.
+
+    With ``interrupted``, list the services whose last serving instance has failed instead.
+    """
+    names = ("text", "service", "team", "interrupted", "after", "limit", *READ_PARAMETERS)
+    given = read_parameters(request.query, names)
+    interrupted = read_flag(given, "interrupted")
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
     after = decode_cursor(given.get("after", "[]"))
     scope = deps.layer.discovery.read_scope(request.principal, given.get("service"))
     text, service_id = canonical(given.get("text")), canonical(given.get("service"))
 
     async def query() -> Fields:
-        page, cursor = await deps.layer.losses.page(text, service_id, after, limit, scope, canonical(given.get("team")))
+        team = canonical(given.get("team"))
+        page, cursor = await deps.layer.losses.page(
+            text, service_id, after, limit, scope, team, interrupted=interrupted
+        )
         return {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)}
 
     return await report(deps, request, query)
 
 
 async def dismiss(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Stop reporting the given services as lost, and respond with the ids of the ones that were reported."""
+    """Stop reporting services as lost or interrupted, and respond with the ids of the ones that were reported."""
     body = await parse_body(request, deps.settings, Dismissal)
     call = call_context(request, deps.options.write(request))
     dismissed = await deps.layer.losses.dismiss(call, body.service_ids)

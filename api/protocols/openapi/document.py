@@ -53,6 +53,10 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "before": ("The `older` value of the previous page.", _TEXT),
     "limit": ("Maximum number of results.", {**_COUNT, "minimum": 1, "maximum": ROWS_MAX}),
     "text": ("Case-insensitive substring to search for.", _TEXT),
+    "interrupted": (
+        "List instead the services whose last serving instance expired, was removed by a check, or crashed.",
+        {"type": "boolean"},
+    ),
     "trouble": ("Only instances that fail a check or are not up, or services that have some.", {"type": "boolean"}),
     "warnings": ("With `trouble`: also those that have only a warning.", {"type": "boolean"}),
     "checks:sort": ("`verdict` puts the worst first. Without it, the oldest is first.", {**_TEXT, "enum": ["verdict"]}),
@@ -118,6 +122,10 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         {**_COUNT, "minimum": 1, "maximum": INT64_MAX - 1},
     ),
     "x-artemis-timeout-ms": ("Timeout of the request.", {**_COUNT, "minimum": 1}),
+    "x-artemis-crash": (
+        "Reports that the program of the instances has crashed: its exit status, or the name of the fatal signal.",
+        {"type": "string", "pattern": "^([1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-5]|SIG[A-Z0-9]{1,12})$"},
+    ),
     "x-artemis-request-id": (
         "Idempotency key of the write. A retry with the same id, at any node, gets the outcome of the first attempt.",
         {**_TEXT, "minLength": 1, "maxLength": REQUEST_ID_CHARACTERS_MAX, "pattern": "^[!-~]+$"},

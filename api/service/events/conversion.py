@@ -15,6 +15,7 @@ from itertools import islice
 
 from msgspec import Struct, msgpack
 
+from artemis.api.service import crashes
 from artemis.api.service.checks.text import verdict_text
 from artemis.api.service.discovery.routing import INTERNAL_METADATA
 from artemis.api.service.endpoints import address_of
@@ -85,7 +86,8 @@ def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = 
     former, stored = known.former, known.stored
     encoded = change.encoded if stored is None else stored.encoded
     instance = change.instance if stored is None else stored.instance
-    name, detail = change.because or _WITHOUT_CAUSE[change.type], _verdicts(change)
+    name = change.because or _WITHOUT_CAUSE[change.type]
+    detail = crashes.describe(change.crash) or _verdicts(change)
 
     changes: list[FieldChange] = []
     if former is not None and former.encoded != encoded:
@@ -146,7 +148,10 @@ def removal_row(tombstone: Tombstone) -> Row:
     if not number:  # before log format 9, only their keys tell the tombstones of one millisecond apart
         source, number = OLD_TOMBSTONE, int.from_bytes(blake2b(msgpack.encode(key), digest_size=7).digest())
     ids = key.region_id, None, key.service_id, key.instance_id
-    event = InstanceEvent(tombstone.because, *ids, tombstone.ip, tombstone.address, False, actor=tombstone.actor)
+    detail = crashes.describe(tombstone.crash)
+    event = InstanceEvent(
+        tombstone.because, *ids, tombstone.ip, tombstone.address, False, actor=tombstone.actor, detail=detail
+    )
     return Row(tombstone.at_ms, source, number, Flag.LOCAL_INSTANCES | Flag.TOMBSTONE, event)
 
 

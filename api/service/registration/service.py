@@ -39,7 +39,7 @@ from artemis.api.service.validation import (
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.api.service.writes.upgrade import wait_for_log_format
-from artemis.catalog.commands import Condition, Register, Registration, Unregister
+from artemis.catalog.commands import Condition, Register, Registration, Unregister, UnregisterCrashed
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
 from artemis.evidence import Renewal
@@ -193,15 +193,29 @@ class RegistrationService:
         return WriteResult(failures, result.revision, renewed, leases=result.leases)
 
     async def unregister(
-        self, call: CallContext, items: Sequence[WriteItem], policy: WritePolicy, expected_revision: int | None = None
+        self,
+        call: CallContext,
+        items: Sequence[WriteItem],
+        policy: WritePolicy,
+        expected_revision: int | None = None,
+        *,
+        crash: str | None = None,
     ) -> WriteResult:
-        """Remove instances. A missing one counts as removed, because Java clients unregister before they register."""
+        """Remove instances. A missing one counts as removed, because Java clients unregister before they register.
+
+        ``crash``: how their program has crashed (``service.crashes``). It is dropped while the log format cannot store
+        it, because dead instances must leave lookups during an upgrade too.
+        """
         accepted, failures = self._validator.partition(items, policy, call.principal)
         call.describe = partial(_audit_details, accepted, failures)
         if not accepted:
             return self._nothing_accepted(failures)
         key = await _idempotency_key(call.request_id, "unregister", items, expected_revision)
         command = Unregister(tuple(map(_key_of, accepted)), _conditions(accepted, expected_revision))
+        if crash is not None:
+            await wait_for_log_format(self._node, call.deadline)
+            if self._node.registry.log_format >= UnregisterCrashed.since_format:
+                command = UnregisterCrashed(command.keys, command.conditions, crash)
         outcome = await commit(self._node, call, command, Unregistered, key)
         failures += _conflicts(accepted, outcome.refused)
         return WriteResult(failures, outcome.revision, len(accepted) - len(outcome.refused))

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple, cast
 
+from artemis.api.service import crashes
 from artemis.api.service.access.read_limits import machines_in, may_read, readable
 from artemis.api.service.checks.targets import describe_target
 from artemis.api.service.checks.text import status_text
@@ -407,7 +408,10 @@ class Diagnosis:
                     findings[change.key] = Finding("removed", text, change.key)
         for key, row in self._registry.tombstones.by_key.items():
             if wanted(key, row.ip):
-                findings[key] = removal_finding(key, row.because, row.at_ms, row.address, row.actor, row.silent_ms)
+                detail = crashes.describe(row.crash)
+                findings[key] = removal_finding(
+                    key, row.because, row.at_ms, row.address, row.actor, row.silent_ms, detail=detail
+                )
         return list(findings.values())
 
     def _time(self, clock_ms: int) -> str:
@@ -415,9 +419,20 @@ class Diagnosis:
 
 
 def removal_finding(
-    key: InstanceKey, cause: str, at_ms: int, address: str | None, actor: Actor | None, silent_ms: int | None = None
+    key: InstanceKey,
+    cause: str,
+    at_ms: int,
+    address: str | None,
+    actor: Actor | None,
+    silent_ms: int | None = None,
+    *,
+    detail: str | None = None,
 ) -> Finding:
-    """Why an instance is gone. ``silent_ms``: the time from its last renewal until then, if it is known."""
+    """Why an instance is gone.
+
+    ``silent_ms``: the time from its last renewal until then, if it is known. ``detail``: that of the removal's event,
+    which for an unregistration describes a crash.
+    """
     ended = format_time(at_ms)
     if cause == "expired":
         renewal = "" if silent_ms is None else f", because it was last renewed at {format_time(at_ms - silent_ms)}"
@@ -425,7 +440,8 @@ def removal_finding(
     elif cause == "check-removed":
         text = f"It was removed at {ended}, because a check had been failing for its remove_after_ms."
     else:
-        text = f"It was unregistered at {ended} by {address or 'its owner'}{actor_suffix(actor)}."
+        crash = f", because it {detail}" if detail else ""
+        text = f"It was unregistered at {ended} by {address or 'its owner'}{actor_suffix(actor)}{crash}."
     return Finding(cast(FindingCode, cause), text, key)
 
 

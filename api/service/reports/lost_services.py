@@ -1,6 +1,7 @@
 """The finding ``service-lost``: which losses a status shows, the complete list, and dismissing them.
 
-A service is lost when it has no listed instance left for one of the causes in ``_DESCRIPTIONS``.
+A service is lost when it has no listed instance left for one of the causes in ``_DESCRIPTIONS``. Interrupted services
+(``artemis.interruptions``) have no finding, but are listed and dismissed in the same way.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from heapq import nsmallest
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -24,6 +25,7 @@ from artemis.api.service.text import counted, shown
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.auth.scopes import ServiceScope
+from artemis.interruptions import Interruption, InterruptionCause
 from artemis.losses import DismissLosses, LossCause, ServiceLoss
 from artemis.model import DEADLINE_MS_MAX, canonical
 from artemis.outcomes import Reported
@@ -47,7 +49,9 @@ class LostService(Struct):
     region_id: str
     service_id: str
     instance_id: str
-    because: LossCause
+    because: Annotated[
+        Literal[LossCause, InterruptionCause], Meta(description="`crashed` occurs only among interrupted services.")
+    ]
     at: Annotated[int, Meta(description="Milliseconds since 1970.")]
     lifetime_ms: Annotated[int, Meta(description="From its first registration to its last sign of life.")]
     peak_instances: int
@@ -78,7 +82,7 @@ def service_findings(registry: Registry, now_ms: int, scope: ServiceScope | None
     if more := len(losses) - len(listed):
         text = f"{counted(more, 'more service')} lost all instances; 'artemis lost' lists them"
         yield HealthFinding("more-services-lost", "error", text)
-    if registry.losses.has_dropped(now_ms, registry):
+    if registry.losses.has_dropped(now_ms, registry) or registry.interruptions.has_dropped(now_ms, registry):
         text = "too many services were lost, so the shortest-lived ones are not reported; see 'artemis history'"
         yield HealthFinding("losses-dropped", "warning", text)
 
@@ -96,16 +100,31 @@ class LossService:
         registry = self._node.registry
         return registry.losses.current(self._clock.now_ms(), registry)
 
+    def interruptions(self) -> list[Interruption]:
+        """All reported interruptions, the oldest first."""
+        registry = self._node.registry
+        return registry.interruptions.current(self._clock.now_ms(), registry)
+
     async def page(
-        self, text: str, service_id: str, after: Cursor, limit: int, scope: ServiceScope | None, team: str = ""
+        self,
+        text: str,
+        service_id: str,
+        after: Cursor,
+        limit: int,
+        scope: ServiceScope | None,
+        team: str = "",
+        *,
+        interrupted: bool = False,
     ) -> tuple[list[LostService], Cursor | None]:
         """One page of the lost services whose id contains ``text``, longest-lived first, and the next cursor.
 
         ``service_id``, ``team``: if not empty, only this service, or those of this team. All strings are canonical.
+        ``interrupted``: list the interrupted services instead.
         """
         registry = self._node.registry
+        rows: Sequence[ServiceLoss | Interruption] = self.interruptions() if interrupted else self.current()
 
-        def cursor_of(loss: ServiceLoss) -> Cursor | None:
+        def cursor_of(loss: ServiceLoss | Interruption) -> Cursor | None:
             name = loss.key.service_id
             if text not in name or service_id not in ("", name) or not may_read(scope, name):
                 return None
@@ -114,12 +133,12 @@ class LossService:
             # Cursors compare as text, so the numbers must be positive and equally long.
             return *[f"{number + DEADLINE_MS_MAX:020}" for number in loss.rank()], name
 
-        found = await first_rows([self.current()], cursor_of, after, limit + 1, descending=False)
+        found = await first_rows([rows], cursor_of, after, limit + 1, descending=False)
         following = found[limit - 1][0] if len(found) > limit else None
         return [_row(loss, owner_of(registry, loss.key.service_id)) for _, loss in found[:limit]], following
 
     async def dismiss(self, call: CallContext, service_ids: Sequence[str]) -> list[str]:
-        """Dismiss the losses of services, and return the ids of those that were lost. Raises ``ArtemisError``."""
+        """Dismiss losses and interruptions. Returns the ids of the services that had one. Raises ``ArtemisError``."""
         command = DismissLosses(tuple(map(canonical, service_ids)))
         call.describe = lambda: {"services": list(command.service_ids)}
         for service_id in command.service_ids:
@@ -129,7 +148,7 @@ class LossService:
         return [service_id for position, service_id in enumerate(command.service_ids) if position not in skipped]
 
 
-def _row(loss: ServiceLoss, team: str) -> LostService:
+def _row(loss: ServiceLoss | Interruption, team: str) -> LostService:
     return LostService(
         region_id=loss.key.region_id,
         service_id=loss.key.service_id,

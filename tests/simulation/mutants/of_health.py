@@ -5,15 +5,20 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from artemis.catalog.serving import Serving
 from artemis.health import part, verdicts
 from artemis.health.part import Health
 from artemis.health.table import Timers
 from artemis.health.verdicts import Verdicts
+from artemis.interruptions import Interruptions
 from artemis.losses import Losses, ServiceLoss
 from artemis.model import InstanceHealth, Record
 from tests.simulation.mutants.mutant import Named, mutant, rewrite
 
 MODEL = Named("property/test_health_model.py::test_the_properties_hold_after_every_entry")
+INTERRUPTIONS_MODEL = Named(
+    "property/test_interruptions_model.py::test_only_a_failure_of_the_last_serving_instance_interrupts"
+)
 TESTS = "unit/artemis/health/test_check_state.py::"
 
 
@@ -92,3 +97,13 @@ def rank_lost_services_by_time_alone(patch: pytest.MonkeyPatch) -> None:
 def forget_losses_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, Losses.advance, "state.at_ms if self._times is None else state.clock_ms", "state.at_ms")
     rewrite(patch, Losses._forget_old, "self._lost_ms(oldest)", "oldest.at_ms")
+
+
+@mutant("P9", "interruptions.Interruptions.on_check_failed", INTERRUPTIONS_MODEL)
+def forget_which_failing_instance_served_last(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Interruptions.on_check_failed, "self._add_failing(record.key)", "pass")
+
+
+@mutant("P9", "catalog.serving.Serving.restore", INTERRUPTIONS_MODEL)
+def count_standbys_as_serving_after_a_snapshot(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Serving, "restore", lambda self, down: None)

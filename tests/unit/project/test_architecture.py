@@ -93,6 +93,7 @@ LAYERS = {
         "parts",
         "key_versions",
         "ownership losses",
+        "interruptions",
         "teams",
         "keys",
         "coordination",
@@ -168,7 +169,7 @@ LAYERS = {
         "access checks spelling",
         "clock pacing placement slicing waiters",
         "bounded_cache endpoints errors operations replicated_registry text times work",
-        "json_depth",
+        "crashes json_depth",
     ),
     CLIENT: (
         "pytest_plugin",

@@ -18,7 +18,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
+from artemis.api.http.errors import bad_request, invalid_field
 from artemis.api.http.options import WriteOptions, call_context
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers, Refusal
 from artemis.api.protocols.artemis.registry.renewal_times import RENEWALS, RenewalTimes
@@ -26,6 +26,7 @@ from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.dialects import Dialect, ResponseKind
 from artemis.api.protocols.dialects.bodies import WriteBody
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_write
+from artemis.api.service import crashes
 from artemis.api.service.registration.input_warnings import (
     WARNINGS_MAX,
     InputWarning,
@@ -37,10 +38,12 @@ from artemis.api.service.registration.input_warnings import (
     value_warnings,
 )
 from artemis.api.service.registration.service import WriteResult
-from artemis.api.service.text import camel
+from artemis.api.service.text import camel, shown
 from artemis.api.service.validation import InstanceSpec, PlacementRule, WritePolicy
 
 NO_INSTANCES = "request.instances is null or empty."
+CRASH = b"x-artemis-crash"
+"""The header with which an unregistration reports a crash. Older nodes ignore a header, but warn about a field."""
 UNUSUAL_MAX = 200
 """Maximum number of instances per request that are examined for suspicious values, at about 10 µs each."""
 _LISTS = spellings_of(("instances",), {"instances": "services items"})
@@ -78,12 +81,13 @@ class RegistryRoutes:
 
     async def unregister(self, request: DialectRequest) -> ApiResponse:
         options = self._deps.options.write(request)
+        crash = _crash_of(request)
         body = await parse_write(request, self._deps.settings)
         if not body.instances and not body.keys:
             return self._empty_write("unregister", request.dialect, body)
         call = call_context(request, options)
         policy = self._policy(request.dialect)
-        result = await self._registration.unregister(call, body.items, policy, _if_match(options, body))
+        result = await self._registration.unregister(call, body.items, policy, _if_match(options, body), crash=crash)
         return self._respond("unregister", request.dialect, body, result, _conflict_headers(result))
 
     async def heartbeat(self, request: DialectRequest) -> ApiResponse:
@@ -160,6 +164,16 @@ def _value_warnings(specs: Sequence[InstanceSpec], result: WriteResult) -> Itera
     """Warnings about suspicious values, for up to ``UNUSUAL_MAX`` of the successfully registered instances."""
     unusual = (spec for spec in _accepted(specs, result) if not looks_usual(spec))
     return (warning for spec in islice(unusual, UNUSUAL_MAX) for warning in value_warnings(spec))
+
+
+def _crash_of(request: DialectRequest) -> str | None:
+    """The crash that an unregistration reports, if any. Raises ``HTTPException`` (400)."""
+    if CRASH not in request.raw_headers:
+        return None
+    crash = request.raw_headers[CRASH].decode("latin-1").strip()
+    if not crashes.is_valid(crash):
+        raise invalid_field(CRASH.decode(), f"{crashes.RULE}, not {shown(crash)}")
+    return crash
 
 
 def _if_match(options: WriteOptions, body: WriteBody) -> int | None:

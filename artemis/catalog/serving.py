@@ -1,0 +1,57 @@
+"""How many instances serve each local service, without visiting them.
+
+An instance *serves* if lookups list it and its own status is ``up``, as in the routing table. So held instances and
+failover records serve. The index counts a service's records and its hidden ones. This module adds the third term: the
+listed records with another status. It is derived from the records, so snapshots and digests leave it out.
+"""
+
+from __future__ import annotations
+
+from artemis.catalog.services import ServiceIndex
+from artemis.model import Instance, Record, is_available
+from artemis.part import State
+
+
+class Serving:
+    """The serving instances of the local services. The catalog reports the own records that it lists or unlists."""
+
+    def __init__(self, index: ServiceIndex) -> None:
+        self._index = index
+        self._listed_down: dict[str, set[int]] = {}
+        """By service id: the lease ids of the listed records whose status is not ``up``. No set is empty."""
+
+    def count(self, service_id: str) -> int:
+        """The number of instances that serve a service (canonical id)."""
+        view = self._index.service(service_id)
+        if view is None:
+            return 0
+        return len(view) - len(view.hidden) - len(self._listed_down.get(service_id, ()))
+
+    def is_last(self, record: Record) -> bool:
+        """Whether a stored record serves, and no other record of its service does."""
+        if self._index.hides(record) or record.lease_id in self._listed_down.get(record.service_id, ()):
+            return False
+        return self.count(record.service_id) == 1
+
+    def on_listed(self, record: Record, instance: Instance, state: State) -> None:
+        """Note that a record has entered lookups. ``instance`` is ``record.instance``."""
+        # Every registration comes here, and the first test is four times as fast as the second.
+        if instance.status == "up" or is_available(instance):
+            for part in state.serving_parts:
+                part.on_serving(record.service_id)
+        else:
+            self._listed_down.setdefault(record.service_id, set()).add(record.lease_id)
+
+    def on_unlisted(self, record: Record) -> None:
+        """Note that a record was hidden, replaced or removed, whether or not it was listed."""
+        lease_ids = self._listed_down.get(record.service_id)
+        if lease_ids is not None:
+            lease_ids.discard(record.lease_id)
+            if not lease_ids:
+                del self._listed_down[record.service_id]
+
+    def restore(self, down: list[Record]) -> None:
+        """Count the own records of a snapshot whose status is not ``up``. The index must know which ones are hidden."""
+        for record in down:
+            if not self._index.hides(record):
+                self._listed_down.setdefault(record.service_id, set()).add(record.lease_id)
