@@ -22,6 +22,7 @@ from artemis.client.registration.sharing import InstancePage
 from artemis.errors import InvalidInput
 from artemis.model import Instance
 
+CRASH_HEADER = "x-artemis-crash"
 DEFAULT_TTL_MS = 20_000
 """The registry's default TTL. It is always sent explicitly, because a registry may be configured with a shorter one."""
 
@@ -41,6 +42,8 @@ class RegistrationCalls:
         self._default_ttl_ms = checked_ttl("default_ttl_ms", default_ttl_ms)
         # A separate retry budget, so that lookups cannot exhaust it in an outage and make a lease expire.
         self._retries = RetryBudget()
+        self.crash: str | None = None
+        """How the program has crashed whose instances this client registers. Every unregistration reports it."""
 
     def new_lease(
         self,
@@ -104,8 +107,18 @@ class RegistrationCalls:
         body = wire.encode_instances([(lease.instance, None, lease.expected) for lease in leases])
         what = f"unregistration of {describe(leases)}"
         return self._factory.new_call(
-            what, wire.UNREGISTER_PATH, _parse_batch, body, changes=True, budget_s=budget_s, is_ongoing=True
+            what,
+            wire.UNREGISTER_PATH,
+            _parse_batch,
+            body,
+            changes=True,
+            headers=self._crash_headers(),
+            budget_s=budget_s,
+            is_ongoing=True,
         )
+
+    def _crash_headers(self) -> dict[str, str]:
+        return {} if self.crash is None else {CRASH_HEADER: self.crash}
 
     def report(self, lease: Lease, verdict: str, note: str, name: str | None) -> Call[None]:
         """Build a report to a TTL check. Like a renewal it is idempotent, so it needs no request ID."""
@@ -163,14 +176,18 @@ class RegistrationCalls:
         IDs, and heartbeats would displace those of registrations.
         """
         body = wire.encode_instances((lease.instance, None, lease.expected) for lease in batch.leases)
-        may_be_shared = batch.kind == "renew" and any(lease.workers is not None for lease in batch.leases)
+        headers: dict[str, str] = {}
+        if batch.kind == "unregister":
+            headers = self._crash_headers()
+        elif any(lease.workers is not None for lease in batch.leases):
+            headers = {sharing.RENEWALS_HEADER: "true"}
         return self._factory.new_call(
             f"heartbeat ({batch.kind}) for {describe(batch.leases)}",
             _BATCH_PATHS[batch.kind],
             _parse_batch,
             body,
             changes=True,
-            headers={sharing.RENEWALS_HEADER: "true"} if may_be_shared else {},
+            headers=headers,
             idempotent=batch.kind == "renew",
             budget_s=batch.budget_s,
             retries=self._retries,

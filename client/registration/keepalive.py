@@ -308,6 +308,10 @@ class LeaseKeeper:
             raise InvalidInput("registration", "is closed")
         await self._connection.call(self._calls.report(lease, verdict, note, name))
 
+    def note_crash(self, crash: str) -> None:
+        """Report a crash, as an exit status or the name of a signal, with all further unregistrations."""
+        self._calls.crash = crash
+
     def forget_all(self) -> None:
         """Stop renewing all leases, without unregistering their instances.
 

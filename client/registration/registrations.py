@@ -124,3 +124,8 @@ class Registration(RegistrationView):
         gives the reason.
         """
         return run_sync(AsyncRegistration.wait(cast(AsyncRegistration, self), timeout_s))
+
+
+def note_crash(registration: RegistrationView, crash: str) -> None:
+    """Make the client of ``registration`` report an exit status or a signal's name when it unregisters instances."""
+    registration._keeper.note_crash(crash)

@@ -53,6 +53,11 @@ from artemis.api.cli.wrapper import flags
     help="With --primary: what to do with the other processes of COMMAND when it exits. A wait ends within a minute;"
     " wait-all stays the primary until all have ended. [default: wait if COMMAND succeeded]",
 )
+@click.option(
+    "--no-crash-report",
+    is_flag=True,
+    help="Do not report a failure of COMMAND as a crash, which pages if nothing else serves. For jobs.",
+)
 @flags.SAME_JOB
 def run(
     service: str,
@@ -63,13 +68,15 @@ def run(
     drain: float,
     primary: bool,
     leftovers: flags.LeftoverPolicy | None,
+    no_crash_report: bool,
     same_job: bool,
     **given: Any,
 ) -> int:
     """Run COMMAND, and keep it registered as an instance of SERVICE once it accepts connections at its port.
 
     After SIGTERM, the instance is unregistered first. The exit code is that of COMMAND, or 128 + the number of the
-    signal that ended it. The program keeps running if no node responds.
+    signal that ended it. The program keeps running if no node responds. If it fails without having been asked to stop,
+    its unregistration reports a crash.
 
     With --primary, COMMAND starts when the instance is elected, with the fencing token in ARTEMIS_LOCK_TOKEN. It is
     stopped before another instance can be elected, also if no node responds for most of --ttl, and then competes
@@ -110,17 +117,22 @@ def run(
     )
     if primary:
         announce()
+    reports_crash = not no_crash_report
     with SignalRelay(is_same_job=same_job) as signals:
         with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
             warn_of_expiry(client)
             signals.start()
             programs.show_client_log()
             if primary:
-                code = Candidate(command, signals, client, described, port, ttl_ms, checks, leftovers).run()
+                code = Candidate(
+                    command, signals, client, described, port, ttl_ms, checks, leftovers, reports_crash
+                ).run()
             else:
                 readiness = Readiness(described, command, port)  # before the program can open its port
                 child = programs.start(command, signals)
-                process = RegisteredProcess(child, signals, client, described, ttl_ms, drain, announce, checks)
+                process = RegisteredProcess(
+                    child, signals, client, described, ttl_ms, drain, announce, checks, reports_crash
+                )
                 code = process.wait(readiness)
         return signals.finish(code)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 
 from artemis.api.cli.output import CommandError, hint, printable, warn
-from artemis.api.cli.wrapper import flags, guard, leftovers, programs
+from artemis.api.cli.wrapper import crashes, flags, guard, leftovers, programs
 from artemis.api.cli.wrapper.readiness import ProgramPort, Readiness
 from artemis.api.cli.wrapper.relay import ENDING, SignalRelay
 from artemis.client import ArtemisClient, Campaign, Check, Instance, Registration
@@ -37,6 +37,7 @@ class Candidate:
     _ttl_ms: int
     _checks: Sequence[Check] = ()
     _leftovers: flags.LeftoverPolicy | None = None
+    _reports_crash: bool = True
     _registration: Registration = field(init=False)
     _terms: SimpleQueue[threading.Event] = field(default_factory=SimpleQueue)
     """One event per election won. The main thread sets it once all processes of that term's program have ended."""
@@ -90,9 +91,11 @@ class Candidate:
                 if is_starting and self._is_serving(program) and readiness.is_ready():
                     registration = self._register(self._instance.status)
             if program.has_leftovers:
+                self._report_crash(program)
                 self._hand_over(program, campaign)
                 return program.exit_code
             if (reason := program.lost_reason) is None:
+                self._report_crash(program)
                 return program.exit_code
             hint(f"artemis: no longer the primary, because {reason}; stopping the program")
             if signal.SIGTERM not in program.received:
@@ -107,6 +110,12 @@ class Candidate:
     def _is_serving(self, program: guard.GuardedProgram) -> bool:
         leftovers_serve = self._leftovers == "wait-all" and program.has_leftovers and program.ending_signal is None
         return program.is_running or leftovers_serve
+
+    def _report_crash(self, program: guard.GuardedProgram) -> None:
+        """Report a crash of a program that has exited during its term. One that lost the lock was stopped by us."""
+        if self._reports_crash and program.return_code:
+            program.repeat_terminal_signals()
+            crashes.report_crash(self._registration, program.return_code, program.received, self._signals)
 
     def _hand_over(self, program: guard.GuardedProgram, campaign: Campaign) -> None:
         """Unregister the instance of an exited program, and keep the lock while its remaining processes finish."""

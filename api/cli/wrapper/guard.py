@@ -62,6 +62,8 @@ class GuardedProgram:
         """Whether no process is left that has to be stopped."""
         self.exit_code: int | None = None
         """The program's exit code in the shell's convention, or None until it has exited."""
+        self.return_code: int | None = None
+        """As ``Popen.returncode``. Unlike ``exit_code``, it tells a signal from an exit status, and never changes."""
         self.received: dict[int, bool] = {}
         """Maps each signal received so far to whether it was last sent to the whole process group."""
 
@@ -122,6 +124,10 @@ class GuardedProgram:
             self._group.poll()
             self._forward_signal()
             self._read_reports(0)
+
+    def repeat_terminal_signals(self) -> None:
+        """Make sure that the wrapper has its copy of a Ctrl-C or a hangup that only the program's group has got."""
+        self._group.catch_up()
 
     def _forward_signal(self) -> None:
         """Wait briefly for a signal, and pass it on."""
@@ -223,6 +229,7 @@ class GuardedProgram:
             elif kind == "failed":
                 self._start_errno = values[0]
             elif kind == "exited":
+                self.return_code = values[0]
                 self.exit_code = programs.shell_code(values[0])
                 if not self._is_subreaper:
                     self._group.close()  # the helper process that leads the group would count as a leftover

@@ -60,6 +60,9 @@ class SharedGroup:
     def poll(self) -> None:
         """React to the signals that the program's group has received."""
 
+    def catch_up(self) -> None:
+        """As ``poll``, but misses no signal on a busy machine, and may take longer."""
+
     def relay(self, received: Received) -> Received:
         """Make sure that a signal for the job also reaches the program's group. A stop signal suspends the wrapper.
 
@@ -137,6 +140,11 @@ class OwnGroup(SharedGroup):
 
     def poll(self) -> None:
         self._recent = self._react(self._ask_witness(RESPONSE_S_MAX))
+
+    def catch_up(self) -> None:
+        if self._awaits_response:  # that response may have been written before the signal came
+            self._react(self._ask_witness(LAST_RESPONSE_S_MAX))
+        self._react(self._ask_witness(LAST_RESPONSE_S_MAX))
 
     def relay(self, received: Received) -> Received:
         number = received.number

@@ -8,12 +8,12 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import click
 
 from artemis.api.cli.output import hint
-from artemis.api.cli.wrapper import programs
+from artemis.api.cli.wrapper import crashes, programs
 from artemis.api.cli.wrapper.readiness import Readiness
 from artemis.api.cli.wrapper.relay import Received, SignalRelay
 from artemis.client import ArtemisClient, Check, Instance, Registration
@@ -36,6 +36,9 @@ class RegisteredProcess:
     _announce: Callable[[], None]
     """Reads and prints what the registration is going to replace. It may take seconds if the registry hangs."""
     _checks: Sequence[Check] = ()
+    _reports_crash: bool = True
+    _received: set[int] = field(default_factory=set)
+    """The signals that were meant for the program."""
     _announcer: threading.Thread | None = None
     _registration: Registration | None = None
     _terminate_at: float | None = None
@@ -59,10 +62,13 @@ class RegisteredProcess:
                     self._client.request("/api/registry/unregister.json", body=body)
                 self._registration = None
             if (received := self._next_signal()) is not None and not self._signals.ignores(received):
+                self._received.add(received.number)
                 self._forward(received, readiness)
             if self._terminate_at is not None and time.monotonic() >= self._terminate_at:
                 self._child.terminate()
                 self._terminate_at = float("inf")
+        if self._reports_crash and self._registration is not None:
+            crashes.report_crash(self._registration, code, self._received, self._signals)
         return programs.shell_code(code)
 
     def _has_announced(self) -> bool:

@@ -148,6 +148,11 @@ class SignalRelay:
     def _has_queued_signal(self) -> bool:
         return bool(self._queued - {signal.SIGCHLD})
 
+    def unhandled(self) -> set[int]:
+        """The signals that are queued, or arrive within ``MERGE_S``. They stay in the queue."""
+        time.sleep(MERGE_S)
+        return set(self._queued)
+
     def ignores(self, received: Received) -> bool:
         """Whether to ignore a signal: it is in ``inherited``, and was sent to the group, not to this process alone."""
         return received.is_for_group and received.number in self.inherited
