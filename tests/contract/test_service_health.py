@@ -3,6 +3,8 @@
 import asyncio
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from artemis.api.cli.commands.status import MEMBER_TIMEOUT_S, judge
 from artemis.api.config.settings import AccessSettings, HttpSettings
@@ -11,7 +13,11 @@ from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.service.reports import service_health
 from artemis.catalog.commands import Register, Registration
 from artemis.client import RetryPolicy
+from artemis.teams.model import Team
+from artemis.teams.part import EditTeams
+from artemis.transactions import Transaction
 from tests.support.console import HOSTILE, Console
+from tests.support.examples import examples
 from tests.support.http import ADMIN, Api, pull_out
 from tests.support.linked_node import LinkedNode, at, three_regions
 from tests.support.loopback import LoopbackCluster
@@ -49,6 +55,7 @@ def test_each_service_has_its_states_and_always_up():
         ("instances", "stock", "pulled-out"): 1,
         ("instances", "gone", "up"): 0,
         ("lost", "gone"): 1,
+        ("interrupted", "gone"): 1,
         ("instances", "never", "up"): 0,
         **{("required", name): 1 for name in ("orders", "never", "gone")},
     }
@@ -128,6 +135,49 @@ def test_beyond_the_bound_the_newest_healthy_services_are_omitted_and_counted():
     kept = {f"s{number}" for number in range(limit - 2)} | {"outage", "s20009", "s20008"}
     assert {key[1] for key in service_series(response)} == kept
     assert "\nartemis_services_omitted 10\n" in response.text
+
+
+def flooded(monkeypatch, limit):
+    """A node with the teams ``a`` and ``b``, which own the ids that begin with their names."""
+    monkeypatch.setattr(service_health, "SERVICES_MAX", limit)
+    linked = LinkedNode()
+    linked.commit(Transaction((), (EditTeams((Team("a", ("a",)), Team("b", ("b",)))),)))
+    return linked
+
+
+@pytest.mark.parametrize("limit", [20, pytest.param(service_health.SERVICES_MAX, marks=pytest.mark.slow)])
+def test_one_team_does_not_displace_the_lost_service_of_another(monkeypatch, limit):
+    linked = flooded(monkeypatch, limit)
+    register(linked, [f"a{number}" for number in range(limit + 500)], status="down")
+    linked.commit(Register((Registration(at("lab", "b-lost"), 1_000), Registration(at("lab", "unowned"), 1_000))))
+    linked.wait(2_000)
+    response = linked.api.get(PATH)
+    assert {("lost", "b-lost"), ("lost", "unowned")} <= service_series(response).keys()
+    assert "\nartemis_services_omitted 502\n" in response.text
+
+
+@settings(max_examples=examples(100), deadline=None)
+@given(st.lists(st.tuples(st.sampled_from("abxy"), st.integers(0, 2)), max_size=25), st.integers(1, 12))
+def test_the_class_that_overflows_loses_the_newest_services_of_its_largest_team(services, limit):
+    classes = {f"{prefix}{number}": rank for number, (prefix, rank) in enumerate(services)}
+    with pytest.MonkeyPatch.context() as patch:
+        linked = flooded(patch, limit)
+        for name, rank in classes.items():
+            statuses = (["down"], ["down", "up"], ["up"])[rank]
+            linked.add(*(at("lab", name, number, status=status) for number, status in enumerate(statuses)))
+        kept = {key[1] for key in service_series(linked.api.get(PATH)) if key[0] == "instances"}
+
+    def peers(name):
+        """The kept services of the same class and team. The ids with x and y have no team."""
+        team = name[0] if name[0] in "ab" else "xy"
+        return [each for each in kept if classes[each] == classes[name] and each[0] in team]
+
+    assert len(kept) == min(limit, len(classes))
+    for omitted in classes.keys() - kept:
+        assert all(int(each[1:]) < int(omitted[1:]) for each in peers(omitted))
+        for name in kept:
+            assert classes[name] <= classes[omitted]
+            assert classes[name] < classes[omitted] or len(peers(name)) <= len(peers(omitted)) + 1
 
 
 def test_status_names_fifty_services_with_outages_first_and_stays_healthy(monkeypatch):

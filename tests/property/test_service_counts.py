@@ -98,11 +98,16 @@ class Scenario(LinkedNode):
         """The status report and ``/metrics/services`` agree with the list of each service's instances."""
         report = self.api.get("/api/status/report").json()  # first, while changed services are not yet recounted
         lost = {row["service_id"] for row in self.api.get("/api/lost-services").json()["services"]}
+        marked = self.api.get("/api/lost-services?interrupted=true").json()["services"]
+        interrupted = {row["service_id"] for row in marked}
         expected, unserved = {}, set()
         for name in map(str.lower, SERVICES):
             rows = self.api.get(f"/api/instances?service={name}").json()["instances"]
             serving = [row for row in rows if row["routing_state"] in ("up", "warning", "held")]
-            if rows or name in lost:
+            if name in interrupted:
+                assert not serving
+                expected["interrupted", name] = 1
+            if rows or name in lost or name in interrupted:
                 own = Counter(row["routing_state"] for row in rows if "imported_from" not in row)
                 expected |= {("instances", name, state): count for state, count in {"up": 0, **own}.items()}
             if any("imported_from" in row for row in rows):

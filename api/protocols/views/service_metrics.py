@@ -40,6 +40,7 @@ _HELP = {
     "artemis_service_instances": "Instances registered in this cluster, by state. Only the state up is shown at 0.",
     "artemis_service_failover_instances": "Serving instances that a failover adds from other regions.",
     "artemis_service_lost": "1 while the service is reported as lost.",
+    "artemis_service_interrupted": "1 if the last serving instance expired, was removed by a check, or crashed.",
     "artemis_service_required": "1 if the parameter required of the scrape names the service.",
     "artemis_service_owner": "1, with the team that owns the service. Absent for a service without a team.",
     "artemis_team_share_used": "The part of its share of a quota that a team uses. The team - has all other names.",
@@ -86,6 +87,7 @@ def _encode(page: HealthPage, age_ms: int) -> Iterator[bytes]:
     # The lines of one metric must be adjacent. Few services have more than the first, so those lines can wait.
     failovers = [_header("artemis_service_failover_instances")]
     losses = [_header("artemis_service_lost")]
+    interruptions = [_header("artemis_service_interrupted")]
     required = [_header("artemis_service_required")]
     yield _header("artemis_service_instances").encode()
     for start in range(0, len(page.services), MEDIUM_BATCH_SIZE):
@@ -101,10 +103,12 @@ def _encode(page: HealthPage, age_ms: int) -> Iterator[bytes]:
                 )
             if service.is_lost:
                 losses.append(f"artemis_service_lost{{{label}}} 1\n")
+            if service.is_interrupted:
+                interruptions.append(f"artemis_service_interrupted{{{label}}} 1\n")
             if service.is_required:
                 required.append(f"artemis_service_required{{{label}}} 1\n")
         yield "".join(lines).encode()
-    lines = failovers + losses + required
+    lines = failovers + losses + interruptions + required
     for start in range(0, len(lines), LIGHT_BATCH_SIZE):
         yield "".join(lines[start : start + LIGHT_BATCH_SIZE]).encode()
 

@@ -7,12 +7,14 @@ failover adds from other regions. The caller must first wait for its read consis
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection
 from heapq import nsmallest
-from itertools import chain, islice
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.discovery.routing import State
@@ -20,10 +22,12 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import NO_INSTANCES, SERVING_STATES, ServiceCounter, StateCounts
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.reports.lost_services import LossService
-from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
+from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer, slices
+from artemis.api.service.teams.usage import owner_of
 from artemis.api.service.text import counted, shown
 from artemis.api.service.work import pause
 from artemis.auth.scopes import ServiceScope
+from artemis.teams.fairness import fair_shares
 
 SERVICES_MAX = 20_000
 """Maximum number of services in one scrape, not counting the required ones."""
@@ -45,6 +49,7 @@ class ServiceHealth(Struct, frozen=True, gc=False):
     always_fails_over: bool = False
     """Whether its failover policy uses the other regions regardless of its own instances."""
     is_lost: bool = False
+    is_interrupted: bool = False
     is_required: bool = False
 
 
@@ -57,7 +62,7 @@ class HealthPage(NamedTuple):
 
 
 class ServiceHealthReport:
-    """Reports the health of services from their counts and the recorded losses."""
+    """Reports the health of services from their counts, and the recorded losses and interruptions."""
 
     def __init__(self, node: ReplicatedRegistry, counter: ServiceCounter, losses: LossService) -> None:
         self._node = node
@@ -65,17 +70,18 @@ class ServiceHealthReport:
         self._losses = losses
 
     async def page(self, scope: ServiceScope | None, required: Collection[str]) -> HealthPage:
-        """The services in ``scope`` that have instances or routes, or are lost.
+        """The services in ``scope`` that have instances or routes, or are lost or interrupted.
 
         ``required``: canonical ids that are included even if no such service exists. Of the others, those that nothing
-        serves are omitted last, and healthy ones first. Within each class, the newest services are omitted first, so
-        that a job which invents service ids does not displace established services.
+        serves are omitted last, and healthy ones first. Within a class, the team with the most services loses its
+        newest ones, so that a job which invents service ids displaces neither other teams nor established services.
         """
         table = await self._counter.all()
-        # Take all three in one step, so that a service which is just being lost is in at least one of them.
+        # Take all four in one step, so that a service which is just being lost is in at least one of them.
         counts_by_id = table.by_service.copy()
         lost = dict.fromkeys(loss.key.service_id for loss in self._losses.current())
-        service_ids = dict.fromkeys(chain(required, self._node.registry.service_ids(), lost))
+        interrupted = dict.fromkeys(each.key.service_id for each in self._losses.interruptions())
+        service_ids = dict.fromkeys(chain(required, self._node.registry.service_ids(), lost, interrupted))
 
         pinned: list[ServiceHealth] = []
         unserved: list[ServiceHealth] = []
@@ -88,26 +94,48 @@ class ServiceHealthReport:
                 continue
             counts = counts_by_id.get(service_id)
             is_lost = service_id in lost
-            if service_id in required:
-                pinned.append(self._health(service_id, counts, is_lost=is_lost, is_required=True))
-            elif is_lost or (counts is not None and counts.is_unserved):
-                unserved.append(self._health(service_id, counts, is_lost=is_lost))
+            is_interrupted = service_id in interrupted
+            is_required = service_id in required
+            if is_required or is_lost or is_interrupted:
+                health = self._health(service_id, counts)
+                health = replace(health, is_lost=is_lost, is_interrupted=is_interrupted, is_required=is_required)
+                (pinned if is_required else unserved).append(health)
+            elif counts is not None and counts.is_unserved:
+                unserved.append(self._health(service_id, counts))
             elif counts is None:
                 continue  # it has registered since the count
             elif counts.failover_by_state or service_id in table.not_all_up:
                 degraded.append(self._health(service_id, counts))
             elif counts.by_state != NO_INSTANCES or self._has_routes(service_id):
                 healthy.append(ServiceHealth(service_id, counts.by_state))
-        others = list(islice(chain(unserved, degraded, healthy), SERVICES_MAX))
+        others: list[ServiceHealth] = []
+        for services in (unserved, degraded, healthy):
+            others += await self._fitting(services, SERVICES_MAX - len(others))
         return HealthPage(pinned + others, len(unserved) + len(degraded) + len(healthy) - len(others))
 
-    def _health(
-        self, service_id: str, counts: StateCounts | None, *, is_lost: bool = False, is_required: bool = False
-    ) -> ServiceHealth:
+    async def _fitting(self, services: list[ServiceHealth], room: int) -> list[ServiceHealth]:
+        """At most ``room`` of ``services``, in order, without the last ones of the teams that have most."""
+        registry = self._node.registry
+        if len(services) <= room or room == 0 or registry.accounts is None:
+            return services[:room]
+        teams: list[str] = []
+        async for chunk in slices(services):
+            teams += [owner_of(registry, service.service_id) for service in chunk]
+        shares = fair_shares(Counter(teams), room)
+        fitting: list[ServiceHealth] = []
+        for number, (service, team) in enumerate(zip(services, teams, strict=True), 1):
+            if number % LIGHT_BATCH_SIZE == 0:
+                await pause()
+            if shares[team]:
+                shares[team] -= 1
+                fitting.append(service)
+        return fitting
+
+    def _health(self, service_id: str, counts: StateCounts | None) -> ServiceHealth:
         if counts is None:
-            return ServiceHealth(service_id, NO_INSTANCES, is_lost=is_lost, is_required=is_required)
+            return ServiceHealth(service_id, NO_INSTANCES)
         if not counts.failover_by_state:
-            return ServiceHealth(service_id, counts.by_state, is_lost=is_lost, is_required=is_required)
+            return ServiceHealth(service_id, counts.by_state)
         failover = dict(zip(State, counts.failover_by_state, strict=True))
         policy = self._node.registry.failover.policy_of(service_id)
         return ServiceHealth(
@@ -115,8 +143,6 @@ class ServiceHealthReport:
             own=tuple([counts.of(state) - failover[state] for state in State]),
             failover=sum([failover[state] for state in SERVING_STATES]),
             always_fails_over=policy is not None and policy.min_up is None,
-            is_lost=is_lost,
-            is_required=is_required,
         )
 
     def _has_routes(self, service_id: str) -> bool:
