@@ -40,6 +40,7 @@ groups:
             and on (job, cluster, service_id) (
               artemis:service_instances:max{state=~"failing|down"} > 0
               or (artemis_service_lost == 1 and on (job, cluster, instance) artemis:services_current)
+              or (artemis_service_interrupted == 1 and on (job, cluster, instance) artemis:services_current)
               or (artemis_service_required == 1 unless on (job, cluster, service_id) artemis:service_instances:max > 0)
               or (
                 artemis:service_instances:max{state="starting"} > 0

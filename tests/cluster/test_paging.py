@@ -1,9 +1,11 @@
 """The configuration of ``docs/monitoring.md`` under the real Prometheus and Alertmanager, up to a chat's webhook."""
 
 import re
+import signal
 import subprocess
 import threading
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
@@ -14,6 +16,7 @@ from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.cluster.calls import checked
 from tests.support.backends import checked_backend
+from tests.support.ending_programs import Wrapped
 from tests.support.paths import ROOT
 from tests.support.programs import running, snippets
 from tests.support.wrapped_programs import ARTEMIS
@@ -23,7 +26,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("promethe
 PAGE = ROOT / "docs" / "monitoring.md"
 SPEEDUP = 10
 DURATION = re.compile(r"(?m)^(\s*(?:for|scrape_interval|evaluation_interval|group_wait|group_interval): )(\d+)([sm])$")
-LINE = re.compile(r"(?m)^(firing|resolved): (.*) \(docs/troubleshooting\.md#[a-z-]+\)$")
+LINE = re.compile(
+    r"(?m)^(firing|resolved): (.*) \(docs/troubleshooting\.md#[a-z-]+\)(?: <(.*)\|open in the console>)?$"
+)
+ENDED = re.compile(r"the page for (.*) has ended")
 NO_MEMBER, NO_LEADER = "no member of the cluster can be scraped", "there is no leader, and writes fail"
 PAGES = ("ArtemisServiceDown", "ArtemisClusterDown", "ArtemisNoLeader", "ArtemisStateDiffers")
 WAIT_S = 120
@@ -67,6 +73,7 @@ class Monitoring:
         (routes,) = snippets("Alertmanager", PAGE)
         routes, replaced = re.subn(r"https://chat\.example", f"http://{HOST}:{chat_port}", routes)
         assert replaced == 1
+        routes = routes.replace("http://127.0.0.1:8081", clusters[0].addresses["n1"].url)
         (directory / "alertmanager.yml").write_text(faster(routes))
         flags = [f"--config.file={directory}/alertmanager.yml", f"--storage.path={directory}/alertmanager"]
         flags += [f"--web.listen-address={HOST}:{alertmanager_port}", "--cluster.listen-address="]
@@ -103,11 +110,17 @@ class Monitoring:
             is_page = message["title"].split()[1] in PAGES
             assert (message.get("pretext") == "<!channel>") == (is_page and message["title"].startswith("firing"))
             if is_page == pages:
-                for status, summary in LINE.findall(message["text"]):
+                for status, text, _ in LINE.findall(message["text"]):
+                    assert not (status == "resolved" and "nothing serves" in text)
+                    summary = down(ended[1]) if (ended := ENDED.fullmatch(text)) else text
                     changes = found.setdefault((message["title"].rpartition(" in ")[2], summary), [])
                     if changes[-1:] != [status]:
                         changes.append(status)
         return found
+
+    def links(self):
+        """The link to the console, by the text of each line that the chat was sent."""
+        return {text: link for each in self.chat.messages[:] for _, text, link in LINE.findall(each["text"])}
 
     def wait_for_pages(self, expected):
         until(self.history, "the pages", WAIT_S, equals=expected)
@@ -205,6 +218,9 @@ def test_outages_page_once_and_ordinary_operations_page_nobody(tmp_path):
                 register(cluster, name)
             pages = {each: ["firing", "resolved"] for each in outages}
             watch.wait_for_pages(pages)
+            link = watch.links()[down("&lt;!everyone>")]
+            assert link == watch.links()["the page for &lt;!everyone> has ended"]
+            assert "<h1>&lt;!everyone&gt;</h1>" in httpx.get(link, trust_env=False).text
 
             # The new Prometheus has no data, so it has never seen a member.
             cluster.kill(*cluster.ids)
@@ -212,6 +228,59 @@ def test_outages_page_once_and_ordinary_operations_page_nobody(tmp_path):
             watch.wait_for_pages(pages | {("artemis", NO_MEMBER): ["firing"]})
             cluster.heal()
             watch.wait_for_pages(pages | {("artemis", NO_MEMBER): ["firing", "resolved"]})
+
+
+def stop_in_orderly_ways(cluster, watch, run):
+    """Stop programs under ``artemis run`` that exit with 130 or 143. Only ``standby`` is served afterwards."""
+    stops = {
+        "interrupt": (signal.SIGINT, "wrapper", ()),
+        "terminate": (signal.SIGTERM, "wrapper", ()),
+        "group": (signal.SIGTERM, "group", ()),
+        "primary": (signal.SIGTERM, "wrapper", ("--primary",)),
+        "standby": (signal.SIGINT, "group", ("--primary",)),
+    }
+    programs = {name: run(name, *options) for name, (_, _, options) in stops.items()}
+    for name in stops:
+        watch.wait_for(f'artemis:service_serving:max{{service_id="{name}"}} == 1')
+    run("standby", "--primary", name="b")
+    watch.wait_for('artemis:service_instances:max{service_id="standby",state="down"}')
+    for name, (number, to, _) in stops.items():
+        programs[name].send(number, to)
+        assert programs[name].wait() == 128 + number
+    artemis(cluster, "wait", "standby")
+
+
+def test_a_crash_and_an_expiry_beside_a_drained_machine_page_and_orderly_stops_do_not(tmp_path):
+    (config,) = snippets("Prometheus", PAGE)
+    cluster = Cluster(tmp_path / "cluster", arguments=["--region=local"])
+    with (
+        checked(cluster),
+        monitoring(tmp_path, config.replace("[payments]", "[]"), cluster) as watch,
+        ExitStack() as stack,
+    ):
+        run = partial(Wrapped, stack, tmp_path, ",".join(address.url for address in cluster.addresses.values()))
+        aborting = run("aborting")
+        stop_in_orderly_ways(cluster, watch, run)
+
+        register(cluster, "orders", "a", "127.0.0.2")
+        register(cluster, "orders", "b", "127.0.0.3")
+        artemis(cluster, "pull-out", "--ip", "127.0.0.2", "--reason", "update", "--yes")
+        register(cluster, "orders", "b", "127.0.0.3", lease_ttl_ms=1_000)
+        watch.wait_for('artemis:service_serving:max{service_id="aborting"} == 1')
+        aborting.send(signal.SIGABRT, to="program")
+        watch.wait_for('artemis:service_serving:max{service_id="orders"} == 0')
+        # A service that is only drained. Once it warns, a wrong page or warning about the others has had its time.
+        register(cluster, "drained", "a", "127.0.0.2")
+        warning = "artemis-services", "all instances of drained are pulled out; see 'artemis traffic'"
+        until(lambda: warning in watch.history(pages=False), "the warning", WAIT_S)
+        outages = [("artemis-services", down(name)) for name in ("orders", "aborting")]
+        assert watch.history() == {each: ["firing"] for each in outages}
+        assert [each for each in watch.history(pages=False) if each[0] == "artemis-services"] == [warning]
+        assert "crashed with signal SIGABRT" in artemis(cluster, "why", "aborting")
+
+        artemis(cluster, "dismiss", "aborting")
+        register(cluster, "orders", "b", "127.0.0.3")
+        watch.wait_for_pages({each: ["firing", "resolved"] for each in outages})
 
 
 def test_one_of_two_clusters_loses_its_quorum(tmp_path):

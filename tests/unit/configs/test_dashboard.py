@@ -63,9 +63,10 @@ def test_the_panels_of_the_services_show_what_current_members_report(tmp_path):
     current = {
         "artemis_services_state_age_seconds": 0.1,
         instances("fine", "up"): 3,
-        **{instances(name, "up"): 0 for name in ("broken", "lost", "abroad", "only-routes")},
+        **{instances(name, "up"): 0 for name in ("broken", "lost", "crashed", "abroad", "only-routes")},
         instances("broken", "failing"): 2,
         'artemis_service_lost{service_id="lost"}': 1,
+        'artemis_service_interrupted{service_id="crashed"}': 1,
         instances("abroad", "down"): 1,
         'artemis_service_failover_instances{service_id="abroad",always="false"}': 1,
     }
@@ -76,11 +77,11 @@ def test_the_panels_of_the_services_show_what_current_members_report(tmp_path):
         for name, value in values.items()
     }
     expected = {
-        "Not served": {"{}": 2},
+        "Not served": {"{}": 3},
         "Lost": {"{}": 1},
         "With failing instances": {"{}": 2},
         "In failover": {"{}": 1},
-        "Services that nothing serves": {'{service_id="broken"}': 1, '{service_id="lost"}': 1},
+        "Services that nothing serves": {f'{{service_id="{name}"}}': 1 for name in ("broken", "lost", "crashed")},
         "Instances that are not up": {
             '{service_id="broken",state="failing"}': 2,
             '{service_id="abroad",state="down"}': 1,

@@ -24,6 +24,7 @@ def member(name, services, age=CURRENT, job="artemis-services", up="1x60", **lab
         for what, value in {"up": "0x60", **values}.items():
             metric = {
                 "lost": "artemis_service_lost",
+                "interrupted": "artemis_service_interrupted",
                 "required": "artemis_service_required",
                 "failover": 'artemis_service_failover_instances{always="false"}',
                 "shop": 'artemis_service_owner{team="shop"}',
@@ -53,7 +54,7 @@ def expected_alert(counts):
         return "ArtemisServiceDegraded" if broken > own / 2 else None
     if "failover" in counts or "always" in counts:
         return "ArtemisServiceFailedOver" if own or "failover" in counts else None
-    if broken or "lost" in counts or ("required" in counts and not own):
+    if broken or "lost" in counts or "interrupted" in counts or ("required" in counts and not own):
         return DOWN
     if "starting" in counts:
         return "ArtemisServiceStarting"
@@ -71,7 +72,7 @@ def test_only_an_outage_pages():
 def test_each_combination_of_states_has_at_most_one_alert(tmp_path, serving):
     choices = [[{}, {name: count}] for name, count in (("failing", 2), ("down", 1), ("starting", 1), ("pulled-out", 1))]
     services = {}
-    for number, parts in enumerate(product(*choices, [{}, {"lost": 1}, {"required": 1}])):
+    for number, parts in enumerate(product(*choices, [{}, {"lost": 1}, {"interrupted": 1}, {"required": 1}])):
         services[f"s{number}"] = serving | {name: count for part in parts for name, count in part.items()}
     alerts = [(alert, name) for name, counts in services.items() if (alert := expected_alert(counts))]
     pages = [each for each in alerts if each[0] == DOWN]
@@ -113,7 +114,12 @@ def test_a_short_outage_and_an_unregistered_service_page_nobody(tmp_path):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("stale", [{"age": "10+15x60"}, {"age": "+Inf " * 60}, {"age": "0.1 _x60", "up": "0x60"}])
 def test_a_member_with_stale_state_neither_causes_nor_hides_a_page(tmp_path, stale):
-    old = {"recovered": {"failing": 1}, "dismissed": {"lost": 1}, "gone": {"down": 1}, "broken": {"up": 1}}
+    old = {
+        "recovered": {"failing": 1},
+        "dismissed": {"lost": 1, "interrupted": 1},
+        "gone": {"down": 1},
+        "broken": {"up": 1},
+    }
     new = {"recovered": {"up": 1}, "dismissed": {}, "broken": {"failing": 1}}
     check(tmp_path, cluster(new) | member("n3", old, **stale), {120: [(DOWN, "broken")], 600: [(DOWN, "broken")]})
 
