@@ -1,7 +1,7 @@
 """Turns changes into events: for the recorder, for its import of the replicated state, and for reads of that state.
 
 No event may contain a secret. So there are no values of keys, no digests of tokens, no definitions of checks, no user
-information or query in a URL, and of metadata only the names, apart from ``PUBLIC_METADATA``.
+information, query or options in a URL, and of metadata only the names, apart from ``PUBLIC_METADATA``.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from hashlib import blake2b
 from itertools import islice
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from artemis.api.service import crashes
 from artemis.api.service.checks.text import verdict_text
@@ -24,6 +25,7 @@ from artemis.api.service.events.model import (
     REVISION,
     ActionId,
     DeletedToken,
+    Event,
     FieldChange,
     Flag,
     InstanceEvent,
@@ -58,6 +60,11 @@ _URL_FIELDS = ("url", "health_check_url")
 _TOKEN_FIELDS = ("right", "services", "exact_services", "read_services", "read_keys", "write_keys", "locks", "issuer")
 _SCHEME = re.compile(r"(?:[A-Za-z][A-Za-z0-9+.-]*:)+//")
 _END_OF_PATH = re.compile(r"[?#;]")
+_START_OF_OPTIONS = re.compile(r"[,=\s]")
+"""Connection strings have options without a query: ``redis://h,password=…`` and ``host=db password=…``."""
+_NO_ADDRESS = "without an address"
+_MOVE = re.compile(r"was (.*?), is (.*?); (.*)", re.DOTALL)
+"""The detail of an event ``replaced``."""
 
 
 class Circumstances(Struct, frozen=True, gc=False):
@@ -214,7 +221,7 @@ def primary_event(first: ElectionObservation, last: ElectionObservation) -> Prim
 
 
 def public_url(url: str | None) -> str | None:
-    """A URL without its user information, parameters, query and fragment, any of which may have a password."""
+    """A URL without its user information, parameters, query, fragment and options, which may have a password."""
     if not url:
         return None
     scheme = _SCHEME.match(url)
@@ -225,7 +232,49 @@ def public_url(url: str | None) -> str | None:
     before, _, after = rest.rpartition("@")
     if _END_OF_PATH.search(before):
         return _clipped(f"{start}…")
-    return _clipped(start + _END_OF_PATH.split(after, maxsplit=1)[0])
+    return _without_options(_clipped(start + _END_OF_PATH.split(after, maxsplit=1)[0]))
+
+
+def without_secrets(event: Event) -> Event:
+    """An event without the options of its URLs, which version 0.8.0 stored. The same object if it has none."""
+    if not isinstance(event, InstanceEvent):
+        return event
+    url = _without_options(event.url)
+    changes = event.changes and tuple(map(_change_without_options, event.changes))
+    detail = event.detail
+    if event.event == "replaced" and detail is not None:
+        detail = _move_without_options(detail)
+    if (url, changes, detail) == (event.url, event.changes, event.detail):
+        return event
+    return replace(event, url=url, changes=changes, detail=detail)
+
+
+def _without_options(url: str | None) -> str | None:
+    if url is None or (start := _START_OF_OPTIONS.search(url)) is None:
+        return url
+    return url[: start.start()] or "…"
+
+
+def _change_without_options(change: FieldChange) -> FieldChange:
+    if change.field not in _URL_FIELDS:
+        return change
+    return _url_change(change.field, _without_options(change.before), _without_options(change.after))
+
+
+def _move_without_options(detail: str) -> str:
+    move = _MOVE.fullmatch(detail)
+    if move is None:
+        return detail
+    before, after, verdicts = move.groups()
+    if ", is " in after:  # one of the URLs contains the separator, so the text after the first one may be secret
+        after = "…"
+    before, after = (each if each == _NO_ADDRESS else _without_options(each) for each in (before, after))
+    return f"was {before}, is {after}; {verdicts}"
+
+
+def _url_change(field: str, before: str | None, after: str | None) -> FieldChange:
+    """The change between two public URLs. It has no values if only their secret parts differ."""
+    return FieldChange(field) if before == after else FieldChange(field, before, after)
 
 
 def _instance_changes(before: Instance, after: Instance) -> Iterator[FieldChange]:
@@ -236,8 +285,7 @@ def _instance_changes(before: Instance, after: Instance) -> Iterator[FieldChange
     for field in _URL_FIELDS:
         old, new = getattr(before, field), getattr(after, field)
         if (old or None) != (new or None):
-            old, new = public_url(old), public_url(new)
-            yield FieldChange(field) if old == new else FieldChange(field, old, new)
+            yield _url_change(field, public_url(old), public_url(new))
     if before.metadata != after.metadata:
         yield from _metadata_changes(before.metadata or {}, after.metadata or {})
 
@@ -275,7 +323,7 @@ def _primary_of(election: Election | None) -> str | None:
 def _endpoint(instance: Instance) -> str:
     if instance.ip and instance.port:
         return _clipped(address_of(instance.ip, instance.port)) or ""
-    return public_url(instance.url) or _clipped(instance.ip) or "without an address"
+    return public_url(instance.url) or _clipped(instance.ip) or _NO_ADDRESS
 
 
 def _verdict(health: InstanceHealth | None) -> str | None:
