@@ -168,7 +168,7 @@ def test_a_reader_in_a_pager_pauses_the_history_within_its_size():
             machine.history()
             assert machine.used_bytes("history*") <= 8 * MIB
         finding = "paused its history, because another process keeps a transaction open in history.sqlite"
-        until(lambda: finding in machine.http.get("/api/cluster/health").text)
+        until(lambda: finding in machine.http.get("/api/status/report").text)
         machine.readers.close()
         machine.expect_recording()
 

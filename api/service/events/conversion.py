@@ -62,6 +62,7 @@ _SCHEME = re.compile(r"(?:[A-Za-z][A-Za-z0-9+.-]*:)+//")
 _END_OF_PATH = re.compile(r"[?#;]")
 _START_OF_OPTIONS = re.compile(r"[,=\s]")
 """Connection strings have options without a query: ``redis://h,password=…`` and ``host=db password=…``."""
+_SECRET_OPTION = re.compile(r"(?:^|[,\s])(?:\w{0,20}password|pwd|secret|token)\s?=", re.IGNORECASE)
 _NO_ADDRESS = "without an address"
 _MOVE = re.compile(r"was (.*?), is (.*?); (.*)", re.DOTALL)
 """The detail of an event ``replaced``."""
@@ -228,9 +229,9 @@ def public_url(url: str | None) -> str | None:
     start = "" if scheme is None else scheme[0]
     rest = url[len(start) :]
     # A password may contain unescaped "/", "?" or "#", so everything before the last "@" may be one. If that "@" could
-    # also be in the query, what follows it may be secret too.
+    # also be in the query or an option, what follows it may be secret too.
     before, _, after = rest.rpartition("@")
-    if _END_OF_PATH.search(before):
+    if _END_OF_PATH.search(before) or _SECRET_OPTION.search(before):
         return _clipped(f"{start}…")
     return _without_options(_clipped(start + _END_OF_PATH.split(after, maxsplit=1)[0]))
 

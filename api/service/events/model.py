@@ -128,7 +128,7 @@ class InstanceEvent(_Event, frozen=True, tag=1):
     actor: Actor | None = None
     changes: tuple[FieldChange, ...] = ()
     detail: str | None = None
-    """The verdicts of the instance's checks, if they caused the event."""
+    """The verdicts of the instance's checks if they caused the event, or how an unregistered program has crashed."""
     url: str | None = None
     """Only if the instance has no ``ip``, or was permanent and is removed."""
     action: ActionId | None = None

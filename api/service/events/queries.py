@@ -10,8 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct, json
+from msgspec.structs import replace
 
 from artemis.api.service.events import schema
+from artemis.api.service.events.conversion import without_secrets
 from artemis.api.service.events.model import (
     LOG_ROW,
     REVISION,
@@ -304,7 +306,7 @@ def _extent(connection: Connection, horizon_name: str, subject_horizon_ms: int) 
 
 def _decode_rows(text: str | None) -> list[Row]:
     """Decode the JSON arrays of rows, which are separated by commas."""
-    return _rows_decoder.decode(f"[{text or ''}]")
+    return [replace(row, event=without_secrets(row.event)) for row in _rows_decoder.decode(f"[{text or ''}]")]
 
 
 def _json(value: object) -> str:

@@ -75,7 +75,7 @@ class OutageReport:
                 continue
             seen.add(key)
             if event.event in ("expired", "unregistered", "check-removed"):
-                finding = removal_finding(key, event.event, row.at, event.address, event.actor)
+                finding = removal_finding(key, event.event, row.at, event.address, event.actor, detail=event.detail)
                 findings.append(_with_deletion(finding, event.deleted_token, may_list_tokens=may_list_tokens))
         return findings
 

@@ -293,6 +293,9 @@ async def test_any_service_id_has_a_history_of_its_own(member, name):
         ("http://ann:SEC/RET@db/#SECRET", "http://db/"),
         ("http://db/?mail=ann@SECRET", "http://…"),
         ("ann:SECRET@db:5432", "db:5432"),
+        ("redis://db,password=SEC@RET", "redis://…"),
+        ("host=db password=SEC@RET", "…"),
+        ("redis://ann:SE,CR=ET@db", "redis://db"),
     ],
 )
 def test_a_url_loses_what_may_be_a_password(url, shown):

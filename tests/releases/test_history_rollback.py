@@ -1,0 +1,88 @@
+"""A history survives an upgrade, a rollback during which the release writes and evicts, and a second upgrade."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+from packaging.version import Version
+
+from jepsen_lite.cluster import free_ports
+from jepsen_lite.waiting import until
+from tests.releases.installation import Installation, as_cases
+from tests.releases.writes import instance
+from tools.releases import releases
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SIZE_BYTES = 8 * 1024 * 1024
+SECRET_URL = "redis://cache.example,password=SECRET"
+
+
+def history(node, **query):
+    def current():
+        found = node.http.get("/api/history", params={"limit": 1_000, **query}).json()
+        return None if "degraded" in found else found
+
+    return until(current)
+
+
+def send(node, action, instances):
+    body = {"instances": instances}
+    assert node.http.post(f"/api/registry/{action}", json=body).json()["response_status"]["status"] == "success"
+
+
+def outage(node, service_id, **fields):
+    for action in ("register", "unregister", "register"):
+        send(node, action, [instance(service_id, "a") | {"lease_ttl_ms": 3_600_000, **fields}])
+    assert [each["serving"] for each in history(node, service=service_id)["events"]] == [1, 0, 1]
+
+
+def run_jobs(node, prefix, thousands):
+    """Fill the history with short-lived services, whose eviction frees the ids of their subjects."""
+    for batch in range(thousands):
+        instances = [instance(f"{prefix}-{batch}-{number}", "a") for number in range(1_000)]
+        send(node, "register", instances)
+        send(node, "unregister", instances)
+        history(node, limit=1)
+
+
+@pytest.mark.parametrize(
+    "release", as_cases([each for each in releases() if Version(each.version) >= Version("0.8.0")])
+)
+def test_each_version_reads_and_continues_what_the_other_has_recorded(release, current, tmp_path):
+    old, ports = Installation(release.install()), free_ports(2)
+    size = f"--history-bytes={SIZE_BYTES}"
+    with old.node(tmp_path, ports, size) as node:
+        run_jobs(node, "first", 10)
+        outage(node, "cache", ip=None, port=None, url=SECRET_URL)
+        outage(node, "before")
+        recorded = {"before": history(node, service="before")["events"]}
+
+    with current.node(tmp_path, ports, size, f"--upgrade-hold={release.version}") as node:
+        assert history(node, service="before")["events"] == recorded["before"]
+        assert {each["url"] for each in history(node, service="cache")["events"]} == {"redis://cache.example"}
+        outage(node, "upgraded")
+        recorded["upgraded"] = history(node, service="upgraded")["events"]
+
+    with old.node(tmp_path, ports, size) as node:
+        assert {name: history(node, service=name)["events"] for name in recorded} == recorded
+        run_jobs(node, "second", 12)
+        outage(node, "rolled-back")
+        recorded["rolled-back"] = history(node, service="rolled-back")["events"]
+        latest, evicted = history(node), history(node, service="first-0-0")
+        assert (evicted["events"], evicted["complete_since"] > 0) == ([], True)
+
+    with current.node(tmp_path, ports, size) as node:
+        assert {name: history(node, service=name)["events"] for name in recorded} == recorded
+        found = history(node)
+        assert (found["events"], found["complete_since"]) == (latest["events"], latest["complete_since"])
+        run_jobs(node, "third", 12)
+        outage(node, "again")
+        assert "gaps" not in history(node, service="again")
+        assert history(node, limit=1)["complete_since"] > latest["complete_since"]
+        assert sum(path.stat().st_size for path in node.data_dir.glob("history*")) <= SIZE_BYTES
+
+    assert not (node.data_dir / "history-previous.sqlite").exists()
+    assert "history" not in " ".join(line for line in node.log_path.read_text().splitlines() if "WARN" in line.upper())
+    with closing(sqlite3.connect(node.data_dir / "history.sqlite")) as connection:
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
