@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 import sys
 import textwrap
+import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
@@ -86,11 +87,12 @@ class CostReport(msgspec.Struct, frozen=True, kw_only=True):
         return "\n".join(lines)
 
 
-def sample(cluster: System, workload: Workload, connections: int, seconds: float) -> Cost:
-    """Drive the leader with wrk."""
+def sample(cluster: System, workload: Workload, connections: int, seconds: float, settle_s: float = 0) -> Cost:
+    """Drive the leader with wrk. The CPU time includes ``settle_s`` more, for work that the nodes defer."""
     leader = cluster.leader()
     before_us = cluster_cpu_us(cluster)
     found = cluster.drive(leader, workload, connections, seconds)
+    time.sleep(settle_s)
     return Cost((cluster_cpu_us(cluster) - before_us) / found.requests, found.per_second, found.bytes_per_answer)
 
 

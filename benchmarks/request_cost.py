@@ -1,8 +1,9 @@
 """``python -m benchmarks request-cost --against VERSION``: the CPU time of single requests, relative to a release.
 
 Two clusters of three nodes run side by side, one of each version. wrk sends the requests of ``peers`` to their leaders
-in turn, one second at a time, so that both meet the same load on the machine. The CPU time is that of all three nodes,
-including the kernel's. Each ratio is the median over the pairs of samples.
+in turn, for a few seconds at most, so that both meet the same load on the machine. The CPU time is that of all three
+nodes, including the kernel's, and for writes including what the history does afterwards. Each ratio is the median
+over the pairs of samples.
 
 ``--only miss`` measures the reads that a cache of responses can only slow down, because no query is sent twice.
 ``--only write`` measures writes of keys.
@@ -20,6 +21,7 @@ from functools import partial
 import click
 import msgspec
 
+from artemis.api.service.events.recorder import ROUND_INTERVAL_S
 from benchmarks import cache_misses, consul_load, key_writes, peers, wrk
 from benchmarks.cpu_cost import alternate, sample
 from benchmarks.registry_load import Artemis
@@ -35,6 +37,9 @@ WORKLOADS = {**peers.OPERATIONS, **cache_misses.OPERATIONS, **key_writes.OPERATI
 OPERATIONS = ("look up 10, linearizable", "look up 10, stale", "heartbeat of one", "register one")
 """The default. Registrations come last, because they empty the caches and cause snapshots."""
 WARM_UP_S = 3
+RECORDED = ("register one", *key_writes.OPERATIONS)
+RECORDED_SAMPLE_S = (3, 1.2 * ROUND_INTERVAL_S)
+"""For writes that the history records: how long they are sent, and how long it then gets to write its queue."""
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,7 +86,8 @@ def compare(earlier: Artemis, ours: Artemis, operation: str, connections: int, r
     if operation in cache_misses.OPERATIONS:
         for cluster in (earlier, ours):  # fills the caches, so that the samples include evictions
             sample(cluster, workload, connections, WARM_UP_S)
-    samplers = [partial(sample, cluster, workload, connections, 1) for cluster in (earlier, ours)]
+    durations_s = RECORDED_SAMPLE_S if operation in RECORDED else (1, 0)
+    samplers = [partial(sample, cluster, workload, connections, *durations_s) for cluster in (earlier, ours)]
     pairs = list(zip(*alternate(samplers, rounds), strict=True))
     ratios = [new.cpu_us / old.cpu_us for old, new in pairs]
     print(f"{operation}, {connections}:", *(f"{ratio:.2f}" for ratio in ratios), file=sys.stderr, flush=True)

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from functools import cache
 from hashlib import blake2b
 from itertools import islice
+from operator import attrgetter
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
@@ -57,6 +58,7 @@ _WITHOUT_CAUSE: dict[str, InstanceEventName] = {"new": "registered", "change": "
 """Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
 _PLAIN_FIELDS = ("ip", "port", "status", "zone_id", "group_id", "machine_name", "protocol")
 _URL_FIELDS = ("url", "health_check_url")
+_shown_fields = attrgetter(*_PLAIN_FIELDS, *_URL_FIELDS)
 _TOKEN_FIELDS = ("right", "services", "exact_services", "read_services", "read_keys", "write_keys", "locks", "issuer")
 _SCHEME = re.compile(r"(?:[A-Za-z][A-Za-z0-9+.-]*:)+//")
 _END_OF_PATH = re.compile(r"[?#;]")
@@ -100,7 +102,10 @@ def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = 
     changes: list[FieldChange] = []
     if former is not None and former.encoded != encoded:
         before = former.instance
-        changes += _instance_changes(before, instance)
+        if _shown_fields(before) != _shown_fields(instance):
+            changes += _field_changes(before, instance)
+        if before.metadata != instance.metadata:
+            changes += _metadata_changes(before.metadata or {}, instance.metadata or {})
         # A registration with another address restarts the checks, which the change reports as their failure.
         has_moved = (before.ip, before.port, before.url) != (instance.ip, instance.port, instance.url)
         if has_moved and name in ("check-failed", "check-passed"):
@@ -278,7 +283,7 @@ def _url_change(field: str, before: str | None, after: str | None) -> FieldChang
     return FieldChange(field) if before == after else FieldChange(field, before, after)
 
 
-def _instance_changes(before: Instance, after: Instance) -> Iterator[FieldChange]:
+def _field_changes(before: Instance, after: Instance) -> Iterator[FieldChange]:
     for field in _PLAIN_FIELDS:
         old, new = getattr(before, field), getattr(after, field)
         if (old or None) != (new or None):
@@ -287,8 +292,6 @@ def _instance_changes(before: Instance, after: Instance) -> Iterator[FieldChange
         old, new = getattr(before, field), getattr(after, field)
         if (old or None) != (new or None):
             yield _url_change(field, public_url(old), public_url(new))
-    if before.metadata != after.metadata:
-        yield from _metadata_changes(before.metadata or {}, after.metadata or {})
 
 
 def _metadata_changes(before: Mapping[str, str | None], after: Mapping[str, str | None]) -> Iterator[FieldChange]:
