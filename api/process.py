@@ -71,6 +71,7 @@ from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, inst
 from artemis.api.service.endpoints import address_of
 from artemis.api.service.events.disk import make_room
 from artemis.api.service.events.recorder import Recorder
+from artemis.api.service.events.store import Store
 from artemis.api.service.identity.findings import issuer_findings
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.workers.pool import WorkerPool
@@ -298,7 +299,7 @@ def _parts(
 
     def start_recording(node: ConsensusNode) -> None:
         nonlocal recorder
-        recorder = Recorder.in_directory(node, _now_ms, config.data_dir, config.history_bytes)
+        recorder = Recorder(node, _now_ms, _history_store(config, node))
         reloader.deployment.job_findings.append(partial(_history_findings, recorder, config.node_id))
         metrics.register(CallbackCollector(history_metrics, recorder))
         tasks.append(asyncio.ensure_future(recorder.run()))
@@ -378,6 +379,10 @@ def _parts(
         drain=drain,
         on_wake=ConsensusNode.on_peer_message,
     )
+
+
+def _history_store(config: Config, node: ConsensusNode) -> Store | None:
+    return Store(config.data_dir, config.history_bytes, node.has_journal_failed) if config.history_bytes else None
 
 
 def _history_findings(recorder: Recorder, node_id: str) -> list[HealthFinding]:

@@ -20,7 +20,7 @@ import httpx
 
 from artemis.api.config.sources import load
 from artemis.api.service.events.conversion import Circumstances, instance_row
-from artemis.api.service.events.disk import PAGE_BYTES, Allowance, DiskBudget
+from artemis.api.service.events.disk import FILE_NAME, PAGE_BYTES, Allowance, DatabaseFiles
 from artemis.api.service.events.model import Mark, Row
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S, Level, encode_row
 from artemis.api.service.events.store import Store
@@ -98,7 +98,7 @@ def fill(directory: Path, size_bytes: int, count: int, *, jobs: int = 0) -> str:
 
 def _evict(directory: Path) -> str:
     """Open the history with an allowance that is ``EVICTED_BYTES`` too small, and describe the eviction."""
-    before_bytes = DiskBudget(directory, 0).used_bytes()
+    before_bytes = DatabaseFiles(directory / FILE_NAME).size_bytes()
     size_bytes = before_bytes - EVICTED_BYTES
     while Allowance(size_bytes).pages_bytes < before_bytes - EVICTED_BYTES:
         size_bytes += PAGE_BYTES

@@ -118,6 +118,10 @@ class RegistryNode:
             return replace(status, reasons=reasons, joined=False)
         return status
 
+    def has_journal_failed(self) -> bool:
+        """Whether a write of the journal has failed, and no repair has succeeded since."""
+        return self._engine.journal.failure is not None
+
     def serving_status(self) -> ServingStatus:
         """Return the part of the status that requests need."""
         return self._engine.readiness.serving_status()

@@ -100,10 +100,11 @@ class Machine(ExitStack):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
         return bool(self.readers.enter_context(subprocess.Popen(command, **pipes)).stdout.readline())
 
-    def register(self, count=1):
-        """Whether the member accepts a write. The log gets 80 bytes for each instance, and the history a page."""
+    def register(self, count=1, metadata_bytes=0):
+        """Whether the member accepts a write."""
         self.writes += 1
         common = {"instance_id": "a", "ip": "10.0.0.1", "port": self.writes, "url": "http://a/", "status": "up"}
+        common["metadata"] = {"filler": "x" * metadata_bytes}
         instances = [
             {"service_id": f"service-{number}", "lease_ttl_ms": 3_600_000, **common} for number in range(count)
         ]
@@ -134,7 +135,7 @@ class Machine(ExitStack):
 
 
 @pytest.mark.ci_sample(2)
-@pytest.mark.parametrize("state", ["read", "idle", "busy", "stopped"])
+@pytest.mark.parametrize("state", ["read", "long log", "idle", "stopped"])
 @on_volume(240)
 def test_the_history_gives_way_when_another_file_takes_the_rest_at_once(state):
     with Machine(256 * MIB) as machine:
@@ -144,15 +145,15 @@ def test_the_history_gives_way_when_another_file_takes_the_rest_at_once(state):
         machine.expect_recording()
         assert machine.used_bytes("history*") > 120 * MIB
         assert state != "read" or machine.open_reader()
-        if state == "busy":
-            machine.expect_writes(5_000)
+        if state == "long log":  # after a failed write, it needs room for a copy of its segment
+            until(lambda: machine.register(100, 10_000) and machine.used_bytes("journal-*") > 50 * MIB)
         if state == "stopped":
             with machine.stopped():
                 machine.leave_free(0)
         else:
             machine.leave_free(0)
-        if state != "busy":
-            until(lambda: shutil.disk_usage(machine.volume).free >= 64 * MIB, seconds=PROMISED_S)
+        if state != "long log":
+            until(lambda: shutil.disk_usage(machine.volume).free >= 40 * MIB, seconds=PROMISED_S)
         machine.expect_writes(1_000)
         machine.expect_recording()
 

@@ -17,14 +17,15 @@ BATCH_SIZE = 100
 @click.command(cls=CliCommand, short_help="List the services that lost all instances.")
 @click.argument("text", default="")
 @single_option("--team", metavar="TEAM", help="Only the services of this team, or with - those without one.")
-def lost(text: str, team: str | None) -> None:
+@click.option("--interrupted", is_flag=True, help="List the services whose last serving instance has failed instead.")
+def lost(text: str, team: str | None, interrupted: bool) -> None:
     """List the services that lost all their instances within the last hour, or those whose name contains TEXT.
 
     LIVED is the time for which the service was alive, the longest first. PEAK is the most instances that it had.
 
     Example: artemis lost pay
     """
-    result = read("lost-services", text=text, team=team, limit=1000)
+    result = read("lost-services", text=text, team=team, interrupted="true" if interrupted else None, limit=1000)
     rows = [
         (
             row["service_id"],

@@ -50,7 +50,7 @@ class Chart(NamedTuple):
     serving: list[int | None]
     """None for an interval of which this member has no record."""
     gaps: list[Gap]
-    """The periods in which the number may have been lower than ``serving`` says."""
+    """The periods in which the number may have been lower than ``serving`` says, including what is not written yet."""
     actions: list[Row]
     has_more_actions: bool
     problem: str | None
@@ -67,7 +67,7 @@ class ChartService:
     async def chart(self, service_id: str, period: Period) -> Chart:
         """The chart of a service (canonical id), which the caller may read."""
         # Before the database is read, so that it is not newer than the levels.
-        current = await serving_now(self._node, service_id)
+        current, revision = await serving_now(self._node, service_id), self._node.registry.revision
         # The clock of the leader, which stamps the entries, may be ahead of this node's.
         now_s = max(self._clock.now_ms(), self._node.registry.at_ms) // 1000
         since_s = now_s - now_s % period.step_s - (period.points - 1) * period.step_s
@@ -76,8 +76,12 @@ class ChartService:
         gaps: list[Gap] = []
         if stored.found is not None:
             window = _Window(since_s * 1000, now_s * 1000 + 1000, period)
-            serving = window.minimums(_spans(stored.found, current, window, is_behind=bool(stored.problem)))
+            mark = stored.found.extent.mark
+            is_behind = bool(stored.problem) and mark.revision < revision
+            serving = window.minimums(_spans(stored.found, current, window, is_behind=is_behind))
             gaps = stored.found.extent.gaps_within(window.since_ms, INT64_MAX)
+            if is_behind:
+                gaps.append(Gap(min(mark.at_ms, window.last_interval_ms), 0, window.now_ms))
         query = HistoryQuery(service_id, "", since_s * 1000, ACTIONS_MAX, collapse=True, has_instances=False)
         actions = await self._search.page(query)
         return Chart(
@@ -152,13 +156,14 @@ def _spans(levels: Levels, current: int | None, window: _Window, *, is_behind: b
 
     # The last level by time is not the last one in the log if a clock was wrong. The state has the true one.
     ahead = [level for level in levels.rows if level.start_s * 1000 >= window.now_ms]
-    if ahead and current is not None:
-        # The time of those changes is unknown, so the true number is certain only for the present.
-        if earlier is None and ahead[0].first:
+    if (ahead or is_behind) and current is not None:
+        # The time of the last change is unknown, so the true number is certain only for the present.
+        if earlier is None and ahead and ahead[0].first:
             earlier = ahead[0].first
-        past = _between(previous_ms, window.last_interval_ms, earlier, None, extent)
+        unchanged = None if levels.rows else current
+        past = _between(previous_ms, window.last_interval_ms, earlier, unchanged, extent)
         return [*spans, *past, _Span(window.last_interval_ms, window.now_ms, current)]
-    if not is_behind and not extent.gaps_within(previous_ms, window.now_ms):
+    if not extent.gaps_within(previous_ms, window.now_ms):
         earlier = current
     return spans + _between(previous_ms, window.now_ms, earlier, current, extent)
 

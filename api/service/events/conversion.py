@@ -64,7 +64,10 @@ _SCHEME = re.compile(r"(?:[A-Za-z][A-Za-z0-9+.-]*:)+//")
 _END_OF_PATH = re.compile(r"[?#;]")
 _START_OF_OPTIONS = re.compile(r"[,=\s]")
 """Connection strings have options without a query: ``redis://h,password=…`` and ``host=db password=…``."""
-_SECRET_OPTION = re.compile(r"(?:^|[,\s])(?:\w{0,20}password|pwd|secret|token)\s?=", re.IGNORECASE)
+_OPTION = re.compile(r"[,\s][\w.-]{1,100}\s{0,10}=")
+_FIRST_OPTION = re.compile(r"[\w.-]+\s*=")
+_USER_AND_PASSWORD = re.compile(r"[^:\[,=\s]*:(?!\d+[,/\s])")
+"""The start of user information, as opposed to that of a host with a port."""
 _NO_ADDRESS = "without an address"
 _MOVE = re.compile(r"was (.*?), is (.*?); (.*)", re.DOTALL)
 """The detail of an event ``replaced``."""
@@ -236,9 +239,16 @@ def public_url(url: str | None) -> str | None:
     # A password may contain unescaped "/", "?" or "#", so everything before the last "@" may be one. If that "@" could
     # also be in the query or an option, what follows it may be secret too.
     before, _, after = rest.rpartition("@")
-    if _END_OF_PATH.search(before) or _SECRET_OPTION.search(before):
+    if _END_OF_PATH.search(before) or _ends_in_option(before, has_scheme=scheme is not None):
         return _clipped(f"{start}…")
     return _without_options(_clipped(start + _END_OF_PATH.split(after, maxsplit=1)[0]))
+
+
+def _ends_in_option(text: str, *, has_scheme: bool) -> bool:
+    """Whether the text before an "@" is an address with options, such as ``h:6379,auth=a``, and not a user's."""
+    if not has_scheme and _FIRST_OPTION.match(text):
+        return True
+    return _OPTION.search(text) is not None and _USER_AND_PASSWORD.match(text) is None
 
 
 def without_secrets(event: Event) -> Event:

@@ -54,14 +54,19 @@ def _is_schema_damaged(connection: sqlite3.Connection | None) -> bool:
         return False
     try:
         found = dict(connection.execute(_DEFINITIONS))
+        ((version,),) = connection.execute("PRAGMA user_version")
     except UnicodeError:
         return True
     except sqlite3.Error:
         return False
+    if not found and not version:  # a new file
+        return False
+    if not all(isinstance(name, str) for name in found):
+        return True
     with closing(sqlite3.connect(":memory:")) as intact:
         intact.executescript(schema.TABLES)
         required = dict(intact.execute(_DEFINITIONS))
         for statement in schema.ADDITIONS.values():
             intact.execute(statement)
         added = {name: text for name, text in intact.execute(_DEFINITIONS) if name in found}
-    return bool(found) and any(found.get(name) != text for name, text in (required | added).items())
+    return any(found.get(name) != text for name, text in (required | added).items())

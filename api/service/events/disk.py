@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -21,9 +22,9 @@ SIZE_BYTES_MIN = MIB
 RESERVE_BYTES_MAX = 1024 * MIB
 """The history leaves this much free for the log and the snapshots, or a third of a smaller volume."""
 LOG_REPAIR_BYTES = 72 * MIB
-"""To start, or to recover from a full disk, a member copies the newest segment of its log: 64 MiB and one batch."""
+"""To recover from a failed write, a member copies the newest segment of its log: 64 MiB and one batch."""
 GIVE_WAY_S = 3.0
-"""For how long the log may be short of space while the history tries to shrink. Then the history is deleted."""
+"""How long the history tries to shrink, or waits for room, before it is deleted."""
 MEASURE_INTERVAL_S = 0.25
 """How often the free space is measured during a long write."""
 
@@ -109,8 +110,12 @@ class Allowance(NamedTuple):
 class DiskBudget:
     """Decides how large the history may be, from its setting and the free space. Its methods block."""
 
-    def __init__(self, directory: Path | None, size_bytes: int) -> None:
-        """``directory``: None for a database in memory, which always has ``size_bytes``."""
+    def __init__(self, directory: Path | None, size_bytes: int, has_log_failed: Callable[[], bool]) -> None:
+        """``directory``: None for a database in memory. ``size_bytes`` includes the write-ahead log.
+
+        ``has_log_failed`` is called in the writer's thread.
+        """
+        self._has_log_failed = has_log_failed
         self.files = None if directory is None else DatabaseFiles(directory / FILE_NAME)
         self.allowance = Allowance(size_bytes)
         """As of the last measurement that left any room."""
@@ -119,7 +124,7 @@ class DiskBudget:
         self._setting_bytes = size_bytes
         self._measured_at = 0.0
         self._short_since: float | None = None
-        """Since when the log has been short of space, in monotonic seconds."""
+        """Since when the log has been short of space or the history has had no room, in monotonic seconds."""
 
     def used_bytes(self) -> int:
         self.measured_bytes = 0 if self.files is None else self.files.size_bytes()
@@ -140,22 +145,23 @@ class DiskBudget:
         self._measured_at = now = time.monotonic()
         if self.files is None:
             return True
-        space = _Space.of(self.files.path.parent)
+        space = _Space.of(self.files.path.parent, self._has_log_failed())
         if self.used_bytes() + space.spare_bytes < self._setting_bytes and previous_of(self.files).path.exists():
             previous_of(self.files).delete()
-            space = _Space.of(self.files.path.parent)
+            space = _Space.of(self.files.path.parent, self._has_log_failed())
 
-        if not space.is_log_short:
+        used_bytes = self.used_bytes()
+        room_bytes = min(self._setting_bytes, used_bytes + space.spare_bytes)
+        has_room = room_bytes >= min(SIZE_BYTES_MIN, self._setting_bytes)
+        if has_room:
+            self.allowance = Allowance(room_bytes)
+        elif space.is_log_short or not used_bytes:
+            return False
+        if has_room and not space.is_log_short:
             self._short_since = None
         elif self._short_since is None:
             self._short_since = now
-        elif now - self._short_since >= GIVE_WAY_S:
-            return False
-        room_bytes = min(self._setting_bytes, self.used_bytes() + space.spare_bytes)
-        if room_bytes < min(SIZE_BYTES_MIN, self._setting_bytes):
-            return False
-        self.allowance = Allowance(room_bytes)
-        return True
+        return self._short_since is None or now - self._short_since < GIVE_WAY_S
 
 
 class _Space(NamedTuple):
@@ -167,9 +173,10 @@ class _Space(NamedTuple):
     """Whether writes fail, or soon may, so that the history cannot take its time."""
 
     @classmethod
-    def of(cls, directory: Path) -> _Space:
+    def of(cls, directory: Path, has_log_failed: bool) -> _Space:
         usage = shutil.disk_usage(directory)
-        repair_bytes = min(LOG_REPAIR_BYTES, usage.total // 2)  # a larger segment cannot be copied in any case
+        # A segment of more than half the volume cannot be copied in any case.
+        repair_bytes = min(LOG_REPAIR_BYTES, usage.total // 2) if has_log_failed else 0
         reserve_bytes = max(repair_bytes, min(RESERVE_BYTES_MAX, usage.total // 3))
         return cls(usage.free - reserve_bytes, usage.free < max(repair_bytes, reserve_bytes // 2))
 

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextvars import Context
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from artemis.api.service.clock import WallClock
@@ -93,13 +92,6 @@ class Recorder:
         self._is_running = False
         if store is not None:
             self._start(store)
-
-    @classmethod
-    def in_directory(
-        cls, node: ReplicatedRegistry, now_ms: Callable[[], int], directory: Path, size_bytes: int
-    ) -> Recorder:
-        """A recorder with a file of at most ``size_bytes``, or none if that is 0."""
-        return cls(node, now_ms, Store(directory, size_bytes) if size_bytes else None)
 
     @property
     def disk_bytes(self) -> int:

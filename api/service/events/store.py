@@ -7,6 +7,7 @@ Every failure is raised as a ``StoreUnusable``.
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
@@ -30,6 +31,8 @@ from artemis.api.service.events.schema import EncodedRow, Level, Registrant
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
 MEMORY_BYTES = 64 * MIB
@@ -44,9 +47,11 @@ _encoder = json.Encoder()
 class Store:
     """One database. One thread may write while another one reads."""
 
-    def __init__(self, directory: Path | None, size_bytes: int = MEMORY_BYTES) -> None:
-        """``directory``: None for a database in memory. ``size_bytes`` includes the write-ahead log."""
-        self.budget = DiskBudget(directory, size_bytes)
+    def __init__(
+        self, directory: Path | None, size_bytes: int = MEMORY_BYTES, has_log_failed: Callable[[], bool] = lambda: False
+    ) -> None:
+        """The arguments are those of ``DiskBudget``."""
+        self.budget = DiskBudget(directory, size_bytes, has_log_failed)
         self._files = self.budget.files
         self._connection: Connection | None = None
         self._descriptor: int | None = None
@@ -74,6 +79,7 @@ class Store:
                 self._set_aside()
             progress = self._load()
             if progress is None or progress.cluster_id not in ("", cluster_id):
+                logger.warning("%s is of another cluster or version, or damaged, and is set aside", FILE_NAME)
                 self._set_aside()
                 progress = self._load() or Progress()
             progress.cluster_id = cluster_id

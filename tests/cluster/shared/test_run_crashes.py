@@ -40,6 +40,7 @@ def outcome(client, service):
         assert reason["code"] == "unregistered"
         query = {"service": service, "interrupted": "true"}
         rows = client.request("/api/lost-services", query=query).content["services"]
+        assert (service in artemis("lost", "--interrupted", service).split()) == bool(rows)
         return reason["text"].partition("because it crashed with ")[2].rstrip("."), bool(rows)
 
     return read

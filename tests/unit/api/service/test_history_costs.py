@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from artemis.api.service.events import disk, recorder, store
+from artemis.api.service.events.chart import PERIODS
 from artemis.api.service.events.model import Flag
 from artemis.management import sweep
 from artemis.management.edits import Begin, Manage
@@ -53,6 +54,22 @@ async def churn(member, rounds, count=300):
         register(member, *[at("lab", "busy", metadata={"version": f"{round_number}.{each}"}) for each in range(count)])
         await member.sync()
         assert member.disk_bytes() <= member.size_bytes
+
+
+async def test_the_chart_of_a_paused_history_ends_with_the_true_level_and_a_gap(member):
+    register(member, at("lab", "orders"))
+    await member.sync()
+    with outsider(member):
+        await churn(member, 10)
+        unregister(member, at("lab", "orders"), after_ms=300_000)
+        outage_ms = member.now_ms()
+        member.cluster.advance(300_000)
+        chart = await member.charts.chart("orders", PERIODS["1h"])
+        (gap,) = chart.gaps
+        assert gap.since_ms <= outage_ms < member.now_ms() < gap.until_ms
+        assert chart.serving[-2:] == [1, 0]
+    chart = await member.charts.chart("orders", PERIODS["1h"])
+    assert (chart.gaps, chart.serving[-7:]) == ([], [1, *[0] * 6])
 
 
 @pytest.mark.parametrize(
@@ -112,24 +129,40 @@ async def test_an_idle_history_shrinks_and_keeps_its_newest_events(member, monke
     assert len(await names(member, "quiet")) == 3
 
 
-async def test_a_history_that_cannot_shrink_is_deleted_only_if_the_log_needs_the_space(member, monkeypatch):
-    member.size_bytes = 64 * MIB
+@pytest.mark.parametrize(("has_log_failed", "enough_mib", "short_mib"), [(False, 70, 45), (True, 80, 70)])
+async def test_a_history_that_cannot_shrink_is_deleted_only_if_the_log_needs_the_space(
+    member, monkeypatch, has_log_failed, enough_mib, short_mib
+):
+    member.size_bytes = 128 * MIB
     member.start()
+    member.store.budget._has_log_failed = lambda: has_log_failed
     await outage(member, "quiet")
     with closing(sqlite3.connect(member.path)) as connection, connection:
-        connection.execute("INSERT INTO meta VALUES ('ballast', zeroblob(?))", (40 * MIB,))
+        connection.execute("INSERT INTO meta VALUES ('ballast', zeroblob(?))", (60 * MIB,))
     monkeypatch.setattr(disk, "GIVE_WAY_S", 0)
     with outsider(member), member.path.open("rb") as opened:
-        leave_free(member, monkeypatch, 80 * MIB)
+        leave_free(member, monkeypatch, enough_mib * MIB)
         for _ in range(3):
             await outage(member, "orders")
         assert len(await names(member, "quiet")) == 3
 
-        leave_free(member, monkeypatch, 70 * MIB)
+        leave_free(member, monkeypatch, short_mib * MIB)
         for _ in range(2):
             await member.sync()
-        assert (member.disk_bytes(), member.recorder.disk_bytes, opened.read()) == (0, 0, b"")
+        assert opened.read() == b"", "the space is free although the file is open"
+        assert member.recorder.disk_bytes == member.disk_bytes() < MIB
         assert "nearly full" in next(member.recorder.problems())
+
+
+async def test_a_brief_lack_of_room_deletes_nothing_unless_the_log_is_short_of_space(member, monkeypatch):
+    monkeypatch.setattr(disk, "GIVE_WAY_S", 3_600)
+    await outage(member, "orders")
+    leave_free(member, monkeypatch, 85 * MIB)
+    assert len(await names(member, "orders")) == 3
+    assert member.disk_bytes()
+    monkeypatch.setattr(disk, "GIVE_WAY_S", 0)
+    await member.sync()
+    assert not member.disk_bytes()
 
 
 async def test_deleting_the_history_leaves_a_linked_copy_whole(member, monkeypatch, tmp_path):
@@ -224,6 +257,19 @@ async def test_a_header_with_an_unknown_format_counts_as_damage(member, offset):
     assert (member.directory / disk.PREVIOUS_FILE_NAME).exists()
 
 
+@pytest.mark.parametrize(
+    "statement",
+    ["DELETE FROM sqlite_master", "UPDATE sqlite_master SET name = CAST(name AS BLOB) WHERE name = 'horizons'"],
+)
+async def test_a_schema_that_lacks_a_definition_counts_as_damage(member, statement):
+    await outage(member, "orders")
+    member.close()
+    with closing(sqlite3.connect(member.path)) as connection:
+        connection.executescript(f"PRAGMA writable_schema = ON; {statement}")
+    await overwritten(member, 0, ord("S"))
+    assert "its file was damaged" in next(member.recorder.problems())
+
+
 async def test_a_generic_error_of_an_intact_file_is_no_damage(member):
     await outage(member, "orders")
     found, problem = await member.recorder.read(lambda connection: connection.execute("SELECT missing FROM events"))
@@ -240,7 +286,7 @@ async def test_recording_resumes_whichever_byte_of_the_header_or_the_schema_is_d
     member.close()
     intact, log = member.path.read_bytes(), list(member.cluster.log)
     schema_offset = intact.index(b"CREATE ", 100) - 40
-    for offset in [*range(100), *random.sample(range(schema_offset, disk.PAGE_BYTES), 150)]:
+    for offset in [*range(112), *random.sample(range(schema_offset, disk.PAGE_BYTES), 150)]:
         member.close()
         member.path.write_bytes(intact)
         member.cluster.log[:] = log

@@ -139,6 +139,7 @@ async def test_the_history_shrinks_and_then_stops_when_the_disk_runs_low(member,
     with_room(int(1.2 * MIB))
     assert await member.sync()
     assert member.disk_bytes() <= 1.2 * MIB
+    monkeypatch.setattr(disk, "GIVE_WAY_S", 0)
     with_room(0)
     page = await member.page("busy")
     assert (member.disk_bytes(), len(page.rows), "nearly full" in page.problem) == (0, 20, True)
@@ -294,7 +295,11 @@ async def test_any_service_id_has_a_history_of_its_own(member, name):
         ("http://db/?mail=ann@SECRET", "http://…"),
         ("ann:SECRET@db:5432", "db:5432"),
         ("redis://db,password=SEC@RET", "redis://…"),
-        ("host=db password=SEC@RET", "…"),
+        ("redis://db:6379,ssl=true,auth=SEC@RET", "redis://…"),
+        ("redis://[::1]:6379, ssl_password = SEC@RET", "redis://…"),
+        ("host=db passwd=SEC@RET", "…"),
+        ("pass=SEC@RET", "…"),
+        ("https://SECRET==@db", "https://db"),
         ("redis://ann:SE,CR=ET@db", "redis://db"),
     ],
 )
