@@ -56,6 +56,7 @@ from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.hiding_nodes import HidingNodes
 from artemis.api.service.reports.inventory import InventoryService
 from artemis.api.service.reports.lost_services import LossService
+from artemis.api.service.reports.outage_list import OutageList
 from artemis.api.service.reports.outages import OutageReport
 from artemis.api.service.reports.service import ReportService
 from artemis.api.service.reports.service_health import ServiceHealthReport
@@ -113,6 +114,7 @@ class ServiceLayer:
         self.recorder = recorder or Recorder(node, now_ms, Store(None))
         self.history = HistorySearch(node, self.clock, StoredHistory(self.recorder, processes))
         self.charts = ChartService(node, self.clock, self.history)
+        self.outage_list = OutageList(node, self.clock, self.history.stored)
         self.outages = OutageReport(node, self.history)
         self.losses = LossService(node, self.authorizer, self.clock)
         self.service_health = ServiceHealthReport(node, self.counter, self.losses)

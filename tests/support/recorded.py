@@ -15,6 +15,7 @@ from artemis.api.service.events.recorder import Recorder
 from artemis.api.service.events.search import HistorySearch
 from artemis.api.service.events.store import Store
 from artemis.api.service.history import EventFilter
+from artemis.api.service.reports.outage_list import OutageList, OutageQuery
 from artemis.registry import Registry
 from tests.support.loopback import EPOCH_MS, LoopbackNode
 from tests.support.replica import frozen_bytes
@@ -48,6 +49,7 @@ class RecordingMember:
         clock = WallClock(self.node, self.now_ms)
         self.search = HistorySearch(self.node, clock, StoredHistory(self.recorder, Processes()))
         self.charts = ChartService(self.node, clock, self.search)
+        self.outage_list = OutageList(self.node, clock, self.search.stored)
         self.node.catch_up()
 
     def set_patience(self, seconds):
@@ -84,6 +86,19 @@ class RecordingMember:
             if (before := page.older) is None:
                 return rows
             await asyncio.sleep(0)
+
+    async def outage_page(self, limit=1_000, **fields):
+        self.node.catch_up()
+        return await self.outage_list.page(OutageQuery(limit, **fields))
+
+    async def outages(self, limit=1_000, **fields):
+        """All pages of a list of outages."""
+        page = await self.outage_page(limit, **fields)
+        outages = list(page.outages)
+        while page.older is not None:
+            page = await self.outage_page(limit, before=page.older, **fields)
+            outages += page.outages
+        return outages
 
     def disk_bytes(self):
         return sum(path.stat().st_size for path in self.directory.iterdir())

@@ -11,6 +11,8 @@ from artemis.api.service.events.actions import ActionRow, RouteNames, action_row
 from artemis.api.service.events.causes import Registrants
 from artemis.api.service.events.conversion import Circumstances, instance_row, keys_row, primary_event, token_event
 from artemis.api.service.events.model import ENTRY, Flag, OperatorEvent, Row
+from artemis.api.service.events.outage_model import Transition
+from artemis.api.service.events.outage_transitions import EntryTransitions
 from artemis.api.service.events.serving import Levels, Step, step_of
 from artemis.api.service.events.session import Batch, Session
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE
@@ -50,7 +52,7 @@ def expired_leases(batch: Batch) -> list[int]:
 
 
 class BatchConversion:
-    """Converts one batch. Afterwards, ``levels`` and ``registrants`` have the changes of their tables."""
+    """Converts one batch. Afterwards, ``levels``, ``registrants`` and ``transitions`` have the changes of tables."""
 
     def __init__(self, session: Session, batch: Batch, registrants: Registrants, recorded_index: int) -> None:
         """``recorded_index``: the database has the events of the log entries up to this one."""
@@ -62,6 +64,8 @@ class BatchConversion:
         """Since the last pause, in the units of ``slicing``."""
         self.registrants = registrants
         self.levels = Levels()
+        self.transitions: list[Transition] = []
+        """Also of the entries that the database has, because its outages may be further behind than its events."""
 
     async def slices(self) -> AsyncIterator[list[Row]]:
         """Yield the events, and let other tasks run after each list."""
@@ -88,14 +92,14 @@ class BatchConversion:
     async def _entries(self) -> list[_Entry]:
         """Split the batch into its entries, and count the services that change for the first time."""
         entries = [_Entry()]
-        deltas = dict.fromkeys(self._batch.listed, 0)
+        of_uncounted: list[Step] = []
         for each in self._batch.observations:
             if isinstance(each, InstanceObservation):
                 step = step_of(each)
                 entries[-1].observations.append(step)
                 entries[-1].steps.append(step)
-                if step.service_id in deltas:
-                    deltas[step.service_id] += step.delta
+                if step.service_id in self._batch.uncounted:
+                    of_uncounted.append(step)
                 self._work += 1 + len(each.change.encoded) // INSTANCE_BYTES
                 if self._work >= MEDIUM_BATCH_SIZE:
                     await self._pause()
@@ -104,29 +108,42 @@ class BatchConversion:
                 entries.append(_Entry())
             else:
                 entries[-1].observations.append(each)
-        await self._session.serving.count(self._batch.listed, deltas)
+        await self._session.serving.count(self._batch.uncounted, of_uncounted)
         return entries[:-1]
 
     def _rows_of(self, entry: _Entry) -> Iterator[Row]:
         operations = [(each.number, each.row) for each in entry.others() if isinstance(each, OperationObservation)]
         actions = {each.row.number: each for each in action_rows(operations, self._names)} if operations else {}
         if entry.end.index > self._recorded_index:
-            self._session.serving.advance(entry.steps, entry.end.at_ms, self.levels)
+            unserved = self._session.serving.advance(entry.steps, entry.end.at_ms, self.levels)
             yield from [each.row for each in actions.values()]
-            yield from self._changes(entry, actions)
+            yield from self._changes(entry, actions, unserved)
             yield from _unnumbered_rows(entry)
         else:  # it is replayed, and only later entries need to know about it
-            self._session.serving.advance(entry.steps, entry.end.at_ms, None)
+            unserved = self._session.serving.advance(entry.steps, entry.end.at_ms, None)
+            self._note_replayed([step for step in entry.steps if step.service_id in unserved])
             for action in actions.values():
                 self._begin(action, entry)
         if not entry.end.is_sweeping:
             self._session.actions.clear()
 
-    def _changes(self, entry: _Entry, actions: dict[int, ActionRow]) -> Iterator[Row]:
+    def _note_replayed(self, steps: list[Step]) -> None:
+        transitions = EntryTransitions(self._session.serving)
+        for step in steps:
+            observed = step.observed
+            known = Circumstances(observed.former, observed.stored, self._session.serving[step.service_id])
+            transitions.note(step, instance_row(observed.change, self._session.offset_ms, known))
+        self.transitions += transitions
+
+    def _changes(self, entry: _Entry, actions: dict[int, ActionRow], unserved: set[str]) -> Iterator[Row]:
         """Yield the events of instances and keys. Their causes depend on the order within the entry."""
+        transitions = EntryTransitions(self._session.serving) if unserved else None
         for each in entry.observations:
             if isinstance(each, Step):
-                yield self._instance_row(each)
+                row = self._instance_row(each)
+                if transitions is not None and each.service_id in unserved:
+                    transitions.note(each, row)
+                yield row
             elif isinstance(each, KeysChanged):
                 self._work += len(each.writes) // 50
                 yield keys_row(each)
@@ -134,6 +151,8 @@ class BatchConversion:
                 self.registrants.note_token(each, entry.end.at_ms)
             elif isinstance(each, OperationObservation) and each.number in actions:
                 self._begin(actions[each.number], entry)
+        if transitions is not None:
+            self.transitions += transitions
 
     def _begin(self, action: ActionRow, entry: _Entry) -> None:
         if isinstance(action.row.event, OperatorEvent):

@@ -50,6 +50,8 @@ class HistoryQuery(NamedTuple):
     has_instances: bool = True
     required_flag: Flag = NO_FLAGS
     """Only events with this flag, which the recorder sets."""
+    key_text: str = ""
+    """In lower case. Hides the writes of single keys that do not contain it. Other events are not affected."""
 
     @property
     def until_ms(self) -> int:
@@ -129,7 +131,9 @@ class Matcher:
             case PrimaryEvent():
                 return query.selects_service(event.service_id)
             case KeyEvent():
-                return event.key.startswith(query.key_prefixes)
+                # Of several keys, an event has only the common prefix, so any of them may contain the text.
+                may_contain = event.keys > 1 or query.key_text in canonical(event.key)
+                return may_contain and event.key.startswith(query.key_prefixes)
             case _:
                 return True
 

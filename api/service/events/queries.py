@@ -20,6 +20,7 @@ from artemis.api.service.events.model import (
     Flag,
     Gap,
     InstanceEvent,
+    KeyEvent,
     Mark,
     Row,
 )
@@ -37,6 +38,10 @@ _rows_decoder = json.Decoder(list[Row])
 _NEWEST_FIRST = "at DESC, source DESC, number DESC"
 _SERVING_POSITION = 1 + InstanceEvent.__struct_fields__.index("serving")
 """In the JSON array of an event, which starts with its tag."""
+_KEY = f"json_extract(body, '$[{1 + KeyEvent.__struct_fields__.index('key')}]')"
+_KEY_COUNT = f"json_extract(body, '$[{1 + KeyEvent.__struct_fields__.index('keys')}]')"
+_MAY_HAVE_KEY_TEXT = f"instr(lower({_KEY}), :key_text) OR {_KEY_COUNT} > 1 OR {_KEY} GLOB '*[^ -~]*'"
+"""SQLite knows only the case of ASCII letters, so ``matching`` decides about keys with other characters."""
 # Subjects are in ASCII, so DEL sorts after every name with a prefix.
 _SELECTED = """
     SELECT id FROM subjects WHERE name IN (SELECT value FROM json_each(:exact))
@@ -55,6 +60,7 @@ class Selection(Struct, frozen=True, kw_only=True):
     instance_id: str
     scope: ServiceScope | None
     key_prefixes: tuple[str, ...]
+    key_text: str
     places: list[int]
     """With a ``service_id``: the tags of the machines and zones whose pull-outs concern it."""
     categories: Flag
@@ -120,6 +126,7 @@ def select(connection: Connection, selection: Selection) -> Candidates:
     arguments = {
         "exact": _json(exact),
         "prefixes": _json(prefixes),
+        "key_text": selection.key_text,
         "places": _json(selection.places),
         "own": schema.subject(schema.INSTANCES_OF, selection.service_id),
         "instance": schema.tag(selection.instance_id),
@@ -184,6 +191,8 @@ def _candidates(selection: Selection) -> str:
         conditions.append(f"flags & {selection.required_flag}")
     if selection.actor:
         conditions.append("instr(body, :actor)")
+    if selection.key_text:
+        conditions.append(f"(NOT flags & {Flag.KEYS} OR {_MAY_HAVE_KEY_TEXT})")
     if selection.service_id:
         # Only instances and actions on places have tags.
         is_other_instance = "tag != :instance" if selection.instance_id else "false"

@@ -8,7 +8,8 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from artemis.api.load.processes import Processes
-from artemis.api.service.events import queries
+from artemis.api.service.events import outage_queries, queries
+from artemis.api.service.events.outage_queries import OutageSelection, StoredOutages
 from artemis.api.service.events.queries import Candidates, Levels, Selection
 from artemis.api.service.events.recorder import Recorder
 from artemis.errors import Unavailable
@@ -26,7 +27,7 @@ class Stored(Struct, Generic[T], frozen=True):
 
 
 class StoredHistory:
-    """Each method runs the function of ``queries`` that has its name."""
+    """Each method runs the function of ``queries`` that has its name. ``outages`` runs ``outage_queries``."""
 
     def __init__(self, recorder: Recorder, processes: Processes) -> None:
         async def select(selection: Selection) -> Stored[Candidates]:
@@ -41,10 +42,14 @@ class StoredHistory:
         async def levels(service_id: str, width_s: int, since_s: int) -> Stored[Levels]:
             return Stored(*await recorder.read(lambda each: queries.levels(each, service_id, width_s, since_s)))
 
+        async def outages(selection: OutageSelection) -> Stored[StoredOutages]:
+            return Stored(*await recorder.read(lambda each: outage_queries.select(each, selection)))
+
         self._select = processes.in_consensus("history", select)
         self._latest = processes.in_consensus("history-latest", latest)
         self._outage_start = processes.in_consensus("history-outage-start", outage_start)
         self._levels = processes.in_consensus("history-levels", levels)
+        self._outages = processes.in_consensus("history-outages", outages)
 
     async def select(self, selection: Selection) -> Stored[Candidates]:
         return await _or_problem(self._select(selection))
@@ -57,6 +62,9 @@ class StoredHistory:
 
     async def levels(self, service_id: str, width_s: int, since_s: int) -> Stored[Levels]:
         return await _or_problem(self._levels(service_id, width_s, since_s))
+
+    async def outages(self, selection: OutageSelection) -> Stored[StoredOutages]:
+        return await _or_problem(self._outages(selection))
 
 
 async def _or_problem(call: Awaitable[Stored[T]]) -> Stored[T]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from artemis.api.service.events.disk import PAGE_BYTES, DiskBudget
 from artemis.api.service.events.model import Flag
+from artemis.api.service.events.outage_table import OutageTable
 from artemis.api.service.events.schema import HOUR_S, IS_LARGE_SUBJECT, MINUTE_S
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ class Retention:
         self._connection = connection
         self._budget = budget
         self._before_transaction = before_transaction
+        self._outages = OutageTable(connection, budget, before_transaction)
 
     @property
     def _rows_max(self) -> int:
@@ -52,6 +54,7 @@ class Retention:
         if clock > RETENTION_HOURS:
             while self._delete_oldest(*condition):
                 pass
+            self._outages.expire(*condition[1])
         for width, hours in LEVEL_HOURS.items():
             if clock > hours:
                 self._delete_levels(width, now_ms // 1000 - hours * HOUR_S - width, clock - hours)
@@ -68,8 +71,11 @@ class Retention:
                     return
             elif size.levels * LEVEL_BYTES > allowance.pages_bytes // 4:
                 self._evict_levels()
-            elif size.used_bytes <= allowance.pages_bytes or not (self._evict_from_largest() or self._evict_oldest()):
+            elif size.used_bytes <= allowance.pages_bytes or not self._evict():
                 return
+
+    def _evict(self) -> bool:
+        return self._outages.fit() or self._evict_from_largest() or self._evict_oldest()
 
     def _size(self) -> _Size:
         ((pages, free_pages, levels),) = self._connection.execute(

@@ -80,6 +80,14 @@ END;
 CREATE TABLE registrants (lease_id INTEGER PRIMARY KEY, tokens TEXT, revision INTEGER);
 """
 
+_COUNT_OUTAGE: Final = """
+    INSERT INTO outage_kinds (kind, periods, bytes) VALUES (NEW.kind, 1, NEW.bytes)
+    ON CONFLICT (kind) DO UPDATE SET periods = periods + 1, bytes = bytes + NEW.bytes;
+"""
+_UNCOUNT_OUTAGE: Final = """
+    UPDATE outage_kinds SET periods = periods - 1, bytes = bytes - OLD.bytes WHERE kind = OLD.kind;
+"""
+
 # Added to a file when it is opened. Version 0.8.0 goes on using such a file: SQLite maintains the indexes for it, but
 # it knows no new table, and it reuses the ids of evicted subjects. So a new table must refer to subjects by name.
 # A change of a statement here or in ``TABLES`` needs a new name, or ``damage`` takes the old one for damaged.
@@ -87,6 +95,22 @@ ADDITIONS: Final = {
     "large_subjects": f"CREATE INDEX large_subjects ON subjects (bytes) WHERE {IS_LARGE_SUBJECT}",
     "empty_subjects": "CREATE INDEX empty_subjects ON subjects (id) WHERE events = 0",
     "horizons": "CREATE INDEX horizons ON subjects (substr(name, 1, 1), horizon) WHERE horizon > 0",
+    # An ``Outage``. seen: the revision of its last transition. horizon: as for a subject, if earlier periods of its
+    # service and kind were evicted.
+    "outages": """CREATE TABLE outages (
+        service TEXT, revision INTEGER, place INTEGER, at INTEGER, kind INTEGER, until INTEGER,
+        is_end_unknown INTEGER NOT NULL DEFAULT 0, seen INTEGER, clock INTEGER, bytes INTEGER,
+        horizon INTEGER NOT NULL DEFAULT 0, body TEXT, PRIMARY KEY (service, revision)
+    ) WITHOUT ROWID""",
+    "outages_by_time": "CREATE INDEX outages_by_time ON outages (kind, at, revision, place, until)",
+    "outage_horizons": "CREATE INDEX outage_horizons ON outages (kind, horizon) WHERE horizon > 0",
+    "outage_kinds": """CREATE TABLE outage_kinds (
+        kind INTEGER PRIMARY KEY, periods INTEGER, bytes INTEGER, horizon INTEGER NOT NULL DEFAULT 0
+    )""",
+    "outage_added": f"CREATE TRIGGER outage_added AFTER INSERT ON outages BEGIN {_COUNT_OUTAGE} END",
+    "outage_deleted": f"CREATE TRIGGER outage_deleted AFTER DELETE ON outages BEGIN {_UNCOUNT_OUTAGE} END",
+    "outage_reclassified": f"""CREATE TRIGGER outage_reclassified AFTER UPDATE OF kind ON outages
+        WHEN NEW.kind != OLD.kind BEGIN {_UNCOUNT_OUTAGE} {_COUNT_OUTAGE} END""",
 }
 
 INSTANCES_OF: Final = "i"
@@ -142,8 +166,12 @@ def encode_row(row: Row) -> EncodedRow:
 
 def subject(kind: str, name: str) -> str:
     """The subject of this kind for a canonical service id or a folder of keys. A prefix gives a prefix."""
-    # SQLite's text functions stop at NUL, which an id may contain.
-    return kind + name.encode("unicode_escape").decode("ascii")
+    return kind + stored_name(name)
+
+
+def stored_name(name: str) -> str:
+    """A name in printable ASCII, because SQLite's text functions stop at NUL. A prefix gives a prefix."""
+    return name.encode("unicode_escape").decode("ascii")
 
 
 def folder_of(key: str) -> str:

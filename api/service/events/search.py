@@ -116,6 +116,7 @@ class _Search:
             instance_id=query.instance_id,
             scope=query.scope,
             key_prefixes=query.key_prefixes,
+            key_text=query.key_text,
             places=list(map(schema.tag, matcher.places)),
             categories=matcher.categories,
             excluded_flags=matcher.excluded_flags,

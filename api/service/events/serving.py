@@ -1,17 +1,21 @@
-"""Follows how many instances of each service serve, from the values before and after each change.
+"""Follows how many instances of each service serve or are faulty, from the values before and after each change.
 
-A service is counted once, when it first changes. No later entry recounts it.
+A service is counted once, when it first changes. No later entry recounts it. An instance is *faulty* if the routing
+table has it as ``failing`` or ``down``, and so neither if it is pulled out nor while its checks are starting.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec import Struct
 
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S, Level
 from artemis.api.service.slicing import Slicer, slices, weight
-from artemis.model import Record, decode_instance, is_available
+from artemis.catalog.services import ServiceView
+from artemis.model import InstanceHealth, decode_instance, is_available
 from artemis.observations import InstanceObservation
 
 
@@ -22,6 +26,8 @@ class Step(Struct, gc=False):
     service_id: str
     delta: int
     """1 if the instance began to serve, -1 if it stopped, or else 0. Holding an instance does not stop it."""
+    faulty_delta: int
+    """Likewise, whether the instance became or ceased to be faulty."""
     begins_outage: bool = False
     """Whether it is the last loss in a log entry after which nothing serves. Set by ``ServingCounts.advance``."""
 
@@ -30,7 +36,36 @@ def step_of(observed: InstanceObservation) -> Step:
     former, change = observed.former, observed.change
     served = former is not None and not observed.was_hidden and is_available(decode_instance(former.encoded))
     serves = change.listed and is_available(decode_instance(change.encoded))
-    return Step(observed, change.key.service_id, serves - served)
+    was_faulty = not served and former is not None and _is_faulty(former.health, is_hidden=observed.was_hidden)
+    is_faulty = not serves and not change.removed and _is_faulty(change.health, is_hidden=not change.listed)
+    return Step(observed, change.key.service_id, serves - served, is_faulty - was_faulty)
+
+
+def _is_faulty(health: InstanceHealth | None, *, is_hidden: bool) -> bool:
+    """Whether an instance that does not serve is faulty. If it is not hidden, its status is the reason."""
+    return not is_hidden or (health is not None and not health.pulled_out and health.verdict == "failing")
+
+
+class Census(NamedTuple):
+    """The instances of a service."""
+
+    serving: int = 0
+    faulty: int = 0
+
+
+async def census_of(view: ServiceView, slicer: Slicer, *, stops_if_served: bool = False) -> Census:
+    """Count the instances of a frozen view, or only up to the first that serves."""
+    serving = faulty = 0
+    for record in view:
+        is_hidden = record.lease_id in view.hidden
+        if not is_hidden and is_available(record.instance):
+            serving += 1
+            if stops_if_served:
+                break
+        elif _is_faulty(record.health, is_hidden=is_hidden):
+            faulty += 1
+        await slicer.spend(weight(record))
+    return Census(serving, faulty)
 
 
 class _Counts(Struct, gc=False):
@@ -68,30 +103,53 @@ class Levels:
 class ServingCounts(dict[str, int]):
     """The serving instances of each service that has changed, as far as the log entries are converted."""
 
-    async def count(self, listed: Mapping[str, Sequence[Record]], deltas: Mapping[str, int]) -> None:
-        """Start to follow services. ``listed``: their records after steps that add up to ``deltas``."""
-        slicer = Slicer()
-        for service_id, records in listed.items():
-            count = 0
-            async for chunk in slices(records):
-                count += sum([is_available(record.instance) for record in chunk])
-                await slicer.spend(sum(map(weight, chunk)))
-            self[service_id] = count - deltas[service_id]
+    def __init__(self) -> None:
+        super().__init__()
+        self.faulty = Counter[str]()
+        """The faulty instances of those of these services that have any."""
 
-    def advance(self, steps: Iterable[Step], at_ms: int, levels: Levels | None) -> None:
-        """Update the counts to the end of a log entry, and note those that it changed in ``levels``."""
+    async def count(self, views: Mapping[str, ServiceView | None], steps: Sequence[Step]) -> None:
+        """Start to follow services. ``views``: as they are after ``steps``, which are all about them."""
+        slicer = Slicer()
+        for service_id, view in views.items():
+            census = Census() if view is None else await census_of(view, slicer)
+            self[service_id] = census.serving
+            if census.faulty:
+                self.faulty[service_id] = census.faulty
+        async for chunk in slices(steps):
+            for step in chunk:
+                self[step.service_id] -= step.delta
+                if step.faulty_delta:
+                    self._add_faulty(step.service_id, -step.faulty_delta)
+
+    def _add_faulty(self, service_id: str, delta: int) -> None:
+        self.faulty[service_id] += delta
+        if not self.faulty[service_id]:
+            del self.faulty[service_id]
+
+    def advance(self, steps: Iterable[Step], at_ms: int, levels: Levels | None) -> set[str]:
+        """Update the counts to the end of a log entry, and note those that it changed in ``levels``.
+
+        Returns the services of ``steps`` that nothing served before or after the entry.
+        """
         before: dict[str, int] = {}
         last_losses: dict[str, Step] = {}
         for step in steps:
+            count = self[step.service_id]
+            before.setdefault(step.service_id, count)
             if step.delta:
-                count = self[step.service_id]
-                before.setdefault(step.service_id, count)
                 self[step.service_id] = count + step.delta
                 if step.delta < 0:
                     last_losses[step.service_id] = step
+            if step.faulty_delta:
+                self._add_faulty(step.service_id, step.faulty_delta)
+        unserved = set()
         for service_id, count in before.items():
             after = self[service_id]
             if after != count and levels is not None:
                 levels.note(service_id, at_ms // 1000, count, after)
-            if count and not after:
-                last_losses[service_id].begins_outage = True
+            if not (count and after):
+                unserved.add(service_id)
+                if count:
+                    last_losses[service_id].begins_outage = True
+        return unserved

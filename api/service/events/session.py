@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 from artemis.api.service.events.causes import PendingActions
 from artemis.api.service.events.model import Mark
+from artemis.api.service.events.outage_transitions import Services
 from artemis.api.service.events.retained import Retained
 from artemis.api.service.events.serving import ServingCounts
+from artemis.catalog.services import ServiceView
 from artemis.keys.model import KeysChanged
-from artemis.model import Record
 from artemis.observations import InstanceObservation
 from artemis.registry import Registry
 
@@ -33,8 +34,8 @@ class Batch(NamedTuple):
 
     observations: Sequence[object]
     mark: Mark
-    listed: Mapping[str, Sequence[Record]]
-    """The listed records at ``mark`` of the changed services that have not been counted yet."""
+    uncounted: Mapping[str, ServiceView | None]
+    """Frozen views at ``mark`` of the changed services that have not been counted yet."""
     gone: Sequence[str]
     """The changed services that have no instance at ``mark``."""
 
@@ -49,6 +50,8 @@ class Session:
         self.start = mark_of(registry)
         self.retained: Retained | None = Retained.of(registry, offset_ms)
         """What the state had at the start. None once it is imported, or known to be in the database."""
+        self.services: Services | None = Services.of(registry)
+        """The services at the start, for the list of outages. None once ``retained`` is."""
         self.queued_bytes = 0
         self.has_ended = False
         # Both follow the observations as they are converted, so they hold only while none is missed.
@@ -82,14 +85,14 @@ class Session:
     def take_batch(self) -> Batch:
         """Take all queued observations."""
         self.collect()
-        listed: dict[str, Sequence[Record]] = {}
+        uncounted: dict[str, ServiceView | None] = {}
         gone = []
         for service_id in self._changed_services:
             view = self.registry.whole_service(service_id)
             if view is None or not len(view):
                 gone.append(service_id)
             if service_id not in self.serving:
-                listed[service_id] = () if view is None else view.records
-        batch = Batch(self._queue, mark_of(self.registry), listed, gone)
+                uncounted[service_id] = None if view is None else view.frozen()
+        batch = Batch(self._queue, mark_of(self.registry), uncounted, gone)
         self._queue, self._changed_services, self.queued_bytes = [], set(), 0
         return batch

@@ -23,7 +23,9 @@ from msgspec import DecodeError, json
 from artemis.api.service.events import schema
 from artemis.api.service.events.disk import FILE_NAME, MIB, PAGE_BYTES, DiskBudget, previous_of
 from artemis.api.service.events.errors import StoreBlocked, StoreDamaged, StoreUnusable
-from artemis.api.service.events.model import DeletedToken
+from artemis.api.service.events.model import DeletedToken, Mark
+from artemis.api.service.events.outage_model import Transition
+from artemis.api.service.events.outage_table import OutageTable
 from artemis.api.service.events.progress import Progress
 from artemis.api.service.events.retention import Retention
 from artemis.api.service.events.schema import EncodedRow, Level, Registrant
@@ -213,6 +215,9 @@ class Store:
     def _retention(self) -> Retention:
         return Retention(self._writer, self.budget, self._before_transaction)
 
+    def _outages(self) -> OutageTable:
+        return OutageTable(self._writer, self.budget, self._before_transaction)
+
     # Writing. Each call takes at most ``budget.allowance.rows_max`` rows, and can be repeated after ``StoreBlocked``.
 
     def add_events(self, rows: Sequence[EncodedRow]) -> None:
@@ -272,6 +277,23 @@ class Store:
                 (_json(lease_ids),),
             )
             return json.decode(found, type=list[int])
+
+    def add_transitions(self, transitions: Sequence[Transition]) -> None:
+        with self._classifying():
+            self._retention().fit()
+            self._outages().apply(transitions, self._clock())
+
+    def end_outages_in_gap(self, unchanged: Sequence[str], end: Mark) -> None:
+        with self._classifying():
+            self._outages().end_in_gap(unchanged, end, self._clock())
+
+    def outage_progress(self) -> Progress:
+        with self._classifying():
+            return self._outages().progress()
+
+    def save_outage_progress(self, progress: Progress) -> None:
+        with self._classifying():
+            self._outages().save(progress)
 
     def save(self, progress: Progress, deleted_tokens: Sequence[DeletedToken] | None, now_ms: int) -> None:
         """Complete a batch, and delete old rows. ``deleted_tokens``: None if they have not changed."""

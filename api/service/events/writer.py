@@ -19,6 +19,8 @@ from artemis.api.service.events.entries import BatchConversion, expired_leases
 from artemis.api.service.events.errors import StoreBlocked
 from artemis.api.service.events.leaders import LeaderWatch, leader_row
 from artemis.api.service.events.model import DeletedToken, Gap, Mark, Row
+from artemis.api.service.events.outage_model import Transition
+from artemis.api.service.events.outage_transitions import GapSurvey, Services
 from artemis.api.service.events.progress import Progress
 from artemis.api.service.events.retained import Retained
 from artemis.api.service.events.schema import EncodedRow, encode_row
@@ -29,6 +31,7 @@ from artemis.auth.tokens import Tokens
 from artemis.observations import EntryEnd
 
 T = TypeVar("T")
+Sized = TypeVar("Sized", EncodedRow, Transition)
 
 IDLE_SAVE_INTERVAL_S = 60.0
 """How often the age of events is enforced without new ones."""
@@ -52,15 +55,20 @@ class Writer:
         self._save_due_at = 0.0
         self._is_gap_open = False
         """Whether the last gap ends at the time of its import, because no later entry has been recorded yet."""
+        self._outages = Progress()
+        """How far the outages follow the log, and their gaps. After a rollback, that differs from ``progress``."""
+        self._is_outage_gap_open = False
         self._backlog: deque[Callable[[], None]] = deque()
         """The transactions that wait for another process to get out of the way. They are of one batch or import."""
 
     async def write(self, session: Session | None, leaders: LeaderWatch) -> None:
         """Write all that a session has observed, and a change of leader. Raises ``StoreUnusable``."""
         await self._write_backlog()
-        if session is not None and session.retained is not None:
+        if session is not None and session.retained is not None and session.services is not None:
+            self._outages = await self._thread.call(self._store.outage_progress)
             await self._import(session, session.retained)
-            session.retained = None
+            await self._resume_outages(session.start, session.services, session.retained)
+            session.retained = session.services = None
             await self._save()
         if session is not None and not session.has_ended:
             await self._record(session, session.take_batch())
@@ -89,6 +97,24 @@ class Writer:
         progress.mark, progress.sweep_index = replace(start, at_ms=start.at_ms or now_ms), 0
         self._is_gap_open = True
 
+    async def _resume_outages(self, start: Mark, services: Services, retained: Retained) -> None:
+        """If the outages have missed changes, record a gap, and make the open periods agree with the state."""
+        mark = self._outages.mark or Mark()
+        if start.revision <= mark.revision:
+            return
+        end = replace(start, at_ms=max(self._clock.now_ms(), mark.at_ms))
+        survey = GapSurvey(services, retained, mark, end)
+        await survey.run()
+        await self._submit(partial(self._store.end_outages_in_gap, survey.unchanged, end))
+        await self._submit_transitions(survey.transitions)
+        self._outages.add_gap(Gap(mark.at_ms, 0, end.at_ms, end.revision))
+        self._is_outage_gap_open = True
+        await self._advance_outages(replace(start, at_ms=start.at_ms or end.at_ms))
+
+    async def _advance_outages(self, mark: Mark) -> None:
+        self._outages.mark = mark
+        await self._submit(partial(self._store.save_outage_progress, replace(self._outages)))
+
     async def _record(self, session: Session, batch: Batch) -> None:
         progress = self.progress
         assert progress.mark is not None
@@ -97,10 +123,18 @@ class Writer:
             first_ms = next(each.at_ms for each in batch.observations if isinstance(each, EntryEnd))
             if self._is_gap_open and first_ms:
                 progress.resume_at(first_ms)
-            self._is_gap_open = False
+            if self._is_outage_gap_open and first_ms:
+                self._outages.resume_at(first_ms)
+            self._is_gap_open = self._is_outage_gap_open = False
+        if batch.mark.revision > self._outages_revision:
+            await self._advance_outages(batch.mark)
         has_changes = batch.observations or not batch.mark.has_same_events(progress.mark)
         if has_changes and batch.mark.index > progress.mark.index:
             progress.mark, progress.sweep_index = batch.mark, session.actions.first_index
+
+    @property
+    def _outages_revision(self) -> int:
+        return 0 if self._outages.mark is None else self._outages.mark.revision
 
     async def _add_batch(self, session: Session, batch: Batch, recorded_index: int) -> None:
         store, expired = self._store, expired_leases(batch)
@@ -109,6 +143,8 @@ class Writer:
         conversion = BatchConversion(session, batch, registrants, recorded_index)
         await self._add_events(conversion.slices())
         await self._submit_in_chunks(store.add_levels, list(conversion.levels))
+        followed = self._outages_revision
+        await self._submit_transitions([each for each in conversion.transitions if each.revision > followed])
         await self._submit_in_chunks(store.delete_registrants, registrants.ended)
         await self._submit_in_chunks(store.add_registrants, list(registrants.begun.items()))
         self._deleted_tokens = list(registrants.deleted_tokens.values())
@@ -126,6 +162,10 @@ class Writer:
         rows.sort(key=attrgetter("subject"))
         for chunk in _transactions(rows, self._store.budget.allowance):
             await self._submit(partial(self._store.add_events, chunk))
+
+    async def _submit_transitions(self, transitions: list[Transition]) -> None:
+        for chunk in _transactions(transitions, self._store.budget.allowance):
+            await self._submit(partial(self._store.add_transitions, chunk))
 
     async def _save(self) -> None:
         """Complete what was submitted. Raises ``StoreBlocked`` if a backlog remains."""
@@ -157,12 +197,12 @@ class Writer:
             self._backlog.popleft()
 
 
-def _transactions(rows: list[EncodedRow], allowance: Allowance) -> Iterator[list[EncodedRow]]:
-    """Split events into chunks that each fit into a transaction."""
+def _transactions(rows: list[Sized], allowance: Allowance) -> Iterator[list[Sized]]:
+    """Split rows into chunks that each fit into a transaction."""
     rows_max, bytes_max = allowance.rows_max, allowance.bodies_bytes_max
     start = size = 0
     for end, row in enumerate(rows, 1):
-        size += len(row.body)
+        size += len(row.body) + len(row[0])  # the name of its subject or service
         if end - start == rows_max or size >= bytes_max or end == len(rows):
             yield rows[start:end]
             start, size = end, 0

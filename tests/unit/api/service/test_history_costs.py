@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from artemis.api.service.events import disk, recorder, store
+from artemis.api.service.events import disk, outage_table, recorder, store
 from artemis.api.service.events.chart import PERIODS
 from artemis.api.service.events.model import Flag
 from artemis.management import sweep
@@ -323,6 +323,7 @@ async def test_a_page_and_an_eviction_cost_the_same_with_many_more_services(tmp_
         before_bytes = member.path.stat().st_size
         with monkeypatch.context() as patch:
             patch.setattr(disk.Allowance, "pages_bytes", before_bytes - 300_000)
+            patch.setattr(outage_table, "SHARES", 1)  # so that events go, and not the jobs' periods
             member.store._retention().fit()
             member.store._writer.set_progress_handler(None, 0)
             patch.setattr(store, "_connect_reader", lambda path, page=page, connect=connect: page.watch(connect(path)))
