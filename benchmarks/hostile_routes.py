@@ -204,6 +204,7 @@ EXAMPLES: dict[str, Example] = {
     "GET /api/why": Example(query="service=$&instance=i0"),
     "GET /api/traffic": Example(query="service=$"),
     "GET /api/history": Example(query="service=$"),
+    "GET /api/outages": Example(query="service=$&orderly=true"),
     "GET /ui/*": Example(query="service=$&instance=i0&id=$&text=$"),
     "POST /ui/*": Example(is_refused=True),
     "* /": Example(is_refused=True),

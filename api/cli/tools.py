@@ -22,6 +22,7 @@ from artemis.api.cli.commands.listeners import listeners
 from artemis.api.cli.commands.locks import lock, locks, primary
 from artemis.api.cli.commands.losses import dismiss, lost
 from artemis.api.cli.commands.member import leader, member
+from artemis.api.cli.commands.outages import outages
 from artemis.api.cli.commands.recover import recover
 from artemis.api.cli.commands.region import region
 from artemis.api.cli.commands.register import register, unregister, wait
@@ -56,6 +57,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
         describe,
         why,
         history,
+        outages,
         lost,
         checks,
         watch,

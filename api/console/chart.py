@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from datetime import UTC, datetime
 from itertools import groupby
 from typing import NamedTuple
 
 from artemis.api.console.api_client import Row
-from artemis.api.console.content import build_url
+from artemis.api.console.events import timeline_url
 
 PERIODS = {"1h": "1 hour", "6h": "6 hours", "24h": "24 hours", "7d": "7 days", "30d": "30 days"}
 """The periods of the API, with their labels."""
@@ -79,7 +78,7 @@ def chart_of(service: str, found: Row) -> Chart:
 
     def interval(first: int, last: int) -> Interval:
         start_ms, end_ms = since_ms + first * step_ms, since_ms + (last + 1) * step_ms
-        url = build_url("history", service=service, since=_iso(start_ms), until=_iso(end_ms - 1000))
+        url = timeline_url(service, start_ms, end_ms - 1000)
         serving = found["serving"][first]
         return Interval(start_ms, end_ms, None if serving < 0 else serving, has_gap(first), actions[first], url)
 
@@ -94,7 +93,3 @@ def chart_of(service: str, found: Row) -> Chart:
     return Chart(
         columns, runs, min(known, default=None), max(known, default=None), found["truncated"], found.get("degraded")
     )
-
-
-def _iso(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%S}"

@@ -1,4 +1,4 @@
-"""Condenses the history of instances for a page, and parses the times that select it."""
+"""Condenses the history of instances for a page, links to it, and parses the times that select it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from http import HTTPStatus
 from itertools import groupby
 
 from artemis.api.console.api_client import ConsoleError, Row
+from artemis.api.console.content import build_url
 
 MINUTE_MS = 60_000
 
@@ -19,6 +20,16 @@ def start_of_second(field: str, text: str) -> int:
     except ValueError:
         raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: must be a time such as 2026-03-02T09:14") from None
     return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp())) * 1000
+
+
+def iso_time(at_ms: int | None) -> str | None:
+    """Format a time in UTC for a filter."""
+    return None if at_ms is None else f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%S}"
+
+
+def timeline_url(service: str, since_ms: int | None = None, until_ms: int | None = None) -> str:
+    """The link to a service's history. It filters keys by the service's id, or those of others would flood it."""
+    return build_url("history", service=service, key_text=service, since=iso_time(since_ms), until=iso_time(until_ms))
 
 
 def collapse_events(events: Iterable[Row]) -> list[Row]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 
@@ -15,6 +16,7 @@ from artemis.api.console.events import collapse_events, start_of_second
 from artemis.api.console.instance import instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
+from artemis.api.console.outages import outages, recent_outages
 from artemis.api.console.tokens import tokens
 from artemis.health.table import NODES
 from artemis.model import canonical
@@ -39,7 +41,10 @@ Page = Callable[[ApiClient, QueryParams], Awaitable[PageContent]]
 async def overview(api: ApiClient, _: QueryParams) -> PageContent:
     """The cluster's health, with the services that have the smallest share of available instances first."""
     found = await api.read("services", trouble="true", warnings="true", limit=ROWS_MAX)
-    events = await api.read("history", limit=OVERVIEW_EVENTS, collapse="true")
+    # Both wait for the history's database, so that a slow disk delays the page only once.
+    events, recent = await asyncio.gather(
+        api.read("history", limit=OVERVIEW_EVENTS, collapse="true"), recent_outages(api)
+    )
     troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] + row.get("failing", 0) or 1))
     fields = {"troubled": troubled, "more": "next" in found, "events": collapse_events(events["events"])[:EVENT_ROWS]}
     # Count the services whose instances are all available, and which are listed only because a check warns.
@@ -47,6 +52,7 @@ async def overview(api: ApiClient, _: QueryParams) -> PageContent:
     failover = await api.read("failover")
     fields |= {
         "stale": [link for link in await _imports(api) if link["state"] == "stale"],
+        "recent": recent,
         "in_failover": failover["in_failover"],
         "failed_over": [row for row in failover["services"] if row["in_use"]],
     }
@@ -160,13 +166,13 @@ async def why(api: ApiClient, query: QueryParams) -> PageContent:
 
 async def history(api: ApiClient, query: QueryParams) -> PageContent:
     """What happened and who caused it, on one timeline with keys, tokens, primaries and changes of leader."""
-    names = ("service", "instance", "actor", "since", "until", "only")
+    names = ("service", "instance", "actor", "since", "until", "only", "key_text")
     filters = {name: text for name in names if (text := query.get(name, "").strip())}
     params = {**filters, "before": query.get("before") or None, "include": None if "only" in filters else "all"}
-    params.pop("only", None)
-    options = [
-        f"--{name}={params[name]}" for name in ("actor", "since", "until", "before", "include") if params.get(name)
-    ]
+    if params.pop("only", None):
+        params.pop("key_text", None)
+    flags = ("actor", "since", "until", "before", "include", "key_text")
+    options = [f"--{name.replace('_', '-')}={params[name]}" for name in flags if params.get(name)]
     command = command_line("history", filters.get("service", ""), filters.get("instance", ""), options=options)
     since_ms = start_of_second("since", filters["since"]) if "since" in filters else 0
     if since_ms:
@@ -293,6 +299,7 @@ PAGES: Mapping[str, Page] = {
     "lost": lost,
     "why": why,
     "history": history,
+    "outages": outages,
     "checks": checks,
     "traffic": traffic,
     "locks": locks,

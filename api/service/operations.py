@@ -216,6 +216,7 @@ GET_TRAFFIC = Operation(name="traffic", permission="read", read_limit="applied",
 
 GET_HISTORY = Operation(name="history", permission="read", read_limit="applied", openapi="getHistory")
 GET_AVAILABILITY = Operation(name="availability", permission="read", read_limit="applied", openapi="getAvailability")
+LIST_OUTAGES = Operation(name="list-outages", permission="read", read_limit="applied", openapi="listOutages")
 EXPLAIN = Operation(name="why", permission="read", read_limit="applied", openapi="explain")
 LIST_SERVICES = Operation(name="list-services", permission="read", read_limit="applied", openapi="listServiceCounts")
 LIST_INSTANCES = Operation(name="list-instances", permission="read", read_limit="applied", openapi="listInstances")

@@ -23,7 +23,7 @@ NOT_VIEWS = {
     ),
     "locks and keys": (r"/api/(sessions|locks|keys)(/.*)?", r"/v1/(kv|session)/.*"),
     "what was registered or has happened, without a verdict": (
-        r"/api/(checks|history(/availability)?|lost-services|apply/definitions)",
+        r"/api/(checks|history(/availability)?|outages|lost-services|apply/definitions)",
         r"/v1/agent/(checks|services|service/\{name\})",
     ),
     "counts, which tests/property/test_service_counts.py compares with the lists": (r"/metrics/services",),

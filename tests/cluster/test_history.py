@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import subprocess
 import sys
 
 import httpx
@@ -11,11 +12,11 @@ from playwright.sync_api import expect
 
 from artemis.api.cli import tools
 from artemis.api.service.events.disk import FILE_NAME
-from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.cluster.calls import checked
 from tests.support.backends import backend
-from tests.support.command_line import Done
+from tests.support.command_line import ARTEMIS, Done
 from tests.support.console import HOSTILE, Elements
 from tools.browser import NoBrowser, chromium, new_page
 
@@ -332,3 +333,122 @@ def test_members_and_workers_give_the_same_events_or_report_their_gap(tmp_path, 
             lambda: "n2: its history has a gap, because its file was damaged" in n1.artemis("status").out,
             ignoring=TRANSIENT,
         )
+
+
+ABORTS_ON_INPUT = """
+import os, resource, socket, sys
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+sys.stdin.readline()
+os.abort()
+"""
+CAUSES = {
+    "payments": "key config/payments/db",
+    "cart": "its token cart was deleted",
+    "search": "kernel update",
+    "mailer": "SIGABRT",
+}
+"""What the timeline of each service must show."""
+
+
+def outages(site, **query):
+    def read():
+        found = site.send("GET", "/api/outages", params=query).json()
+        return found if "outages" in found and "degraded" not in found else None
+
+    return until(read, ignoring=TRANSIENT)
+
+
+def crash(site, service_id):
+    (port,) = free_ports(1)
+    wrapper = [ARTEMIS, "run", service_id, "--ip", HOST, "--port", str(port), "--server", site.url]
+    program = [sys.executable, "-c", ABORTS_ON_INPUT, str(port)]
+    with subprocess.Popen(
+        [*wrapper, "--token-file", site.token_file, "--", *program], stdin=subprocess.PIPE
+    ) as process:
+        try:
+            until(lambda: site.history(service=service_id)["events"])
+        finally:
+            process.communicate(b"\n", timeout=60)
+
+
+def stage_outages(site):
+    def report(status):
+        site.post("checks/report", {**key("payments", "a"), "verdict": status})
+
+    site.register("payments", "a", checks=[{"type": "ttl", "ttl_ms": 3_600_000}])
+    report("passing")
+    site.artemis("kv put config/payments/db wrong")
+    for number in range(250):  # more than a page of the timeline
+        site.send("POST", "/api/keys/put", json={"key": f"config/other/{number}", "value": "eA=="}).raise_for_status()
+    report("failing")
+
+    site.register("cart", "a", token=site.new_token("cart", "register"), lease_ttl_ms=5_000)
+    site.post("tokens/delete", {"id": "cart"})
+
+    site.register("search", "a", ip="10.0.8.1")
+    site.register("search", "b", ip="10.0.8.2", lease_ttl_ms=5_000)
+    site.artemis("pull-out --ip 10.0.8.1 --reason 'kernel update' --by ann --yes")
+
+    crash(site, "mailer")
+    until(lambda: {row["service_id"] for row in outages(site)["outages"]}, equals=set(CAUSES))
+
+    report("passing")
+    site.artemis("bring-back --ip 10.0.8.1 --reason done --by ann")
+    for service_id in ("cart", "mailer"):
+        site.register(service_id, "a")
+
+
+def bury(site):
+    """Make 100,000 changes: half in one busy service, and half in short-lived ones."""
+    fields = {"ip": "10.0.0.9", "port": 80, "url": "http://10.0.0.9/", "status": "up"}
+    for batch in range(50):
+        keys = [key(f"job-{batch}-{number}", "a") for number in range(500)]
+        keys += [key("busy", f"{batch}-{number}") for number in range(500)]
+        site.post("registry/register", {"instances": [{**each, **fields} for each in keys]})
+        site.post("registry/unregister", {"instance_keys": keys})
+        outages(site)
+
+
+def test_each_of_four_outages_is_one_click_from_the_overview_after_100_000_other_changes(tmp_path, capsys):
+    arguments = ["--no-rate-limiting", "--access=enforce", "--region=local"]
+    try:
+        with chromium() as browser, checked(Cluster(tmp_path, size=1, arguments=arguments)) as cluster:
+            site = Site(cluster, capsys=capsys)
+            stage_outages(site)
+            bury(site)
+            for theme, width in ("light", 1280), ("dark", 360):
+                with new_page(browser, theme, width) as page:
+                    page.set_extra_http_headers({"authorization": f"Bearer {site.admin}"})
+                    for service_id, cause in CAUSES.items():
+                        page.goto(f"{site.url}/ui/")
+                        expect(page.locator("h1")).to_contain_text("4 services had outages in the last 24 hours.")
+                        assert page.evaluate("document.documentElement.scrollWidth") <= width
+                        page.get_by_role("link", name=f"Timeline of {service_id}").click()
+                        expect(page.locator("h1")).to_have_text(f"History of {service_id}")
+                        expect(page.locator("tbody")).to_contain_text(cause)
+    except NoBrowser as exc:
+        pytest.skip(str(exc))
+
+
+def test_members_and_workers_list_the_same_outages_or_report_their_gap(tmp_path, capsys):
+    with checked(Cluster(tmp_path, command=SMALL_LOG, arguments=["--readers=1", "--no-rate-limiting"])) as cluster:
+        n1, n2, n3 = (Site(cluster, name, capsys) for name in cluster.ids)
+        n1.post("teams/set", {"name": "shop", "services": ["orders"]})
+        for status in ("up", "down", "up", "down"):
+            n1.register("orders", "a", status=status)
+        first = outages(n1, team="shop", limit=1)
+        assert first == outages(n2, team="shop", limit=1) == outages(n3, team="shop", limit=1)
+        assert outages(n3, before=first["older"])["outages"] == outages(n2)["outages"][1:] != []
+
+        # The log is compacted, so n3 gets a snapshot.
+        cluster.kill("n3")
+        cluster.wait_ready(["n1", "n2"])
+        for number in range(250):
+            n1.register("orders", f"b{number}")
+        cluster.heal()
+        assert len(outages(n3)["gaps"]) == 1
+        assert [row.get("end_unknown") for row in outages(n3)["outages"]] == [True, None]
+        done = n3.artemis("outages")
+        assert ("<=" in done.out, "Another member may have them" in done.err) == (True, True)
+        assert "<=" not in n1.artemis("outages").out

@@ -37,6 +37,7 @@ SCRIPT = """
 0 describe orders o1
 0 why orders
 0 history orders
+0 outages --orderly
 0 checks list
 0 checks run orders o2
 0 listeners

@@ -148,7 +148,9 @@ def test_the_commands_of_filtered_lists_and_actions_exist(page: str) -> None:
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["--server=http://127.0.0.1:9", "-q", "a'b $(c)"])
-@pytest.mark.parametrize("page", ["history", "why", "checks", "traffic", "listeners", "unregister", "pull-out"])
+@pytest.mark.parametrize(
+    "page", ["history", "outages", "why", "checks", "traffic", "listeners", "unregister", "pull-out"]
+)
 def test_an_id_stays_an_argument_of_the_command(page: str, name: str) -> None:
     assert assert_command_exists(Console().get(page, service=name, instance="a"))["service"] == name
 

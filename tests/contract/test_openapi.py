@@ -220,6 +220,7 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         "getReport",
         "getHistory",
         "getAvailability",
+        "listOutages",
         "explain",
         "renewLeases",
         "getService",

@@ -91,6 +91,7 @@ BY_HAND = [
     *(f"/api/{path}?from=eu" for path in ("services", "instances", "discovery/services", "discovery/prometheus")),
     *(f"/api/{path}?service=orders-remote@eu" for path in ("why", "history", "instances", "traffic")),
     *(f"/api/{path}?limit=5" for path in ("services", "instances", "machines", "history", "primaries", "failover")),
+    *(f"/api/outages?{query}" for query in ("orderly=true&limit=1", "orderly=true&team=-", "service=orders-remote@eu")),
     *(f"/api/discovery/{view}?services=orders" for view in ("prometheus", "traefik")),
     *(f"/api/apply/definitions?section={each}" for each in ("instances", "rules", "primaries", "failover")),
     *("/api/history?collapse=true", "/api/status/leases?appIds=orders", "/api/primaries?service_id=billing"),

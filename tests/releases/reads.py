@@ -119,6 +119,7 @@ def status_reads(service):
         yield path, None
     yield f"history?service={service}", None
     yield f"history/availability?service={service}", None
+    yield f"outages?service={service}&orderly=true", None
     yield "why?ip=127.0.1.1", None
     yield f"why?service={service}-crashed&instance=crashed", None
     for name in ("plain", "changed", "down", "gone", "expired", "out", "on-machine", "in-zone", "in-group", "never"):
@@ -249,6 +250,7 @@ COMMANDS = (
     "describe orders out",
     "history --limit 1000",
     "history billing gone",
+    "outages --orderly --limit 1000",
     "why orders expired",
     "traffic",
     "listeners",

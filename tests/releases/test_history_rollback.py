@@ -86,3 +86,57 @@ def test_each_version_reads_and_continues_what_the_other_has_recorded(release, c
     assert "history" not in " ".join(line for line in node.log_path.read_text().splitlines() if "WARN" in line.upper())
     with closing(sqlite3.connect(node.data_dir / "history.sqlite")) as connection:
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def set_status(node, status, *names):
+    send(node, "register", [instance(name, "a") | {"lease_ttl_ms": 3_600_000, "status": status} for name in names])
+    history(node)
+
+
+def outages(node):
+    """For each service, the latest first: whether start and end are unknown, and whether it is open. Then the gaps."""
+    found = until(lambda: None if "degraded" in (page := node.http.get("/api/outages").json()) else page)
+    periods = {}
+    for row in found["outages"]:
+        states = ("start_unknown" in row, "end_unknown" in row, "until" not in row)
+        periods.setdefault(row["service_id"], []).append(states)
+    return periods, found["gaps"]
+
+
+def test_the_outages_have_a_gap_for_each_time_that_0_8_0_ran(current, tmp_path):
+    """That release records events in the same file, but no outages."""
+    release = next(each for each in releases() if each.version == "0.8.0")
+    old, ports = Installation(release.install()), free_ports(2)
+    with old.node(tmp_path, ports) as node:
+        set_status(node, "up", "early", "ends", "lasts", "begins", "brief")
+        set_status(node, "down", "early")
+        refused = current.run("artemis", "outages", **node.cli_environment)
+        assert refused.returncode != 0
+        assert "may run an older version than this command" in refused.stderr
+
+    with current.node(tmp_path, ports, "--upgrade-hold=0.8.0") as node:
+        set_status(node, "down", "ends", "lasts")
+        periods, (gap,) = outages(node)
+        assert (periods["early"], gap["since"]) == ([(True, False, True)], 0)
+
+    with old.node(tmp_path, ports) as node:
+        set_status(node, "down", "begins", "brief")
+        set_status(node, "up", "ends", "brief")
+        brief_ms = history(node, service="brief")["events"][1]["at"]
+
+    with current.node(tmp_path, ports) as node:
+        periods, (_, gap) = outages(node)
+        assert periods == {
+            "early": [(True, False, True)],
+            "lasts": [(False, False, True)],
+            "ends": [(False, True, False)],
+            "begins": [(True, False, True)],
+        }
+        assert gap["since"] <= brief_ms <= gap["until"]
+        assert "gaps" not in history(node)
+        assert (
+            "so outages of that time may be missing" in current.run("artemis", "outages", **node.cli_environment).stderr
+        )
+        set_status(node, "up", "early", "lasts", "begins")
+        assert not any(is_open for each in outages(node)[0].values() for _, _, is_open in each)
+    assert not (node.data_dir / "history-previous.sqlite").exists()

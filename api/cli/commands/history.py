@@ -20,7 +20,7 @@ from artemis.errors import ArtemisError, InvalidInput
 GAPS_SHOWN = 3
 
 
-def _past_time(text: str) -> int:
+def past_time(text: str) -> int:
     """Parse a time, or a duration before now, into Unix milliseconds. Raises ``BadParameter``."""
     if len(text) in (10, 13) and text.isascii() and text.isdigit():
         return int(text.ljust(13, "0"))
@@ -30,8 +30,8 @@ def _past_time(text: str) -> int:
 
 
 def end_time(text: str) -> int:
-    """Parse an inclusive end time like ``_past_time``. A time without milliseconds includes its whole second."""
-    at_ms = _past_time(text)
+    """Parse an inclusive end time like ``past_time``. A time without milliseconds includes its whole second."""
+    at_ms = past_time(text)
     is_exact = at_ms % 1000 or (len(text) == 13 and text.isdigit())
     return at_ms if is_exact else at_ms + 999
 
@@ -76,7 +76,7 @@ def actor_text(actor: Mapping[str, str] | None) -> str | None:
     "--since",
     "--last",
     metavar="TIME",
-    type=_past_time,
+    type=past_time,
     help="Only events of this period (2h), or from this time on (2026-03-02T09:14; UTC unless it has an offset).",
 )
 @UNTIL
@@ -93,6 +93,12 @@ def actor_text(actor: Mapping[str, str] | None) -> str | None:
     metavar="KINDS",
     help="Also show events of these kinds, separated by commas: keys, tokens, primaries, leaders, or all.",
     multiple=True,
+)
+@click.option(
+    "--key-text",
+    metavar="TEXT",
+    type=not_blank,
+    help="With --include keys, hide writes of a key that does not contain TEXT. Those of several keys always show.",
 )
 @click.option("--wide", is_flag=True, help="Add each instance's address, what changed, and how many served afterwards.")
 def history(
@@ -143,6 +149,11 @@ def _needs_wide_table(event: Mapping[str, Any]) -> bool:
     return was_edited or was_permanent or "deleted_token" in event
 
 
+def gap_period(gap: Mapping[str, int]) -> str:
+    start = f"from {time_of(gap['since'])} to" if gap["since"] else "before"
+    return f"{start} {time_of(gap['until'])}"
+
+
 def hint_incomplete(found: Mapping[str, Any], since_ms: int) -> None:
     """Say what a page of the history may lack. ``since_ms``: the earliest time that was asked for."""
     if found["truncated"] and found["events"]:
@@ -153,9 +164,8 @@ def hint_incomplete(found: Mapping[str, Any], since_ms: int) -> None:
             " the last removals and the actions of operators."
         )
     for gap in found.get("gaps", ())[-GAPS_SHOWN:]:
-        period = f"from {time_of(gap['since'])} to" if gap["since"] else "before"
         hint(
-            f"This member did not record {period} {time_of(gap['until'])}, so those events lack details or are missing."
+            f"This member did not record {gap_period(gap)}, so those events lack details or are missing."
             " Another member may have them: name it with --server."
         )
     if "degraded" in found:

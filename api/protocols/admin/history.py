@@ -1,4 +1,4 @@
-"""``GET …/api/history`` and ``…/history/availability``: what happened, and how many instances served meanwhile."""
+"""``GET …/api/history``, ``…/history/availability`` and ``…/outages``: what happened, and what served meanwhile."""
 
 from __future__ import annotations
 
@@ -31,8 +31,11 @@ from artemis.api.service.events.model import (
     OperatorEvent,
     Row,
 )
-from artemis.api.service.history import EventFilter, format_position, parse_position
+from artemis.api.service.events.outage_model import Outage
+from artemis.api.service.history import EventFilter, Position, format_position, parse_position
 from artemis.api.service.reports.inventory import ROWS_MAX
+from artemis.api.service.reports.outage_list import OutageQuery
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.text import is_blank, shown
 from artemis.api.service.validation import INT64_MAX
 from artemis.errors import InvalidInput
@@ -44,19 +47,17 @@ _OMITTED_IF_NONE = ("actor", "detail", "port", "serving", "url", "service_id")
 
 async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List what happened, newest first."""
-    names = ("service", "instance", "since", "until", "actor", "before", "limit", "collapse", "include")
+    names = ("service", "instance", "since", "until", "actor", "before", "limit", "collapse", "include", "key-text")
     given = read_parameters(request.query, (*names, *READ_PARAMETERS))
     if "instance" in given and not given.get("service"):
         raise bad_request("service: is required with instance")
-    since_ms = read_number(given, "since", 0, range(INT64_MAX + 1), " milliseconds since 1970")
+    since_ms, until_ms = _read_times(given)
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(ROWS_MAX + 1))
     service_id, instance_id = canonical(given.get("service")), canonical(given.get("instance"))
-    until_ms = read_number(given, "until", INT64_MAX, range(INT64_MAX + 1), " milliseconds since 1970")
-    try:
-        before = parse_position(given.get("before", ""), POSITION_LENGTH)
-    except InvalidInput as exc:
-        raise bad_request(exc.message) from exc
+    before = _read_cursor(given)
     collapse, included = read_flag(given, "collapse"), _parse_included(given)
+    if given.get("key-text") and not included & Flag.KEYS:
+        raise bad_request("key_text: requires include=keys or include=all")
 
     authorizer = deps.layer.authorizer
     key_prefixes = authorizer.visible_prefixes(request.principal, "read-keys")
@@ -73,6 +74,7 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         scope=deps.layer.discovery.read_scope(request.principal, service_id),
         optional_categories=included & ~forbidden,
         key_prefixes=key_prefixes,
+        key_text=canonical(given.get("key-text")),
     )
 
     async def query() -> Fields:
@@ -111,6 +113,73 @@ async def availability(deps: Dependencies, request: DialectRequest) -> ApiRespon
         }
 
     return await report(deps, request, query)
+
+
+async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List the periods in which nothing served a service, the latest start first."""
+    names = ("service", "team", "since", "until", "orderly", "latest", "before", "limit")
+    given = read_parameters(request.query, (*names, *READ_PARAMETERS))
+    since_ms, until_ms = _read_times(given)
+    if since_ms > until_ms:
+        raise bad_request("since: must not be after until")
+    service_id = canonical(given.get("service"))
+    wanted = OutageQuery(
+        limit=read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1)),
+        service_id=service_id,
+        team=canonical(given.get("team")),
+        scope=deps.layer.discovery.read_scope(request.principal, service_id),
+        since_ms=since_ms,
+        until_ms=until_ms,
+        has_orderly=read_flag(given, "orderly"),
+        is_latest_only=read_flag(given, "latest"),
+        before=_read_cursor(given),
+    )
+
+    async def query() -> Fields:
+        listing = deps.layer.outage_list
+        found = await listing.page(wanted)
+        rows = [
+            _outage_fields(each, listing.team_of(each.service_id))
+            async for chunk in slices(found.outages, HEAVY_BATCH_SIZE)
+            for each in chunk
+        ]
+        optional = {
+            "older": format_position(found.older),
+            "gaps": _gaps(found.gaps),
+            "degraded": found.problem or UNSET,
+        }
+        fields = {"completeSince": found.complete_since_ms, "outages": rows, "truncated": found.older is not None}
+        return fields | to_fields(optional)
+
+    return await report(deps, request, query)
+
+
+def _outage_fields(outage: Outage, team: str | None) -> Fields:
+    values = {
+        "service_id": outage.service_id,
+        "since": outage.since_ms,
+        "until": UNSET if outage.until_ms is None else outage.until_ms,
+        "orderly": outage.kind.is_orderly,
+        "start_unknown": outage.is_start_unknown or UNSET,
+        "end_unknown": outage.is_end_unknown or UNSET,
+        "team": team or UNSET,
+        "event": UNSET if outage.event is None else _event_fields(outage.event, collapse=False),
+    }
+    return to_fields(values)
+
+
+def _read_times(given: Mapping[str, str]) -> tuple[int, int]:
+    """The parameters ``since`` and ``until``. Raises ``HTTPException`` (400)."""
+    allowed, unit = range(INT64_MAX + 1), " milliseconds since 1970"
+    return read_number(given, "since", 0, allowed, unit), read_number(given, "until", INT64_MAX, allowed, unit)
+
+
+def _read_cursor(given: Mapping[str, str]) -> Position | None:
+    """The parameter ``before``. Raises ``HTTPException`` (400)."""
+    try:
+        return parse_position(given.get("before", ""), POSITION_LENGTH)
+    except InvalidInput as exc:
+        raise bad_request(exc.message) from exc
 
 
 def _gaps(gaps: Sequence[Gap]) -> list[HistoryGap] | UnsetType:

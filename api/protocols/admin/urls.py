@@ -48,6 +48,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(POST, "/rules/delete", partial(rules.delete_rule, deps), operations.DELETE_RULE),
         route(GET, "/history", partial(history.history, deps), operations.GET_HISTORY),
         route(GET, "/history/availability", partial(history.availability, deps), operations.GET_AVAILABILITY),
+        route(GET, "/outages", partial(history.outages, deps), operations.LIST_OUTAGES),
         route(GET, "/why", partial(reports.why, deps, components.deployment), operations.EXPLAIN),
         route(GET, "/services", partial(reports.services, deps), operations.LIST_SERVICES),
         route(GET, "/instances", partial(reports.instances, deps), operations.LIST_INSTANCES),

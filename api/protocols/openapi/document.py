@@ -101,6 +101,11 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "health": ("Only instances in this state.", {**_TEXT, "enum": list(get_args(Health))}),
     "collapse": ("One event for each action of an operator, including changes of route rules.", {"type": "boolean"}),
     "include": ("Further events, separated by commas: `keys`, `tokens`, `primaries`, `leaders`, or `all`.", _TEXT),
+    "key_text": ("Omit writes of single keys that do not contain this text, in any case.", _TEXT),
+    "outages:since": ("Only outages that lasted until this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
+    "outages:until": ("Only outages that had begun by this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
+    "orderly": ("Also orderly stops and drains without a failing, down or lost instance.", {"type": "boolean"}),
+    "latest": ("Only the last matching outage of each service.", {"type": "boolean"}),
     "period": ("The length of the chart.", {"type": "string", "enum": list(PERIODS), "default": "1h"}),
     "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),
     "from": (

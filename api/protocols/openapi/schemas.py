@@ -239,6 +239,19 @@ Event = derive(
     instances=described(int, "With `collapse`: how many instances left or entered lookups."),
     operation=OperationName,
 )
+Outage = derive(
+    "Outage",
+    "A period in which no instance served a service.",
+    required="service_id since orderly",
+    service_id=described(str, "In lower case."),
+    since=Millis,
+    until=described(int, "Milliseconds since 1970. Absent while the outage lasts.", extra_json_schema=INT64),
+    orderly=described(bool, "It began with an unregistration or a drain, and had no failing, down or lost instance."),
+    start_unknown=described(bool, "The member found it after a gap, so it may have begun before `since`."),
+    end_unknown=described(bool, "It was open when a gap began. It ended by `until`, or goes on as a later period."),
+    team=described(str, "The team that owns the service now."),
+    event=described(Event, "The event that began it. With `start_unknown`, at most the service's last removal."),
+)
 Reason = derive(
     "Reason",
     "A reason why an instance is missing, or not as expected.",

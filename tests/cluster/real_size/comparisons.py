@@ -48,12 +48,12 @@ def ids_of(rows):
     return [(row["service_id"], row["instance_id"]) for row in rows]
 
 
-def pages_of(run, line):
-    """Follow the cursors that a history prints, and return all events."""
+def pages_of(run, line, field="events"):
+    """Follow the cursors that a history prints, and return all its rows."""
     events, cursor = [], ""
     while True:
         page = json.loads(run(f"{line} --json {cursor}").out)
-        events += page["events"]
+        events += page[field]
         if "older" not in page:
             return events
         cursor = f"--before {page['older']}"
@@ -140,6 +140,12 @@ def history(run, record):
     assert_same((each["service_id"] for each in events if each["event"] == "expired"), record.lost)
     changed_rules = [each["service_id"] for each in events if each["event"] == "rule-changed"]
     assert_same(changed_rules, [*record.ruled, "retired"])
+
+
+@compares("outages")
+def outages(run, record):
+    rows = pages_of(run, "outages --limit 1000", "outages")
+    assert_same((each["service_id"] for each in rows if each.get("event", {}).get("event") == "expired"), record.lost)
 
 
 # Traffic and regions

@@ -13,7 +13,7 @@ import click
 import pytest
 
 from artemis.api.cli import api_client, changes, tools
-from artemis.api.cli.commands.history import _past_time
+from artemis.api.cli.commands.history import past_time
 from artemis.api.cli.commands.member import healthiest_follower
 from artemis.client import Instance, Machine, Zone
 from artemis.client.testing import registry
@@ -187,7 +187,7 @@ def test_a_filter_without_a_match_is_not_a_missing_service(artemis) -> None:
 )
 def test_since_takes_times_as_they_are_printed(text, monkeypatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1_772_442_845 + 7_200)
-    assert _past_time(text) == 1_772_442_845_000
+    assert past_time(text) == 1_772_442_845_000
 
 
 def test_why_needs_no_instance(artemis) -> None:
@@ -360,3 +360,25 @@ def test_leader_move_avoids_a_member_with_a_finding(slow, successor):
     ]
     findings = [{"code": "disk-slow", "severity": "error", "member": slow}]
     assert healthiest_follower({"members": members, "findings": findings}) == successor
+
+
+def test_outages_lists_failures_and_on_request_orderly_stops(artemis, client) -> None:
+    web = Instance(service_id="web", instance_id="w1", url="http://web-1.test/", zone_id="east", region_id="eu")
+    for status in ("down", "up", "down"):
+        client.register_all([web.replace(status=status)])
+    client.pull_out(Machine("10.30.0.7"), by="ann", reason="x")  # the other instance of vault is down
+    client.register(Instance(service_id="job", instance_id="j", url="http://job.test/")).unregister()
+
+    done = artemis("outages")
+    assert (done.column("SERVICE"), done.column("EVENT"), done.err) == (
+        ["vault", "web", "web"],
+        ["pulled-out", "changed", "changed"],
+        "",
+    )
+    assert [end == "ongoing" for end in done.column("TO")] == [True, True, False]
+    assert artemis("outages --orderly --latest").column("KIND") == ["orderly", "failure", "failure"]
+    assert artemis("outages web --since 1h --team -").column("SERVICE") == ["web", "web"]
+    assert artemis("outages --until 1h").column("SERVICE") == artemis("outages --team shop").column("SERVICE") == []
+    cursor = re.search(r"--before (\S+)", artemis("outages --limit 2").err)[1]
+    assert artemis(f"outages --before {cursor}").column("SERVICE") == ["web"]
+    assert "'vault'" in artemis("outages valut").err
