@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from artemis.api.service.events.disk import PAGE_BYTES, DiskBudget
+from artemis.api.service.events.errors import StoreDamaged
 from artemis.api.service.events.model import Flag
 from artemis.api.service.events.outage_table import OutageTable
 from artemis.api.service.events.schema import HOUR_S, IS_LARGE_SUBJECT, MINUTE_S
@@ -82,6 +83,9 @@ class Retention:
             "SELECT page_count, freelist_count, (SELECT value FROM meta WHERE name = 'level_count')"
             " FROM pragma_page_count, pragma_freelist_count"
         )
+        # SQLite notices this only when it next needs a page. Until then, ``fit`` would evict every row.
+        if not 0 <= free_pages < pages:
+            raise StoreDamaged(f"its file was damaged ({free_pages} of {pages} pages are free)")
         return _Size(pages * PAGE_BYTES, (pages - free_pages) * PAGE_BYTES, levels or 0)
 
     def _release_pages(self, before: _Size) -> bool:

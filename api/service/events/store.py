@@ -160,6 +160,9 @@ class Store:
             raise StoreUnusable(f"its database fails ({exc})") from exc
         try:
             yield
+        except StoreDamaged as damage:
+            self._damage = damage
+            raise
         except (sqlite3.Error, DecodeError, UnicodeError, OSError) as exc:
             if isinstance(exc, sqlite3.Error):
                 with self._reading:

@@ -270,6 +270,12 @@ async def test_a_schema_that_lacks_a_definition_counts_as_damage(member, stateme
     assert "its file was damaged" in next(member.recorder.problems())
 
 
+async def test_an_impossible_number_of_free_pages_counts_as_damage(member):
+    await outage(member, "orders")
+    await overwritten(member, 36, 255)
+    assert "pages are free" in next(member.recorder.problems())
+
+
 async def test_a_generic_error_of_an_intact_file_is_no_damage(member):
     await outage(member, "orders")
     found, problem = await member.recorder.read(lambda connection: connection.execute("SELECT missing FROM events"))
