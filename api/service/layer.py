@@ -56,8 +56,8 @@ from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.hiding_nodes import HidingNodes
 from artemis.api.service.reports.inventory import InventoryService
 from artemis.api.service.reports.lost_services import LossService
+from artemis.api.service.reports.outage_causes import OutageReport
 from artemis.api.service.reports.outage_list import OutageList
-from artemis.api.service.reports.outages import OutageReport
 from artemis.api.service.reports.service import ReportService
 from artemis.api.service.reports.service_health import ServiceHealthReport
 from artemis.api.service.teams.service import TeamService

@@ -262,6 +262,8 @@ class Mark(Struct, frozen=True, array_like=True, gc=False):
     operations: int = 0
     """The number of rows that were ever written to the operation log."""
     tokens_digest: int = 0
+    clock_ms: int = 0
+    """The lease clock. 0 if version 0.8.0 has stored the mark."""
 
     def has_same_events(self, other: Mark) -> bool:
         """Whether no entry between the two marks can have caused an event."""

@@ -26,6 +26,9 @@ from artemis.registry import Registry
 
 T = TypeVar("T")
 
+CLOCK_TOLERANCE_MS = 60_000
+"""A smaller difference between wall clocks is not taken for an error."""
+
 NumberedRows = list[tuple[int, LogRow]]
 
 
@@ -84,6 +87,15 @@ class Retained(NamedTuple):
         for action in action_rows(log, await route_names(registry)):
             yield [action.row]
             await slicer.spend()
+
+    async def gap_start_ms(self, mark: Mark, now_ms: int) -> int:
+        """When a gap after ``mark`` began. If the mark's wall clock was ahead, this follows from the lease clock."""
+        estimate_ms = now_ms
+        async for changes in slices(self.changes if mark.clock_ms else ()):
+            offsets = [each.at_ms - each.clock_ms for each in changes if each.revision > mark.revision and each.at_ms]
+            if offsets:
+                estimate_ms = min(estimate_ms, mark.clock_ms + min(offsets))
+        return estimate_ms if estimate_ms < mark.at_ms - CLOCK_TOLERANCE_MS else mark.at_ms
 
     async def registrants(self, registry: Registry) -> list[tuple[int, Registrant]]:
         """The lease id and the registrant of each current instance whose registration is retained."""

@@ -16,7 +16,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.events.causes import Registrants
 from artemis.api.service.events.disk import Allowance
 from artemis.api.service.events.entries import BatchConversion, expired_leases
-from artemis.api.service.events.errors import StoreBlocked
+from artemis.api.service.events.errors import StoreBlocked, StoreUnusable
 from artemis.api.service.events.leaders import LeaderWatch, leader_row
 from artemis.api.service.events.model import DeletedToken, Gap, Mark, Row
 from artemis.api.service.events.outage_model import Transition
@@ -93,7 +93,8 @@ class Writer:
         await self._submit_in_chunks(self._store.add_registrants, await retained.registrants(registry))
 
         imported_since_ms = retained.complete_since_ms if retained.oldest_revision > mark.revision else 0
-        progress.add_gap(Gap(mark.at_ms, imported_since_ms, max(now_ms, mark.at_ms), start.revision))
+        since_ms = await retained.gap_start_ms(mark, now_ms)
+        progress.add_gap(Gap(since_ms, imported_since_ms, max(now_ms, since_ms), start.revision))
         progress.mark, progress.sweep_index = replace(start, at_ms=start.at_ms or now_ms), 0
         self._is_gap_open = True
 
@@ -102,12 +103,14 @@ class Writer:
         mark = self._outages.mark or Mark()
         if start.revision <= mark.revision:
             return
-        end = replace(start, at_ms=max(self._clock.now_ms(), mark.at_ms))
+        now_ms = self._clock.now_ms()
+        since_ms = await retained.gap_start_ms(mark, now_ms)
+        end = replace(start, at_ms=max(now_ms, since_ms))
         survey = GapSurvey(services, retained, mark, end)
         await survey.run()
         await self._submit(partial(self._store.end_outages_in_gap, survey.unchanged, end))
         await self._submit_transitions(survey.transitions)
-        self._outages.add_gap(Gap(mark.at_ms, 0, end.at_ms, end.revision))
+        self._outages.add_gap(Gap(since_ms, 0, end.at_ms, end.revision))
         self._is_outage_gap_open = True
         await self._advance_outages(replace(start, at_ms=start.at_ms or end.at_ms))
 
@@ -138,7 +141,10 @@ class Writer:
 
     async def _add_batch(self, session: Session, batch: Batch, recorded_index: int) -> None:
         store, expired = self._store, expired_leases(batch)
-        stored = await self._thread.call(partial(store.registrants, expired)) if expired else {}
+        try:
+            stored = await self._thread.call(partial(store.registrants, expired)) if expired else {}
+        except StoreBlocked as exc:  # the batch has left the queue, so a pause would lose it without a gap
+            raise StoreUnusable(str(exc)) from exc
         registrants = Registrants(stored, self._deleted_tokens)
         conversion = BatchConversion(session, batch, registrants, recorded_index)
         await self._add_events(conversion.slices())

@@ -7,7 +7,7 @@ import pytest
 from artemis.api.console.chart import chart_of
 from artemis.api.service.events.chart import PERIODS
 from artemis.api.service.reports.diagnosis import Finding, format_time
-from artemis.api.service.reports.outages import OutageReport
+from artemis.api.service.reports.outage_causes import OutageReport
 from artemis.management.edits import Begin, End, Manage
 from artemis.management.model import Author, Target
 from artemis.part import StateLimits
@@ -98,6 +98,19 @@ async def test_the_log_decides_whether_an_outage_began_before_a_gap(member, erro
     if not is_before_gap:
         begin_outage()
     assert ("by ann" in await why(member), "is incomplete" in await why(member)) == (not is_before_gap, is_before_gap)
+
+
+@pytest.mark.parametrize("error_ms", [2 * HOUR_MS, 0])
+@pytest.mark.parametrize("length_ms", [10 * MINUTE_MS, 3 * HOUR_MS])
+async def test_a_gap_covers_the_missed_time_although_the_clock_was_ahead_before_it(member, error_ms, length_ms):
+    member.clock_error_ms = error_ms
+    register(member, FIRST)
+    await member.sync()
+    member.clock_error_ms = 0
+    since_ms = member.now_ms()
+    await missed(member, lambda: register(member, *[at("lab", "other")] * 10, after_ms=length_ms))
+    for found in await member.page(), await member.outage_page():
+        assert [(gap.since_ms, gap.until_ms) for gap in found.gaps] == [(since_ms, member.now_ms())]
 
 
 async def missed(member, writes):

@@ -10,7 +10,9 @@ import pytest
 
 from artemis.api.service.events import disk, outage_table, recorder, store
 from artemis.api.service.events.chart import PERIODS
+from artemis.api.service.events.errors import StoreBlocked
 from artemis.api.service.events.model import Flag
+from artemis.catalog.commands import Register, Registration
 from artemis.management import sweep
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
@@ -110,6 +112,24 @@ async def test_a_long_pause_becomes_a_gap_with_its_cause(member, monkeypatch, re
     await outage(member, "later")
     page = await member.page("later")
     assert (page.problem, [row.event.serving for row in page.rows], len(page.gaps)) == (None, [1, 0, 1], 1)
+
+
+async def test_a_batch_that_a_blocked_read_loses_becomes_a_gap(member, monkeypatch):
+    def block(_lease_ids):
+        raise StoreBlocked("another process has locked history.sqlite")
+
+    apply(member, Register((Registration(at("lab", "orders"), 5_000),)))
+    await member.sync()
+    with monkeypatch.context() as patch:
+        patch.setattr(member.store, "registrants", block)
+        member.cluster.advance(60_000)
+        assert not await member.sync()
+    page = await member.page("orders")
+    assert ([row.event.event for row in page.rows], len(page.gaps), page.problem) == (
+        ["expired", "registered"],
+        1,
+        None,
+    )
 
 
 def leave_free(member, monkeypatch, free_bytes, total_bytes=300 * MIB):
