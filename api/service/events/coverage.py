@@ -50,7 +50,7 @@ class Coverage(NamedTuple):
         return horizon_ms if self.state.since_ms < horizon_ms else 0
 
     def missing(self, changes: Sequence[Change]) -> list[InstanceChange]:
-        """Those of the state's changes that are taken from it."""
+        """The changes that the database lacks, and that are therefore read from the state."""
         written_revision, filled_until_ms = self.database.mark.revision, self.filled_until_ms
         return [
             each

@@ -106,7 +106,7 @@ class ServingCounts(dict[str, int]):
     def __init__(self) -> None:
         super().__init__()
         self.faulty = Counter[str]()
-        """The faulty instances of those of these services that have any."""
+        """By service id, the number of faulty instances, if there are any."""
 
     async def count(self, views: Mapping[str, ServiceView | None], steps: Sequence[Step]) -> None:
         """Start to follow services. ``views``: as they are after ``steps``, which are all about them."""

@@ -59,7 +59,7 @@ class Store:
         self._descriptor: int | None = None
         """For reading the header. It stays open, because closing a descriptor releases SQLite's locks on the file."""
         self._inodes: list[int | None] | None = None
-        """Those of the open files. None until ``open`` has succeeded."""
+        """The inodes of the open files. None until ``open`` has succeeded."""
         self._reading = threading.RLock()
         """Held while a reader's connection is open, because closing it may delete the log file by its name."""
         self._damage: StoreDamaged | None = None
