@@ -255,3 +255,19 @@ async def test_any_service_id_has_periods_of_its_own(member, name):
     assert await listed(member, scope=ServiceScope((name,))) == [(f"{name}2", False), (name, False)]
     assert await listed(member, service_id=name) == await listed(member, scope=ServiceScope(exact=(name,)))
     assert await listed(member, service_id=name) == [(name, False)]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "expected"),
+    [
+        (["starting", "up"], []),
+        (["STARTING", "starting"], []),
+        (["starting", "down"], [("changed", False)]),
+        (["up", "starting", "up"], [("changed", True)]),
+    ],
+)
+async def test_the_first_start_of_a_service_is_no_outage(member, statuses, expected):
+    for status in statuses:
+        register(member, "orders", status=status)
+    found = await member.outages(has_orderly=True)
+    assert [(each.event.event.event, each.until_ms is not None) for each in found] == expected
