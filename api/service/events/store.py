@@ -109,7 +109,7 @@ class Store:
             self._files.create()
             self._descriptor = os.open(self._files.path, os.O_RDONLY | getattr(os, "O_BINARY", 0))
         path = ":memory:" if self._files is None else self._files.path
-        connection = sqlite3.connect(path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+        connection = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         connection.text_factory = bytes.decode  # so that invalid text raises UnicodeError, and not a generic error
         self._connection = connection
         if self._files is None:
