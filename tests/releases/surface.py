@@ -91,12 +91,24 @@ def observe_reads(installation, data, directory, ports, *, follow_links=False):
     with installation.node(directory, ports) as node:
         registry = reads.read_registry(node)
         pages, linked_pages = reads.read_console(node, follow_links=follow_links)
+        _wait_for_a_reader_with_an_interval(node)
         compared = registry | reads.read_status(node) | pages
         commands = reads.run_commands(node, installation, "--json")
         facts = response_facts(compared) | command_facts(commands) | metric_facts(node) | openapi_facts(node)
         facts |= {f"route WebSocket {path}" for path in reads.open_sockets(node)}
         responses = linked_pages | reads.read_openapi_routes(node) | compared
     return Observation(registry, responses, commands, facts, node.log_path.read_text())
+
+
+def _wait_for_a_reader_with_an_interval(node):
+    """Repeat a lookup. Reads in quick succession count as one, so ``interval_ms`` would depend on the node's speed."""
+
+    def has_interval():
+        node.http.get("/api/discovery/service?service_id=orders").raise_for_status()
+        return any("interval_ms" in reader for reader in node.http.get("/api/status/readers").json()["readers"])
+
+    if node.http.get("/api/status/readers").status_code != 404:  # the first releases lack the route
+        until(has_interval, "a reader has an interval")
 
 
 def observe_writes(installation, directory, ports):
