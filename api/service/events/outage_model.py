@@ -53,8 +53,6 @@ class Transition(NamedTuple):
     """The ``Row`` of the event that begins the period, as JSON."""
     place: int = 0
     """As in ``Outage``."""
-    may_begin: bool = True
-    """False if it only concerns a period that is open."""
 
     @property
     def size_bytes(self) -> int:

@@ -187,11 +187,11 @@ class OutageTable:
 
 def _after(latest: _Period | None, transition: Transition) -> _Period | None:
     """The period that a transition begins or changes. ``latest``: the service's last period before it."""
-    service, revision, at, kind, body, place, may_begin = transition
+    service, revision, at, kind, body, place = transition
     if latest is not None and revision <= latest.seen:
         return None
     if latest is None or latest.until is not None:
-        if kind is None or not may_begin:
+        if kind is None:
             return None
         return _Period(service, revision, kind, None, revision, place, at, transition.size_bytes, body)
     if kind is None:

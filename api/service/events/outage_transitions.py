@@ -14,7 +14,7 @@ from artemis.api.service.events.serving import ServingCounts, Step, census_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.catalog.services import ServiceView
 from artemis.catalog.tombstones import Tombstone
-from artemis.model import Instance, canonical
+from artemis.model import canonical
 from artemis.registry import Registry
 
 REMOVED_MS_MAX = 24 * 3_600_000
@@ -47,30 +47,15 @@ class EntryTransitions:
         if step.begins_outage:
             # An earlier change of this entry is known only if it was a failure.
             is_orderly = is_orderly_stop(event) and not has_faulty and known is None
-        elif is_loss(event) or (has_faulty and (step.faulty_delta > 0 or _has_failed_to_start(step))):
+        elif is_loss(event) or (has_faulty and step.faulty_delta > 0):
             is_orderly = False
         else:
             return
         kind = Kind.of(is_imported=step.observed.change.source == "import", is_orderly=is_orderly)
-        # Eureka's clients register as STARTING. For a service that has never served, that is no outage.
-        may_begin = step.begins_outage or is_loss(event) or not _is_starting(step.observed.change.instance)
-        if known is None or step.begins_outage or not known.may_begin:
-            transition = Transition(
-                stored_name(service_id), row.number, row.at, kind, body_of(row), may_begin=may_begin
-            )
-            self._by_service[service_id] = transition
+        if known is None or step.begins_outage:
+            self._by_service[service_id] = Transition(stored_name(service_id), row.number, row.at, kind, body_of(row))
         else:
             self._by_service[service_id] = known._replace(kind=kind)
-
-
-def _is_starting(instance: Instance) -> bool:
-    return canonical(instance.status) == "starting"
-
-
-def _has_failed_to_start(step: Step) -> bool:
-    """Whether a faulty instance has left the status ``starting``, and is still faulty."""
-    former, change = step.observed.former, step.observed.change
-    return former is not None and change.listed and _is_starting(former.instance) and not _is_starting(change.instance)
 
 
 class Services(NamedTuple):

@@ -1,7 +1,8 @@
 """Follows how many instances of each service serve or are faulty, from the values before and after each change.
 
 A service is counted once, when it first changes. No later entry recounts it. An instance is *faulty* if the routing
-table has it as ``failing`` or ``down``, and so neither if it is pulled out nor while its checks are starting.
+table has it as ``failing`` or ``down``, and so neither if it is pulled out nor while its checks are starting. The
+status ``starting`` is no fault either: Eureka's clients register with it at every start.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from msgspec import Struct
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S, Level
 from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.catalog.services import ServiceView
-from artemis.model import InstanceHealth, decode_instance, is_available
+from artemis.changes import InstanceChange
+from artemis.model import Record, canonical, decode_instance, is_available
 from artemis.observations import InstanceObservation
 
 
@@ -36,14 +38,17 @@ def step_of(observed: InstanceObservation) -> Step:
     former, change = observed.former, observed.change
     served = former is not None and not observed.was_hidden and is_available(decode_instance(former.encoded))
     serves = change.listed and is_available(decode_instance(change.encoded))
-    was_faulty = not served and former is not None and _is_faulty(former.health, is_hidden=observed.was_hidden)
-    is_faulty = not serves and not change.removed and _is_faulty(change.health, is_hidden=not change.listed)
+    was_faulty = not served and former is not None and _is_faulty(former, is_hidden=observed.was_hidden)
+    is_faulty = not serves and not change.removed and _is_faulty(change, is_hidden=not change.listed)
     return Step(observed, change.key.service_id, serves - served, is_faulty - was_faulty)
 
 
-def _is_faulty(health: InstanceHealth | None, *, is_hidden: bool) -> bool:
+def _is_faulty(source: Record | InstanceChange, *, is_hidden: bool) -> bool:
     """Whether an instance that does not serve is faulty. If it is not hidden, its status is the reason."""
-    return not is_hidden or (health is not None and not health.pulled_out and health.verdict == "failing")
+    if not is_hidden:
+        return canonical(source.instance.status) != "starting"
+    health = source.health
+    return health is not None and not health.pulled_out and health.verdict == "failing"
 
 
 class Census(NamedTuple):
@@ -62,7 +67,7 @@ async def census_of(view: ServiceView, slicer: Slicer, *, stops_if_served: bool 
             serving += 1
             if stops_if_served:
                 break
-        elif _is_faulty(record.health, is_hidden=is_hidden):
+        elif _is_faulty(record, is_hidden=is_hidden):
             faulty += 1
         await slicer.spend(weight(record))
     return Census(serving, faulty)
