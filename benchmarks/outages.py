@@ -1,7 +1,7 @@
 """``python -m benchmarks outages``: the console's overview and the list of outages, with a full history.
 
 A node has services of ten instances. Short-lived jobs, which register and unregister, then fill its history until it
-evicts events and orderly periods. The share of failures is filled twice: by 19 flapping services, for which the
+evicts events and orderly periods. The share of failures is filled twice: by 99 flapping services, for which the
 overview has to visit every period, and by jobs that crash. Reads are timed at the client, and bypass the page cache.
 """
 

@@ -96,6 +96,11 @@ def change_texts(event: Mapping[str, Any]) -> list[str]:
     return [change_text(each["field"], each.get("before"), each.get("after")) for each in event.get("changes", ())]
 
 
+def is_orderly_event(event: Mapping[str, Any]) -> bool:
+    """Whether an event in a response is a drain, or an unregistration without a crash."""
+    return event.get("event") in ("unregistered", "pulled-out") and "detail" not in event
+
+
 def event_address(event: Mapping[str, Any]) -> str | None:
     """Where the instance of an event in a response is, or was."""
     if "in_traffic" not in event:  # the ip of an action is its target

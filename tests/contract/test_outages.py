@@ -204,6 +204,25 @@ def test_the_overview_links_to_the_services_beyond_its_rows_and_the_list_has_pag
     assert assert_command_exists(last)["latest"]
 
 
+def test_later_outages_that_have_ended_do_not_displace_an_ongoing_one(console, monkeypatch):
+    monkeypatch.setattr(console_outages, "OVERVIEW_OUTAGES", 2)
+    outage(console, "orders")
+    crash(console)
+    for name in "abc":
+        outage(console, name)
+    page = console.get()
+    assert "1 service has an ongoing outage." in page.text
+    assert [name for name, _ in page.rows("Service", "To")] == ["orders", "c", "b"]
+    ongoing = console.get("outages", ongoing="true")
+    assert ongoing.rows("Service", "To") == [("orders", "ongoing")]
+    assert assert_command_exists(ongoing)["ongoing"]
+
+    for name in "abc":
+        unregister(console, name, x_artemis_crash="1")
+    assert "2+ services have ongoing outages." in console.get(uncached="1").text
+    assert services(console.api, ongoing="true", latest="true") == ["c", "b", "a", "orders"]
+
+
 def test_the_pages_say_where_the_list_has_a_gap(console):
     console.register(status="down")
     console.get("outages")

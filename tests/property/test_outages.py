@@ -129,6 +129,8 @@ class OutageScenario(DisturbedMembers):
         times = {"since_ms": since_ms, "until_ms": until_ms, "limit": 3}
         assert await self.steady.outages(**times, has_orderly=True) == within
         assert await self.steady.outages(**times) == failures
+        ongoing = [each for each in failures if each.until_ms is None]
+        assert await self.steady.outages(**times, is_open_only=True) == ongoing
         latest = {each.service_id: each for each in reversed(failures)}.values()
         assert await self.steady.outages(**times, is_latest_only=True) == [each for each in failures if each in latest]
         for name in LOCAL:

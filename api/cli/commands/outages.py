@@ -20,7 +20,7 @@ from artemis.api.cli.commands.history import (
 )
 from artemis.api.cli.options import CliCommand, single_option
 from artemis.api.cli.output import duration, hint, printable, show, time_of
-from artemis.api.service.text import change_texts
+from artemis.api.service.text import change_texts, is_orderly_event
 
 _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "DETAILS")
 
@@ -32,29 +32,35 @@ _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "D
     "--last",
     metavar="TIME",
     type=past_time,
-    help="Only outages that lasted into this period (2h), or until this time (2026-03-02T09:14; UTC by default).",
+    help="Omit outages that ended before this time (2026-03-02T09:14; UTC by default), or longer ago than this (2h).",
 )
 @click.option(
     "--until", metavar="TIME", type=end_time, help="Only outages that had begun by this time, or this long ago."
 )
 @single_option("--team", metavar="TEAM", help="Only the services of this team, or with - those without one.")
 @click.option("--orderly", is_flag=True, help="Also show orderly stops and drains, such as the end of a job.")
+@click.option("--ongoing", is_flag=True, help="Show only outages that have not ended.")
 @click.option("--latest", is_flag=True, help="Show only the last outage of each service.")
 @BEFORE
 @click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Maximum number of rows.")
-def outages(service: str, since: int | None, orderly: bool, latest: bool, **filters: str | int | None) -> None:
+def outages(
+    service: str, since: int | None, orderly: bool, ongoing: bool, latest: bool, **filters: str | int | None
+) -> None:
     """List the periods in which no instance of SERVICE, or of any service, was available, the latest first.
 
     EVENT is what began the period. A time after <= is a bound, because this member did not record the exact one.
 
     Example: artemis outages --since 24h --team shop
     """
-    flags = {name: "true" for name, is_set in (("orderly", orderly), ("latest", latest)) if is_set}
+    switches = {"orderly": orderly, "ongoing": ongoing, "latest": latest}
+    flags = {name: "true" for name, is_set in switches.items() if is_set}
     found = read("outages", service=service or None, since=since, **flags, **filters)
     rows = found["outages"]
     show(found, table_with_actors(_COLUMNS, map(_row, rows), [row.get("event", {}) for row in rows]))
     if service and not rows:
         hint_other_spelling(service)
+    if not rows and not orderly:
+        hint("Periods that began with an orderly stop or a drain are hidden. To show them, add --orderly.")
     if "older" in found:
         hint(f"For older outages, repeat the command with --before {printable(found['older'])}")
     _hint_incomplete(found, since or 0)
@@ -72,6 +78,8 @@ def _row(outage: Mapping[str, Any]) -> tuple[object, ...]:
     details = event.get("detail") or ", ".join(change_texts(event)) or None
     if "deleted_token" in event:
         details = f"its token {event['deleted_token']} was deleted at {time_of(event['token_deleted_at'])}"
+    elif is_orderly_event(event) and not outage["orderly"]:
+        details = "an instance was failing, down or lost"
     return outage["service_id"], start, end, length, kind, event.get("event"), event.get("instance_id"), details
 
 

@@ -117,7 +117,7 @@ async def availability(deps: Dependencies, request: DialectRequest) -> ApiRespon
 
 async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the periods in which nothing served a service, the latest start first."""
-    names = ("service", "team", "since", "until", "orderly", "latest", "before", "limit")
+    names = ("service", "team", "since", "until", "orderly", "ongoing", "latest", "before", "limit")
     given = read_parameters(request.query, (*names, *READ_PARAMETERS))
     since_ms, until_ms = _read_times(given)
     if since_ms > until_ms:
@@ -131,6 +131,7 @@ async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         since_ms=since_ms,
         until_ms=until_ms,
         has_orderly=read_flag(given, "orderly"),
+        is_open_only=read_flag(given, "ongoing"),
         is_latest_only=read_flag(given, "latest"),
         before=_read_cursor(given),
     )

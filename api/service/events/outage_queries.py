@@ -40,6 +40,7 @@ class OutageSelection(Struct, frozen=True, kw_only=True):
     kinds: list[Kind]
     since_ms: int
     until_ms: int
+    is_open_only: bool
     is_latest_only: bool
     """Of each service, only the last of the selected periods."""
     before: tuple[int, ...] | None
@@ -62,6 +63,8 @@ def select(connection: Connection, selection: OutageSelection) -> StoredOutages:
     services, arguments = _services(selection)
     kinds = f"kind IN ({','.join(f'{kind:d}' for kind in selection.kinds)})"
     conditions = [kinds, services, _OVERLAPS, "(at, revision, place) < (:at, :revision, :place)"]
+    if selection.is_open_only:
+        conditions.append("until IS NULL")
     if selection.is_latest_only:
         conditions.append(
             "NOT EXISTS (SELECT 1 FROM outages WHERE service = found.service AND revision > found.revision"

@@ -33,6 +33,7 @@ class OutageQuery(NamedTuple):
     since_ms: int = 0
     until_ms: int = INT64_MAX
     has_orderly: bool = False
+    is_open_only: bool = False
     is_latest_only: bool = False
     """Of each service, only the last of the selected periods."""
     before: Position | None = None
@@ -88,6 +89,7 @@ class OutageList:
             kinds=kinds,
             since_ms=query.since_ms,
             until_ms=query.until_ms,
+            is_open_only=query.is_open_only,
             is_latest_only=query.is_latest_only,
             before=None if query.before is None else tuple([min(number, INT64_MAX) for number in query.before]),
             limit=query.limit,

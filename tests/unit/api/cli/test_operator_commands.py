@@ -376,6 +376,9 @@ def test_outages_lists_failures_and_on_request_orderly_stops(artemis, client) ->
         "",
     )
     assert [end == "ongoing" for end in done.column("TO")] == [True, True, False]
+    assert "an instance was failing, down or lost" in done.out.splitlines()[1]
+    assert artemis("outages --ongoing").column("SERVICE") == ["vault", "web"]
+    assert "add --orderly" in artemis("outages job").err
     assert artemis("outages --orderly --latest").column("KIND") == ["orderly", "failure", "failure"]
     assert artemis("outages web --since 1h --team -").column("SERVICE") == ["web", "web"]
     assert artemis("outages --until 1h").column("SERVICE") == artemis("outages --team shop").column("SERVICE") == []
