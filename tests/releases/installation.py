@@ -13,6 +13,7 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import Address
+from jepsen_lite.waiting import until
 from tools.local_cluster import LocalCluster
 from tools.releases import Release, releases
 
@@ -23,6 +24,7 @@ MIDDLE_RELEASES = releases()[1:-1]
 
 TIMEOUT_S = 120
 CONTEXT = "/servlet"
+MEMBERS = "/api/cluster/up-registry-nodes"
 FLAGS = (
     "--region=local",
     "--zone=z1",
@@ -106,6 +108,8 @@ class Installation:
             token = token_file.read_text().strip() if token_file.exists() else ""
             headers = {"x-artemis-timeout-ms": "30000"} | ({"authorization": f"Bearer {token}"} if token else {})
             with httpx.Client(base_url=cluster.urls["n1"], headers=headers, timeout=TIMEOUT_S, trust_env=False) as http:
+                # 0.1.0 and 0.2.0 are ready up to 0.2 s before they announce their URL, which also takes a revision.
+                until(lambda: cluster.urls["n1"] in http.get(MEMBERS).text, "the node lists itself as a member")
                 yield Node(self, cluster.urls["n1"], cluster.data_dir("n1"), process.log_path, token, http)
             assert process.state == "running", process.log_tail()
             cluster.kill("n1")
