@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 import click
 from click.core import ParameterSource
 
+from artemis.api.repeatable_options import RepeatableOption
 from artemis.api.service.times import parse_duration_s
 from artemis.text_files import env_file_warning
 
@@ -96,16 +97,18 @@ def _remember(context: click.Context, option: click.Parameter, value: Any) -> No
 
 
 def _common_options(*, top_level: bool) -> list[click.Option]:
-    def option(*names: str, env: str | None = None, help: str, **kwargs: Any) -> click.Option:
+    def option(
+        *names: str, env: str | None = None, help: str, cls: type[click.Option] = click.Option, **kwargs: Any
+    ) -> click.Option:
         # Only the top level reads the environment, so that a flag at any level overrides it.
         text, envvar = f"{help} [env: {env}]" if env else help, env if top_level else None
-        return click.Option(names, envvar=envvar, help=text, expose_value=False, callback=_remember, **kwargs)
+        return cls(names, envvar=envvar, help=text, expose_value=False, callback=_remember, **kwargs)
 
-    server = "A node, as URL or HOST:PORT. Repeat it or use commas for several. [default: http://127.0.0.1:8080]"
+    server = "A node, as URL or HOST:PORT, or several separated by commas. [default: http://127.0.0.1:8080]"
     token = "File with an access token. Or set ARTEMIS_TOKEN to the token itself."
     timeout = "Timeout, including retries, such as 500ms, 30s or 5m. [default: 5s]"
     return [
-        option("--server", metavar="URL", multiple=True, env="ARTEMIS_SERVERS", help=server),
+        option("--server", metavar="URL", cls=RepeatableOption, env="ARTEMIS_SERVERS", help=server),
         option("--token-file", metavar="PATH", type=FILE, env="ARTEMIS_TOKEN_FILE", help=token),
         option("--cacert", metavar="PATH", type=FILE, env="ARTEMIS_CACERT", help="CA of the nodes' certificates."),
         option("--cert", metavar="PATH", type=FILE, env="ARTEMIS_CERT", help="Client certificate."),

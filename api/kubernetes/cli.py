@@ -17,6 +17,7 @@ from artemis.api.kubernetes.status import Status
 from artemis.api.kubernetes.sync import Sync
 from artemis.api.mirror.connections import artemis_client, listen_address
 from artemis.api.mirror.probes import serve_probes
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.server.logs import configure as configure_logging
 from artemis.client.base import access_token_of
 
@@ -41,7 +42,7 @@ def _export_rule(text: str) -> ExportRule:
 @click.command(context_settings={"show_default": True, "max_content_width": 120})
 @click.version_option(package_name="artemis-registry")
 @click.option("--cluster", type=_name, metavar="NAME", required=True, help="A unique name for this Kubernetes cluster.")
-@click.option("--import-namespace", type=_name, metavar="NAME", multiple=True, help="Import from here. Repeatable.")
+@repeatable_option("--import-namespace", type=_name, metavar="NAME", help="Import from here.")
 @click.option("--import-all", is_flag=True, help="Import Services without the annotation artemis/import too.")
 @click.option("--address-family", type=click.Choice(["IPv4", "IPv6"]), default="IPv4", help="Addresses to import.")
 @click.option("--region", metavar="NAME", help="Region of the sync and of the instances it imports.")
@@ -53,25 +54,23 @@ def _export_rule(text: str) -> ExportRule:
     metavar="SECONDS",
     help="How long to renew leases while the API server fails.",
 )
-@click.option(
+@repeatable_option(
     "--export",
     type=_export_rule,
     metavar="SERVICE[=[NAME][:PORT]]",
-    multiple=True,
-    help="Export this service, or with a final * all that begin so. Repeatable.",
+    help="Export this service, or with a final * all that begin so.",
 )
 @click.option("--export-namespace", type=_name, metavar="NAME", help="Where to create the exported Services.")
 @click.option("--kubeconfig", type=FILE, help="How to reach Kubernetes. Default: the files that KUBECONFIG lists.")
 @click.option("--context", metavar="NAME", help="The context of the kubeconfig, if not the current one.")
 @click.option("--in-cluster", is_flag=True, help="Use the service account of this pod instead of a kubeconfig.")
-@click.option(
+@repeatable_option(
     "--server",
     metavar="URL",
-    multiple=True,
     required=True,
     envvar="ARTEMIS_SERVERS",
     show_envvar=True,
-    help="A node of Artemis, as URL or HOST:PORT. Repeat it or use commas for several.",
+    help="A node of Artemis, as URL or HOST:PORT, or several separated by commas.",
 )
 @click.option("--token-file", type=FILE, envvar="ARTEMIS_TOKEN_FILE", help="File with a token. Or set ARTEMIS_TOKEN.")
 @click.option("--cacert", type=FILE, envvar="ARTEMIS_CACERT", help="CA of the nodes' certificates.")

@@ -17,6 +17,7 @@ from artemis.api.cli.changes import user_name
 from artemis.api.cli.options import CliCommand, options, service_prefix, single_option
 from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, hint, printable, show, warn
 from artemis.api.cli.progress import DELAY_S, progress_bar
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, InvalidInput
 
@@ -42,14 +43,13 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 
 
 @click.command(cls=CliCommand, short_help="Make the cluster match TOML, YAML or JSON files.")
-@click.option(
+@repeatable_option(
     "--file",
     "-f",
     "paths",
     metavar="PATH",
-    multiple=True,
     required=True,
-    help="A file, or a directory with all that is below it. May be repeated.",
+    help="A file, or a directory with all that is below it.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show the difference. The exit code is 1 if there is one.")
 @click.option("--prune", is_flag=True, help="Delete what this set has created and the files no longer define.")
@@ -125,15 +125,14 @@ def _default_name(path: Path) -> str:
 @click.command(cls=CliCommand, short_help="Write files for apply from the running cluster.")
 @click.argument("directory", required=False, type=click.Path(path_type=Path, file_okay=False))
 @click.option("--format", "format_name", type=click.Choice(["toml", "yaml", "json"]), help="[default: toml]")
-@click.option(
+@repeatable_option(
     "--service",
     "services",
     metavar="PREFIX",
     type=service_prefix,
-    multiple=True,
-    help="Only these services. Repeatable.",
+    help="Only these services.",
 )
-@click.option("--keys", "key_prefixes", metavar="PREFIX", multiple=True, help="Only such keys. Repeatable.")
+@repeatable_option("--keys", "key_prefixes", metavar="PREFIX", help="Only such keys.")
 @single_option("--set", "set_name", metavar="NAME", type=_set_name, strict=True, help="A name to write into the files.")
 @click.option("--with-values", is_flag=True, help="Write keys and URLs that came from variables in clear.")
 def export(

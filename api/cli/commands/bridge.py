@@ -12,6 +12,7 @@ import click
 from artemis.api.cli.api_client import servers
 from artemis.api.cli.options import FILE, CliCommand, not_blank, options, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_NO, EXIT_UNAVAILABLE, CommandError, hint, printable, show, warn
+from artemis.api.repeatable_options import repeatable_option
 from artemis.model import canonical
 from artemis.text_files import env_file_warning
 
@@ -39,10 +40,8 @@ def _ttl_s(text: str) -> int:
 @click.argument("kind", type=click.Choice(KINDS))
 @click.argument("urls", metavar="URL[,URL...]", nargs=-1, required=True)
 @click.option("--direction", type=click.Choice(["both", "in", "out"]), default="both", help="in: only into Artemis.")
-@click.option(
-    "--service", type=not_blank, metavar="PATTERN", multiple=True, help="Copy only these, such as 'shop-*'. Repeatable."
-)
-@click.option("--keys", metavar="PREFIX", multiple=True, help="Copy these keys from Consul too. Repeatable.")
+@repeatable_option("--service", type=not_blank, metavar="PATTERN", help="Copy only these, such as 'shop-*'.")
+@repeatable_option("--keys", metavar="PREFIX", help="Copy these keys from Consul too.")
 @click.option("--name", type=_name, metavar="NAME", help="Marks the copies and names the lock. [default: the kind]")
 @click.option("--region", type=not_blank, metavar="NAME", help="Region of copies without one. [default: the node's]")
 @click.option("--interval", type=seconds, default="1s", metavar="TIME", help="How often to read the old registry.")

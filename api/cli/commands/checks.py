@@ -15,6 +15,7 @@ from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.services import fail_not_found
 from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds, single_option, warn_about_environment
 from artemis.api.cli.output import EXIT_NO, CommandError, hint, show, table, time_of
+from artemis.api.repeatable_options import repeatable_option
 from artemis.errors import ArtemisError
 from artemis.model import Verdict
 
@@ -24,10 +25,9 @@ if TYPE_CHECKING:
 Row = Mapping[str, Any]
 
 check_options = combine(
-    click.option(
+    repeatable_option(
         "--check",
         metavar="TYPE[=TARGET]",
-        multiple=True,
         help="A health check: http[=PATH or URL], tcp[=HOST:PORT], grpc[=[HOST:PORT][/SERVICE]] or ttl=TIME.",
     ),
     click.option("--check-interval", metavar="TIME", type=seconds, help="Time between probes. [default: 10s]"),

@@ -15,6 +15,7 @@ from artemis.api.cli.options import CliGroup, combine, options
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.regions import failover_policy
+from artemis.api.repeatable_options import repeatable_option
 
 _change_options = combine(
     click.argument("service", shell_complete=service_names),
@@ -35,7 +36,7 @@ def failover() -> None:
 
 @failover.command("set")
 @_change_options
-@click.option("--to", "targets", metavar="REGION,…", multiple=True, required=True, help="The preferred one first.")
+@repeatable_option("--to", "targets", metavar="REGION,…", required=True, help="The preferred one first.")
 @click.option("--min-up", type=click.IntRange(1), metavar="N", help="Add regions while fewer are up. [default: 1]")
 @click.option("--always", is_flag=True, help="Use all the regions, however many instances are up.")
 def set_policy(service: str, targets: tuple[str, ...], min_up: int | None, always: bool, **params: Any) -> None:

@@ -13,6 +13,7 @@ from artemis.api.cli.api_client import read
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.options import CliCommand, not_blank, options, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import change_texts, counted, event_address
 from artemis.api.service.times import parse_past_time_ms
 from artemis.errors import ArtemisError, InvalidInput
@@ -88,11 +89,10 @@ def actor_text(actor: Mapping[str, str] | None) -> str | None:
     default=None,
     help="One row for each action of an operator, including rule changes. [default: yes, unless --json is given]",
 )
-@click.option(
+@repeatable_option(
     "--include",
     metavar="KINDS",
     help="Also show events of these kinds, separated by commas: keys, tokens, primaries, leaders, or all.",
-    multiple=True,
 )
 @click.option(
     "--key-text",

@@ -7,6 +7,7 @@ import click
 from artemis.api.cli.api_client import read, write
 from artemis.api.cli.options import CliGroup, not_blank, single_option
 from artemis.api.cli.output import hint, printable, show, table, warn
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
 
 
@@ -32,12 +33,11 @@ def _entry(text: str) -> tuple[str, str]:
 @single_option(
     "--address", metavar="IP", strict=True, help="The address from which the host calls. [default: the node's]"
 )
-@click.option(
+@repeatable_option(
     "--meta",
     metavar="KEY=VALUE",
     type=_entry,
-    multiple=True,
-    help="Replace the node's metadata with these entries. Repeatable.",
+    help="Replace the node's metadata with these entries.",
 )
 def declare(name: str, address: str | None, meta: tuple[tuple[str, str], ...]) -> None:
     """Declare that the Consul node NAME is the host with its address, and create the node if necessary.

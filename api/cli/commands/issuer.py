@@ -13,6 +13,7 @@ from artemis.api.cli.options import FILE, CliGroup, not_blank
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
 from artemis.api.cli.removals.access import jwt_issuer
 from artemis.api.cli.removals.notice import report_removals
+from artemis.api.repeatable_options import repeatable_option
 from artemis.text_files import parse_token
 
 
@@ -29,14 +30,13 @@ def issuer() -> None:
 @issuer.command()
 @click.argument("name")
 @click.option("--url", required=True, metavar="URL", help="The claim iss of its JWTs, where members discover its keys.")
-@click.option(
+@repeatable_option(
     "--audience",
     "audiences",
     type=not_blank,
     required=True,
-    multiple=True,
     metavar="NAME",
-    help="A value that the claim aud must have. If repeated, one of them.",
+    help="A value for the claim aud. A JWT needs one of those given.",
 )
 @click.option("--name-claim", default="sub", metavar="CLAIM", help="The claim that names the caller. [default: sub]")
 @click.option("--ca-file", type=FILE, metavar="PATH", help="CA of the provider's certificate. [default: the system's]")

@@ -28,6 +28,7 @@ from artemis.api.cli.output import (
 )
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.regions import region_export, region_import
+from artemis.api.repeatable_options import repeatable_option
 from artemis.model import canonical
 
 ADDED_NAMES_SHOWN = 20
@@ -46,16 +47,15 @@ def region() -> None:
 
 @region.command("export")
 @click.argument("name")
-@click.option(
+@repeatable_option(
     "--service",
     "services",
     type=service_prefix,
-    multiple=True,
     metavar="PREFIX",
     help="Export services with this prefix.",
 )
 @click.option("--all", "everything", is_flag=True, help="Export all services.")
-@click.option("--url", "urls", multiple=True, metavar="URL", help="Where NAME connects. [default: all members]")
+@repeatable_option("--url", "urls", metavar="URL", help="Where NAME connects. [default: all members]")
 @click.option("--update", is_flag=True, help="Only change the services. The link keeps its invitation.")
 @click.option("--rotate", is_flag=True, help="Only change the secret. The link stays up.")
 def export(
@@ -139,7 +139,7 @@ def unexport(name: str) -> None:
 
 @region.command("import")
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
-@click.option("--url", "urls", multiple=True, metavar="URL", help="Connect only there. [default: as in FILE]")
+@repeatable_option("--url", "urls", metavar="URL", help="Connect only there. [default: as in FILE]")
 @click.option("--instances-max", type=int, metavar="N", help="Refuse a larger copy. [default: as before, or 100000]")
 def import_region(file: str, urls: tuple[str, ...], instances_max: int | None) -> None:
     """Import the services that the invitation in FILE offers. With -, read it from standard input.

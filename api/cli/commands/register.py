@@ -43,6 +43,7 @@ from artemis.api.cli.permissions import is_denied
 from artemis.api.cli.removals.instances import permanent_instance
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.quoting import masked_url
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import canonical
@@ -60,8 +61,8 @@ instance_options = combine(
     click.option("--region", metavar="REGION", default="", envvar="ARTEMIS_REGION", help="Its region."),
     click.option("--zone", metavar="ZONE", default="", envvar="ARTEMIS_ZONE", help="Its zone."),
     single_option("--group", metavar="GROUP", help="Its group, for route rules."),
-    click.option("--tag", metavar="TAG", multiple=True, help="A tag. May be repeated."),
-    click.option("--metadata", metavar="NAME=VALUE", multiple=True, help="A metadata entry. May be repeated."),
+    repeatable_option("--tag", metavar="TAG", help="A tag."),
+    repeatable_option("--metadata", metavar="NAME=VALUE", help="A metadata entry."),
 )
 """The options that describe an instance, for ``instance_fields``."""
 

@@ -12,6 +12,7 @@ from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import event_table, hint_incomplete
 from artemis.api.cli.options import CliCommand, combine, single_option
 from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service import endpoints
 
 EVENTS_SHOWN = 10
@@ -23,8 +24,8 @@ _SERVICE_COLUMNS = ("SERVICE", "UP", "REGISTERED", "ZONES")
 _HEALTH = ("healthy", "unhealthy", "unavailable", "up", "down", "pulled-out", "starting", "failing", "warning", "held")
 
 _filter_options = combine(
-    click.option("--metadata", metavar="NAME[=VALUE]", multiple=True, help="Only instances with this metadata."),
-    click.option("--tag", metavar="TAG", multiple=True, help="Only instances with this tag."),
+    repeatable_option("--metadata", metavar="NAME[=VALUE]", help="Only instances with this metadata."),
+    repeatable_option("--tag", metavar="TAG", help="Only instances with this tag."),
     single_option("--group", metavar="GROUP", help="Only instances in this group."),
     single_option("--zone", metavar="ZONE", help="Only instances in this zone."),
     single_option(

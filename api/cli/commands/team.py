@@ -10,6 +10,7 @@ import click
 from artemis.api.cli.api_client import read, write
 from artemis.api.cli.options import CliGroup, service_prefix, single_option
 from artemis.api.cli.output import CommandError, printable, show, table, warn
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
 
 Row = Mapping[str, Any]
@@ -36,23 +37,19 @@ def team() -> None:
 
 @team.command("set")
 @click.argument("name")
-@click.option(
+@repeatable_option(
     "--service",
     "services",
     metavar="PREFIX",
     type=service_prefix,
-    multiple=True,
-    help="It owns the services whose id starts with this. Repeatable.",
+    help="It owns the services whose id starts with this.",
 )
-@click.option(
-    "--exact-service", "exact_services", metavar="ID", multiple=True, help="It owns this service. Repeatable."
-)
-@click.option(
+@repeatable_option("--exact-service", "exact_services", metavar="ID", help="It owns this service.")
+@repeatable_option(
     "--keys",
     metavar="PREFIX",
     type=service_prefix,
-    multiple=True,
-    help="It owns the keys that start with this. Repeatable.",
+    help="It owns the keys that start with this.",
 )
 @single_option(
     "--share", metavar="PERCENT", strict=True, help="How much of each quota it may use, such as 10%, or none."

@@ -14,6 +14,7 @@ import click
 from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show
+from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.endpoints import parse_host
 
 if TYPE_CHECKING:
@@ -63,10 +64,9 @@ def tls() -> None:
 @tls.command()
 @click.argument("directory", type=_DIRECTORY)
 @click.argument("members", metavar="ID=HOST:PORT…", nargs=-1, required=True)
-@click.option(
+@repeatable_option(
     "--check-networks",
     metavar="NETWORK,…",
-    multiple=True,
     help="Networks that health checks may probe, such as 10.0.0.0/8. [default: none, so such checks are refused]",
 )
 def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, ...]) -> None:

@@ -13,6 +13,7 @@ from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, sh
 from artemis.api.cli.removals.access import access_token
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.restrictions import token_restrictions
+from artemis.api.repeatable_options import repeatable_option
 from artemis.auth.tokens import PERMISSIONS
 
 Row = Mapping[str, Any]
@@ -76,46 +77,38 @@ _TOKEN_FIELDS = combine(
         type=click.Choice(("none", *PERMISSIONS)),
         help="The permission for services. Each includes the previous ones.",
     ),
-    click.option(
+    repeatable_option(
         "--service",
         "services",
         type=service_prefix,
-        multiple=True,
         metavar="PREFIX",
         help="Limit it to registering or operating these services.",
     ),
-    click.option(
+    repeatable_option(
         "--exact-service",
         "exact_services",
         type=_exact_service,
-        multiple=True,
         metavar="SERVICE",
         help="Like --service, with a whole id: pay does not cover payroll.",
     ),
-    click.option(
+    repeatable_option(
         "--read-service",
         "read_services",
         type=_read_service,
-        multiple=True,
         metavar="PREFIX",
         help="Limit its reads to these services and its own. DNS and anonymous_read are not limited.",
     ),
-    click.option(
-        "--read-keys", type=_prefix, multiple=True, metavar="PREFIX", help="Keys that it may read; * for all."
-    ),
-    click.option(
-        "--write-keys", type=_prefix, multiple=True, metavar="PREFIX", help="Keys that it may read and write."
-    ),
-    click.option("--locks", type=_prefix, multiple=True, metavar="PREFIX", help="Locks that it may hold."),
+    repeatable_option("--read-keys", type=_prefix, metavar="PREFIX", help="Keys that it may read; * for all."),
+    repeatable_option("--write-keys", type=_prefix, metavar="PREFIX", help="Keys that it may read and write."),
+    repeatable_option("--locks", type=_prefix, metavar="PREFIX", help="Locks that it may hold."),
     click.option("--days", type=int, help="Days from now until it expires."),
     click.option("--issuer", metavar="NAME", help="Identify clients by a JWT of this issuer, not by a secret."),
-    click.option(
+    repeatable_option(
         "--claim",
         "claims",
         type=_claim,
-        multiple=True,
         metavar="NAME=VALUE",
-        help="A claim that the JWT must have. If repeated, all of them.",
+        help="A claim that the JWT must have. It needs all of those given.",
     ),
 )
 
@@ -154,18 +147,16 @@ def create(name: str, certificate: bool, **options: Any) -> None:
 @token.command()
 @click.argument("name")
 @_TOKEN_FIELDS
-@click.option(
+@repeatable_option(
     "--set-claim",
     "set_claims",
     type=_claim,
-    multiple=True,
     metavar="NAME=VALUE",
     help="Change or add this claim, and keep the others.",
 )
-@click.option(
+@repeatable_option(
     "--unset",
     type=click.Choice((*LISTS, "days")),
-    multiple=True,
     metavar="OPTION",
     help=f"Return an option to its default: {', '.join(LISTS)} or days.",
 )

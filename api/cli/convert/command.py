@@ -11,6 +11,7 @@ import click
 from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import show
+from artemis.api.repeatable_options import repeatable_option
 
 if TYPE_CHECKING:
     from artemis.api.cli.convert.draft import Draft
@@ -22,7 +23,7 @@ _FORMATS = {".properties": "Java .properties", ".toml": "Rust TOML"}
 @click.command("convert-config", cls=CliCommand, short_help="Convert the settings of the Java or Rust server.")
 @click.argument("source", metavar="INPUT", type=_PATH)
 @click.argument("target", metavar="OUTPUT", type=_PATH)
-@click.option("--also", multiple=True, type=_PATH, help="Another .properties file of the same server.")
+@repeatable_option("--also", type=_PATH, help="Another .properties file of the same server.")
 @click.option("--advertise", metavar="URL", help="URL at which clients reach this node.")
 @click.option("--secret-file", metavar="PATH", help="File with the secret all members share.")
 @click.option("--raft-port-offset", type=int, metavar="N", help="Raft port of each member, minus its HTTP port.")

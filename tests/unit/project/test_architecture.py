@@ -147,7 +147,7 @@ LAYERS = {
         "server",
         "service",
         "load",
-        "config yaml_loader",
+        "config yaml_loader repeatable_options",
     ),
     PROTOCOLS: (
         "openapi",
