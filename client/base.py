@@ -80,14 +80,14 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
 
         - ``nodes``: some or all nodes, each as a URL, ``HOST:PORT`` or ``HOST``. Without a scheme, a ``verify`` or
           ``cert`` of your own implies https. With fewer than three nodes, the client discovers the others.
-        - ``region_id``, ``zone_id``: sent with lookups, for registries that check them.
+        - ``region_id``, ``zone_id``: the client's location. Lookups send it, for registries that check it.
         - ``default_ttl_ms``: TTL of registrations that specify none, in milliseconds.
         - ``policy``: timeouts and retries of each call.
         - ``verify``, ``cert``, ``headers``, ``auth``, ``transport``: as in httpx, including ``SSL_CERT_FILE`` and
           ``SSL_CERT_DIR``. The files of ``verify`` and ``cert`` are reloaded when they change.
         - ``token``: the bearer token, for a registry that enforces permissions. White space around it is ignored.
         - ``token_file``: a file with the token, instead of ``token``. Changes of the file apply to later calls.
-          Registrations, sessions and locks keep their token until it is refused.
+          Registrations, sessions and locks keep using the previous token until a node refuses it.
         - ``cache_dir``: a directory in which followed services are cached, for processes that start during an outage.
 
         Proxy environment variables are ignored: behind a proxy, a refused connection says nothing about the node.
@@ -133,7 +133,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
 
         They are ``ARTEMIS_SERVERS``, ``ARTEMIS_TOKEN`` or ``ARTEMIS_TOKEN_FILE``, ``ARTEMIS_CACERT``, ``ARTEMIS_CERT``
         and ``ARTEMIS_KEY``. ``arguments`` are passed to the constructor, and take precedence. With
-        ``ARTEMIS_SERVERS=memory://``, the client uses a registry in this process, which needs the extra ``testing``.
+        ``ARTEMIS_SERVERS=memory://``, the client uses a registry in this process, which requires the ``testing`` extra.
 
         Raises ``InvalidInput`` with the name of the variable or argument.
         """
@@ -199,10 +199,10 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         value: Value = b"",
         owner: str | None = None,
     ) -> LockT:
-        """Return a contender for the lock ``name``. A ``with`` statement, or ``acquire``, waits for its turn.
+        """Return a contender for the lock ``name``. A ``with`` statement, or ``acquire``, waits until it is granted.
 
         - ``ttl_ms``: how long the lock outlasts a holder that has died or is cut off.
-        - ``timeout_s``: how long to wait before ``with`` raises ``LockTimeout``. 0 only tries, and None has no limit.
+        - ``timeout_s``: how long to wait before ``with`` raises ``LockTimeout``. 0 tries once; None waits forever.
         - ``limit``: the number of holders, for a semaphore. All contenders must pass the same limit.
         - ``value``, ``owner``: shown to those who list the lock. The default owner is ``host:pid``.
 

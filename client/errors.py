@@ -36,7 +36,7 @@ class Attempt:
     reached: bool = True
     """False if no connection was established."""
     status: int | None = None
-    """The HTTP status of a response that asked for another attempt, or else None."""
+    """The HTTP status if the node responded with a retryable error, otherwise None."""
     reason_code: ReasonCode | None = None
     """The cause as a stable identifier, such as ``older-member`` or ``tls-failure``. Most attempts have none."""
 

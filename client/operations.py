@@ -119,7 +119,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         - ``stale``: the node's own state, at most ``max_stale_ms`` milliseconds old if that is given.
 
         ``versions=True`` fills in ``Service.versions``. With ``rule``, the node leaves out the instances to which that
-        route rule gives no share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        route rule gives no traffic share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         parts = self._for_call()
         call = parts.service_calls.lookup(service_id, consistency, max_stale_ms, versions=versions, rule=rule)
@@ -142,8 +142,8 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
 
         The watch continues after revision ``since``. Without it, the first event is a ``WatchState``. A new
         ``WatchState`` also follows if the nodes no longer keep the missed changes, or the cluster was rebuilt. With
-        ``reloads``, a change of type ``reload`` tells that the route rules of a service have changed; its instance only
-        names the service.
+        ``reloads``, a change of type ``reload`` reports that the route rules of a service have changed; its
+        ``instance`` is a placeholder that names the service.
 
         There is an event at least every ``wait_s`` seconds. While no node responds, a ``WatchInterrupted`` comes at
         least every ``policy.budget_s`` plus twice ``wait_s``. Raises ``InvalidInput`` or ``Refused``.
@@ -173,11 +173,12 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
     ) -> CampaignT:
         """Let a registered instance compete to be the primary of its service, until it resigns or is unregistered.
 
-        - ``on_elected``, ``on_deposed``: called in turn, with the campaign if they take an argument. They may be
-          ``async def``. The lock is released after ``on_deposed`` has returned. A blocking ``on_elected`` must return
-          promptly, because ``on_deposed`` waits for it; with asyncio, it is cancelled.
+        - ``on_elected``, ``on_deposed``: called at the start and end of each term, with the campaign if they take an
+          argument. They may be ``async def``. The lock is released after ``on_deposed`` has returned. A blocking
+          ``on_elected`` must return promptly, because ``on_deposed`` waits for it. The asyncio client cancels an
+          ``on_elected`` that is still running when the term ends.
         - ``ttl_ms``: how long the service is without a primary after this one has died.
-        - ``standby``: compete although the instance is not available yet, for a program that starts when elected.
+        - ``standby``: compete although the instance does not serve yet, for a program that starts when elected.
 
         Returns at once, also during an outage. Raises ``InvalidInput``.
         """
@@ -258,7 +259,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         """Return the newest ``limit`` events of one instance, one service, or all services.
 
         ``actor`` is the name of a token or the subject of a JWT, and ``before`` is the previous page's ``older``
-        cursor. Nodes before 0.6.0 refuse ``actor``, ``before`` and ``until``.
+        cursor.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
@@ -284,7 +285,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         return await parts.connection.call(parts.factory.get(traffic.WHY_PATH, query, traffic.parse_reasons))
 
     async def members(self) -> tuple[Member, ...]:
-        """List the nodes that are currently serving. Raises ``Unavailable``."""
+        """List the nodes that can serve requests now. Raises ``Unavailable``."""
         parts = self._for_call()
         return await parts.connection.call(parts.factory.members())
 
@@ -324,7 +325,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         because work may still run under it. It is freed when its holder releases it, or expires. If the holder's thread
         has ended, the lock is released at program exit at the latest.
 
-        This takes at most about 2 s, and another second with locks. What could not be given up in that time is logged,
-        and expires with its TTL. Entering a ``with`` block opens a closed client again.
+        This takes at most about 2 s, and another second with locks. Any lock or registration that remains after that
+        time is logged, and expires with its TTL. Entering a ``with`` block opens a closed client again.
         """
         await self._parts.close()

@@ -175,13 +175,13 @@ class ServiceAdapter(HTTPAdapter):
             _current_attempt.reset(token)
 
     def get_connection_with_tls_context(self, *arguments: Any, **options: Any) -> Any:
-        """Return urllib3's pool for a request, after making it create connections of the class ``_Connection``."""
+        """Return urllib3's pool for a request, set up to create the adapter's own connections."""
         pool: Any = super().get_connection_with_tls_context(*arguments, **options)
         pool.ConnectionCls = _extend_connection_class(pool.ConnectionCls)
         return pool
 
     def request_url(self, request: requests.PreparedRequest, proxies: Any) -> str:
-        """Return the target of the request line. The inherited method parses the URL three times."""
+        """Return the target of the request line. Faster than the inherited method, which parses the URL three times."""
         attempt = _current_attempt.get()
         if attempt is None or proxies or attempt.path.startswith("//"):
             return super().request_url(request, proxies)

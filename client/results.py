@@ -66,7 +66,7 @@ class ImportStatus:
     state: str
     """``current``, ``stale`` (the link is cut) or ``syncing`` (the copy is being compared with its source)."""
     age_ms: float | None
-    """The copy has every write that the region acknowledged longer ago than this. None if it was never confirmed."""
+    """Upper bound on the staleness of the copy, in milliseconds. None if the region has never confirmed the copy."""
     revision: int | None
     """The other region's revision that the copy reflects."""
 
@@ -82,8 +82,9 @@ class Service(Provenance):
     routes: Mapping[str, tuple[RoutedGroup, ...]] = field(default_factory=dict, hash=False)
     """The groups of each route rule, by the name of the rule in lower case."""
     held: frozenset[InstanceKey] = frozenset()
-    """Instances that have stopped renewing and may be gone. Self-preservation keeps them for some minutes, because too
-    many stopped at once. Instances imported from another region are also held while the link to that region is down."""
+    """Instances that serve but may be dead. Protection keeps them for some minutes, because too many stopped renewing
+    or responding to checks at once. Instances imported from another region are also held while the link to that region
+    is down."""
     imports: Mapping[str, ImportStatus] = field(default_factory=dict, hash=False)
     """The status of each imported region that the result depends on.
 
@@ -114,7 +115,8 @@ class WatchedChange:
 
     revision: int
     type: ChangeType
-    """``new``, ``change`` (registered again) or ``delete`` (unregistered or expired)."""
+    """``new`` (entered lookups), ``change``, ``delete`` (left lookups, also by a pull-out or a failing check), or
+    ``reload`` (route rules changed)."""
     instance: Instance
     time_ms: int
     """Approximate time in Unix milliseconds, by the clock of the node that responded. ``revision`` gives the order."""

@@ -50,7 +50,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     It also works in a forked child, with its own connections; registrations, locks and campaigns stay with the parent.
     A custom ``transport`` would be shared with the parent, so create a new client in that case.
 
-    At the end of the program it is closed if that was forgotten, with a ``ResourceWarning``.
+    A client that is still open at program exit is closed, with a ``ResourceWarning``.
     """
 
     _registration_type = Registration
@@ -209,7 +209,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         - ``stale``: the node's own state, at most ``max_stale_ms`` milliseconds old if that is given.
 
         ``versions=True`` fills in ``Service.versions``. With ``rule``, the node leaves out the instances to which that
-        route rule gives no share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        route rule gives no traffic share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         return run_sync(
             ClientOperations.lookup(
@@ -233,8 +233,8 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
 
         The watch continues after revision ``since``. Without it, the first event is a ``WatchState``. A new
         ``WatchState`` also follows if the nodes no longer keep the missed changes, or the cluster was rebuilt. With
-        ``reloads``, a change of type ``reload`` tells that the route rules of a service have changed; its instance only
-        names the service.
+        ``reloads``, a change of type ``reload`` reports that the route rules of a service have changed; its
+        ``instance`` is a placeholder that names the service.
 
         There is an event at least every ``wait_s`` seconds. While no node responds, a ``WatchInterrupted`` comes at
         least every ``policy.budget_s`` plus twice ``wait_s``. Raises ``InvalidInput`` or ``Refused``.
@@ -264,11 +264,12 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     ) -> Campaign:
         """Let a registered instance compete to be the primary of its service, until it resigns or is unregistered.
 
-        - ``on_elected``, ``on_deposed``: called in turn, with the campaign if they take an argument. They may be
-          ``async def``. The lock is released after ``on_deposed`` has returned. A blocking ``on_elected`` must return
-          promptly, because ``on_deposed`` waits for it; with asyncio, it is cancelled.
+        - ``on_elected``, ``on_deposed``: called at the start and end of each term, with the campaign if they take an
+          argument. They may be ``async def``. The lock is released after ``on_deposed`` has returned. A blocking
+          ``on_elected`` must return promptly, because ``on_deposed`` waits for it. The asyncio client cancels an
+          ``on_elected`` that is still running when the term ends.
         - ``ttl_ms``: how long the service is without a primary after this one has died.
-        - ``standby``: compete although the instance is not available yet, for a program that starts when elected.
+        - ``standby``: compete although the instance does not serve yet, for a program that starts when elected.
 
         Returns at once, also during an outage. Raises ``InvalidInput``.
         """
@@ -345,7 +346,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         """Return the newest ``limit`` events of one instance, one service, or all services.
 
         ``actor`` is the name of a token or the subject of a JWT, and ``before`` is the previous page's ``older``
-        cursor. Nodes before 0.6.0 refuse ``actor``, ``before`` and ``until``.
+        cursor.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
@@ -375,7 +376,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         return run_sync(ClientOperations.why(cast(_Operations, self), service_id, instance_id, ip=ip))
 
     def members(self) -> tuple[Member, ...]:
-        """List the nodes that are currently serving. Raises ``Unavailable``."""
+        """List the nodes that can serve requests now. Raises ``Unavailable``."""
         return run_sync(ClientOperations.members(cast(_Operations, self)))
 
     def request(

@@ -24,7 +24,7 @@ MINIMUM_POLL_S = 1.0
 
 
 class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All instances with this ``ip``, or else this host in their URL. ``region_id`` defaults to the client's region."""
+    """All instances at this address: their ``ip``, or else their URL's host. ``region_id`` defaults to the client's."""
 
     ip: str
     region_id: str | None = None
@@ -64,11 +64,11 @@ class CoveredService(msgspec.Struct, frozen=True, rename="camel"):
     changed: int | None = None
     """Instances that leave lookups, or that become available.
 
-    None from nodes before 0.3.0, which also lack ``available_before`` and ``available``.
+    An older node reports neither this nor ``available_before`` and ``available``, which are then None.
     """
     available_before: int | None = None
     available: int | None = None
-    """Instances that should receive requests afterwards."""
+    """Available instances afterwards."""
 
 
 class EffectWarning(msgspec.Struct, frozen=True):
@@ -100,7 +100,7 @@ class Actor(msgspec.Struct, frozen=True):
 
 
 class FieldChange(msgspec.Struct, frozen=True):
-    """A field of an instance that changed. A value is None if it was not set, or may be secret."""
+    """A field of an instance that changed. A value is None if it was not set, or if it could be a secret."""
 
     field: str
     before: str | None = None
@@ -108,7 +108,7 @@ class FieldChange(msgspec.Struct, frozen=True):
 
 
 class HistoryGap(msgspec.Struct, frozen=True):
-    """A period in which the responding member did not record, in Unix milliseconds. Another member may have it."""
+    """A gap in the responding member's history, in Unix milliseconds. Another member may have its events."""
 
     since: int
     until: int
@@ -140,9 +140,9 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     """None if the request had no token, or the cluster made the change. ``by`` is only what the caller claimed."""
     port: int | None = None
     url: str | None = None
-    """Only of an instance without ``ip``, or of a removed permanent one."""
+    """Set only for an instance without ``ip``, or a removed permanent one."""
     serving: int | None = None
-    """The serving instances of the service afterwards. None if the member did not record the event as it happened."""
+    """The service's serving instances afterwards. None if the member did not record the event as it happened."""
     changes: tuple[FieldChange, ...] = ()
     deleted_token: str | None = None
     """For an expiry: the token that had registered the instance, if it was deleted since."""
@@ -162,7 +162,7 @@ class History(msgspec.Struct, frozen=True, rename="camel"):
     gaps: tuple[HistoryGap, ...] = ()
     """The periods of this page whose events lack details, or are missing."""
     degraded: str | None = None
-    """Why the member's database was not used, or lacks the latest events."""
+    """Why the member's history database was not used, or lacks the latest events."""
 
     def __iter__(self) -> Iterator[Event]:
         return iter(self.events)

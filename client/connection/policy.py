@@ -25,7 +25,7 @@ class RetryPolicy:
     connect_timeout_s: float = 1.0
     """Connect timeout of an attempt. Both timeouts grow while attempts time out, within ``budget_s``."""
     read_timeout_s: float = 2.5
-    """Read timeout of an attempt. At half of ``budget_s``, it leaves time for another node if one hangs."""
+    """Read timeout of an attempt. The default, half of ``budget_s``, leaves time to try another node."""
     backoff_base_s: float = 0.1
     """Maximum backoff after the first failure. It doubles with each further failure."""
     backoff_max_s: float = 1.0

@@ -84,7 +84,7 @@ class Keys(KeysHandle):
         """Read a key. Return None if it does not exist.
 
         With ``revision``, read it as it was then. That requires the permission to write the key, and raises ``Refused``
-        with the code ``not-retained`` if that state is no longer known.
+        with the code ``not-retained`` if that version is no longer retained.
         """
         return run_sync(AsyncKeys.get(cast(AsyncKeys, self), key, revision=revision))
 
@@ -163,17 +163,17 @@ class Keys(KeysHandle):
         """Restore what the write at ``revision`` has replaced in the keys that begin with ``prefix``, atomically.
 
         Raises ``Refused`` and changes nothing if a key has other content now (code ``conflict``), a version is gone
-        (``not-retained``), or the keys would not fit (``quota``). ``partial`` skips keys that cannot be reverted.
+        (``not-retained``), or a quota would be exceeded (``quota``). ``partial`` skips keys that cannot be reverted.
         """
         return run_sync(
             AsyncKeys.undo(cast(AsyncKeys, self), revision, prefix=prefix, partial=partial, dry_run=dry_run)
         )
 
     def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
-        """Return the keys that begin with ``prefix`` to a revision, or to a timezone-aware time, atomically.
+        """Atomically restore the keys that begin with ``prefix`` to a revision, or to a timezone-aware time.
 
         Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
-        ``not-retained``), or the keys would not fit (``quota``).
+        ``not-retained``), or a quota would be exceeded (``quota``).
         """
         return run_sync(AsyncKeys.restore(cast(AsyncKeys, self), prefix, to, dry_run=dry_run))
 

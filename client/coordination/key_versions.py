@@ -37,7 +37,7 @@ class KeyHistory(Struct, frozen=True):
     older: str | None = None
     """The ``before`` of the next page, or None if this is the last."""
     complete_after: int | None = None
-    """The history has every write after this revision. None from nodes before 0.6.0."""
+    """The history has every write after this revision. None from an older node."""
 
 
 class UndoStep(Struct, frozen=True):
@@ -78,7 +78,7 @@ class RestoreResult(Struct, frozen=True):
     deleted: int
     """Keys that did not exist at ``to_revision``."""
     skipped: int
-    """Keys that a session holds, or held at ``to_revision``. They stay as they are."""
+    """Keys that a session owns, or owned at ``to_revision``. They stay as they are."""
     session_keys: tuple[str, ...]
     """The first 100 of the skipped keys."""
     undoable: str

@@ -73,7 +73,7 @@ async def _first_state(client: Coordinator, cursor: KeyCursor, disk_cache: KeyCa
 
 
 class KeyView(Mapping[str, KeyEntry]):
-    """The keys with one prefix, by the rest of their name, kept up to date in the background.
+    """A mapping of the keys under one prefix, kept up to date in the background. Its names omit the prefix.
 
     Reading it makes no request, and threads may share it. During an outage it keeps the last known keys. To read
     several keys as of one revision, take a ``snapshot()``. In a forked child, the first read waits for the current

@@ -123,7 +123,7 @@ class AsyncKeys(KeysHandle):
         """Read a key. Return None if it does not exist.
 
         With ``revision``, read it as it was then. That requires the permission to write the key, and raises ``Refused``
-        with the code ``not-retained`` if that state is no longer known.
+        with the code ``not-retained`` if that version is no longer retained.
         """
         calls.require_text("key", key)
         path = "/keys/get" if revision is None else "/keys/version"
@@ -200,7 +200,7 @@ class AsyncKeys(KeysHandle):
         """Restore what the write at ``revision`` has replaced in the keys that begin with ``prefix``, atomically.
 
         Raises ``Refused`` and changes nothing if a key has other content now (code ``conflict``), a version is gone
-        (``not-retained``), or the keys would not fit (``quota``). ``partial`` skips keys that cannot be reverted.
+        (``not-retained``), or a quota would be exceeded (``quota``). ``partial`` skips keys that cannot be reverted.
         """
         calls.require_text("prefix", prefix)
         what = f"undo of revision {revision}"
@@ -210,10 +210,10 @@ class AsyncKeys(KeysHandle):
         return await self._write(what, "/keys/undo", fields, UndoResult)
 
     async def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
-        """Return the keys that begin with ``prefix`` to a revision, or to a timezone-aware time, atomically.
+        """Atomically restore the keys that begin with ``prefix`` to a revision, or to a timezone-aware time.
 
         Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
-        ``not-retained``), or the keys would not fit (``quota``).
+        ``not-retained``), or a quota would be exceeded (``quota``).
         """
         calls.require_text("prefix", prefix)
         fields: dict[str, object] = {"prefix": prefix}

@@ -28,7 +28,7 @@ class SessionHandle:
 
     @property
     def alive(self) -> bool:
-        """False from shortly before the cluster can end the session. It never becomes True again."""
+        """Whether the session is alive. Turns False, for good, shortly before the cluster can expire it."""
         return self._keeper.is_alive
 
 

@@ -37,7 +37,7 @@ class ServiceView:
         self._cache = services
         self._follower = follower
         self.recheck = recheck
-        """For the adapters: updates the view from a node, after all known instances have failed."""
+        """Refreshes the view from a node. The HTTP adapters call it after all known instances have failed."""
         self._release = release
         self.usage = service.usage
         """For the adapters, which record each call in it."""
@@ -96,7 +96,7 @@ class ServiceView:
     ) -> Instance:
         """Choose an instance that has not failed recently; see ``report_failure``.
 
-        - ``prefer_zone``: choose from this zone if it has a working instance.
+        - ``prefer_zone``: choose from this zone if it has a serving instance that has not failed recently.
         - ``strategy``: ``round-robin``, ``random``, ``least-requests`` or ``least-recently-failed``. The first three
           honour the metadata entry ``weight``, an integer from 0 to 10,000 that defaults to 1. ``least-requests``
           prefers instances at which the client's adapters have few calls in flight.

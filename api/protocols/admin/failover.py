@@ -30,16 +30,25 @@ class NewPolicy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """When a service also lists the instances of other regions."""
 
     service_id: Annotated[
-        str, Meta(pattern=r"\S", max_length=SERVICE_ID_CHARACTERS_MAX, description="`*`: all without a policy.")
+        str,
+        Meta(
+            pattern=r"\S",
+            max_length=SERVICE_ID_CHARACTERS_MAX,
+            description="`*` stands for all services without a policy of their own.",
+        ),
     ]
     regions: Annotated[
         tuple[str, ...], Meta(max_length=100, description="The preferred one first. Empty: delete the policy.")
     ]
     min_up: (
-        Annotated[int, Meta(ge=1, le=1_000_000, description="Add regions while fewer instances are up. Default: 1.")]
+        Annotated[
+            int, Meta(ge=1, le=1_000_000, description="Add regions while fewer instances are available. Default: 1.")
+        ]
         | UnsetType
     ) = UNSET
-    always: Annotated[bool, Meta(description="Use all current regions, however many instances are up.")] = False
+    always: Annotated[
+        bool, Meta(description="Use all regions whose links are current, however many instances are available.")
+    ] = False
     reason: Annotated[str, Meta(max_length=1_000)] = ""
     by: Annotated[str, Meta(max_length=200, description="The person or program that makes the change.")] = ""
     dry_run: Annotated[bool, Meta(description="Only report the effect.")] = False
@@ -51,7 +60,7 @@ class NeededRegions(Struct):
 
 
 class PolicyEffect(Struct):
-    """The services that need other regions under the new policy, as they are now."""
+    """The services that would use other regions now under the new policy."""
 
     summary: str
     services: list[NeededRegions]
@@ -62,14 +71,18 @@ class PolicyEffect(Struct):
 class UsedRegion(Struct, kw_only=True):
     region: str
     since: Millis
-    leaving: Annotated[bool, Meta(description="It is no longer needed, and leaves 30 s after that began.")]
+    leaving: Annotated[
+        bool, Meta(description="The region is no longer needed. It is dropped after 30 s in this state.")
+    ]
 
 
 class ServiceFailover(Struct, kw_only=True):
     """A policy, or a service that is in failover under the policy `*`."""
 
     service_id: str
-    policy: Annotated[str | None, Meta(description="The service id or `*`. Absent: it was just deleted.")] = None
+    policy: Annotated[
+        str | None, Meta(description="The policy's service id, or `*`. Absent if the policy was just deleted.")
+    ] = None
     regions: list[str]
     min_up: Annotated[int | None, Meta(description="Absent: the regions are always in use.")] = None
     by: str | None = None

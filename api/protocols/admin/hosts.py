@@ -23,7 +23,7 @@ class HostName(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NewHost(HostName, frozen=True, forbid_unknown_fields=True):
-    """A node that exists keeps what is left out."""
+    """If the Consul node already exists, omitted fields keep their values."""
 
     address: Annotated[str | None, Meta(description="The IP address from which the host calls.")] = None
     metadata: Annotated[dict[str, str] | None, Meta(description="Replaces the metadata of the node.")] = None

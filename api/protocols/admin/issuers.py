@@ -29,7 +29,9 @@ class IssuerName(Struct, frozen=True, forbid_unknown_fields=True):
 
 class NewIssuer(IssuerName, frozen=True, forbid_unknown_fields=True):
     url: Annotated[UrlText, Meta(description="The claim `iss`, and the base of the discovery document.")]
-    audiences: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=16, description="`aud` must have one.")]
+    audiences: Annotated[
+        tuple[Text, ...], Meta(min_length=1, max_length=16, description="The claim `aud` must contain one of these.")
+    ]
     name_claim: Annotated[Text, Meta(description="The claim that names the caller.")] = "sub"
     jwks_url: Annotated[UrlText, Meta(description="Fetch the keys here, without discovery.")] | None = None
     ca: Annotated[str, Meta(max_length=CA_CHARACTERS_MAX, description="The provider's CA, as PEM.")] | None = None

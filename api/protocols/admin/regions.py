@@ -61,10 +61,23 @@ class NewImport(Struct, frozen=True, forbid_unknown_fields=True):
     token: str
     version: Annotated[int, Meta(ge=1, le=1)] = 1
     pinned: Annotated[bool, Meta(description="Use only `urls`, and not those that the exporter announces.")] = False
-    ca: Annotated[str, Meta(max_length=CA_CHARACTERS_MAX, description="PEM, trusted for this link.")] | UnsetType = (
-        UNSET
-    )
-    instances_max: Annotated[int, Meta(ge=1, le=10_000_000, description="As before, or 100,000.")] | UnsetType = UNSET
+    ca: (
+        Annotated[
+            str, Meta(max_length=CA_CHARACTERS_MAX, description="CA certificates to trust for this link, as PEM.")
+        ]
+        | UnsetType
+    ) = UNSET
+    instances_max: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=10_000_000,
+                description="Maximum number of imported instances. Default: the link's current limit, or 100,000.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class Widened(Struct):
@@ -95,7 +108,9 @@ class ListedExport(Struct, kw_only=True):
     name: Annotated[str, Meta(description="The importing region.")]
     services: Prefixes
     used_at: Annotated[Millis | None, Meta(description="Recorded up to a day late.")] = None
-    rotating: Annotated[bool, Meta(description="Two secrets work, because the new one was not used yet.")] = False
+    rotating: Annotated[
+        bool, Meta(description="The old secret still works, because the importer has not used the new one yet.")
+    ] = False
 
 
 class LinkProblem(Struct):
@@ -112,7 +127,7 @@ class ListedImport(Struct, kw_only=True):
     state: Literal["current", "stale", "syncing", "removing"]
     age_ms: Annotated[
         Annotated[int, Meta(extra_json_schema=INT64)] | None,
-        Meta(description="The copy has all writes that are older. Absent until the first copy is complete."),
+        Meta(description="Upper bound on the staleness of the copy. Absent until the first copy is complete."),
     ] = None
     revision: Annotated[Revision, Meta(description="The exporter's revision that the copy has reached.")]
     instances: int
@@ -121,7 +136,9 @@ class ListedImport(Struct, kw_only=True):
     urls: list[str]
     pinned: bool
     polled_by: Annotated[str | None, Meta(description="The member that committed the last changes.")] = None
-    errors: Annotated[list[LinkProblem], Meta(description="Of the responding node, since the link last advanced.")]
+    errors: Annotated[
+        list[LinkProblem], Meta(description="The responding node's errors since the link last made progress.")
+    ]
 
 
 class Regions(Struct):

@@ -59,16 +59,20 @@ class OutOfTraffic(TargetFields, kw_only=True):
 
 
 class HistoryGap(Struct):
-    """A period in which the responding member did not record. Its events may be missing, or lack details."""
+    """A period in which the responding member recorded no history. Events from it may be missing or lack details."""
 
     since: Annotated[
-        int, Meta(description="Milliseconds since 1970. 0 before its first start.", extra_json_schema=INT64)
+        int,
+        Meta(
+            description="Milliseconds since 1970. 0 for the gap before the member's first start.",
+            extra_json_schema=INT64,
+        ),
     ]
     until: Millis
 
 
 class BelowMinimumFault(Struct, kw_only=True):
-    """A pull-out would leave fewer instances than `min_available`. Nothing was changed."""
+    """A pull-out would leave fewer available instances than `min_available`. Nothing was changed."""
 
     timestamp: Millis
     status: int
@@ -109,7 +113,10 @@ class ListedCheck(CheckState, kw_only=True):
     ttl_ms: Annotated[int, Meta(extra_json_schema=INT64)] | None = None
     remove_after_ms: Annotated[int, Meta(extra_json_schema=INT64)] | None = None
     probers: Annotated[list[str], Meta(description="The members that currently probe the check.")]
-    suspected_by: Annotated[str | None, Meta(description="A member whose failure is not confirmed yet.")] = None
+    suspected_by: Annotated[
+        str | None,
+        Meta(description="A member whose probe has failed, until another member confirms or overrules that."),
+    ] = None
 
 
 class ProbedCheck(Struct, kw_only=True):
@@ -126,14 +133,14 @@ class ProbedCheck(Struct, kw_only=True):
 
 
 class Listeners(Struct):
-    """At most 1,000 watchers. `count` is the number of all."""
+    """At most 1,000 watchers. `count` is the total."""
 
     count: int
     listeners: list[Listener]
     truncated: Truncated
     missing_members: Annotated[
         list[str] | None,
-        Meta(description="With `members=all`: those that did not respond, or run a version before 0.6.0."),
+        Meta(description="With `members=all`: members that did not respond, or are too old for this query."),
     ] = None
 
 
@@ -141,12 +148,14 @@ class Reader(Struct, kw_only=True):
     """A client that has read instances in the last ten minutes. Programs that send equal requests from one address
     appear as one."""
 
-    address: Annotated[str | None, Meta(description="Of the client, or of a proxy in front of it.")] = None
+    address: Annotated[str | None, Meta(description="The address of the client, or of its proxy.")] = None
     token: Annotated[str | None, Meta(description="The name of its token.")] = None
     subject: Annotated[str | None, Meta(description="The subject of its JWT.")] = None
     user_agent: str | None = None
     protocol: ReaderProtocol
-    services: Annotated[list[str] | None, Meta(description="At most 20. Absent if it does not name them.")] = None
+    services: Annotated[list[str] | None, Meta(description="At most 20. Absent if its requests name no service.")] = (
+        None
+    )
     service_count: int | None = None
     age_ms: Annotated[int, Meta(description="The time since its last read.")]
     interval_ms: Annotated[int | None, Meta(description="The longest gap between its last six reads.")] = None
@@ -191,7 +200,7 @@ class Report(Struct, kw_only=True):
     """What a node knows of itself and of the cluster."""
 
     node_id: str
-    cluster_id: Annotated[str | None, Meta(description="Absent until all members run 0.3.0 or later.")] = None
+    cluster_id: Annotated[str | None, Meta(description="Absent until the cluster has an id.")] = None
     version: str
     ready: bool
     reasons: Annotated[Sequence[str], Meta(description="Why the node is not ready.")]
@@ -217,7 +226,8 @@ class Report(Struct, kw_only=True):
         str | None, Meta(description="Until an upgrade is finalized, the earlier version that can open the data.")
     ] = None
     upgrade_hold_members: Annotated[
-        Sequence[str], Meta(description="The node and the members connected to it that have an `upgrade_hold`.")
+        Sequence[str],
+        Meta(description="The members that have an `upgrade_hold`, among this node and those connected to it."),
     ] = ()
     services: int
     instances: int

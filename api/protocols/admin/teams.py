@@ -28,14 +28,14 @@ class TeamName(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NewTeam(TeamName, frozen=True, forbid_unknown_fields=True):
-    """The whole definition of a team. With only `name` and `share`, the team keeps its names."""
+    """The whole definition of a team. With only `name` and `share`, it keeps its service ids and key prefixes."""
 
     services: Annotated[tuple[str, ...], Meta(description="Prefixes of service ids.")] = ()
     exact_services: Annotated[tuple[str, ...], Meta(description="Whole service ids.")] = ()
     keys: Annotated[tuple[str, ...], Meta(description="Prefixes of keys.")] = ()
-    share: Annotated[str | None, Meta(description="Such as `10%`. Null: the team is only an owner.")] | UnsetType = (
-        UNSET
-    )
+    share: (
+        Annotated[str | None, Meta(description="The quota share, such as `10%`. Null: the team has none.")] | UnsetType
+    ) = UNSET
 
 
 class FormerTeam(Struct):
@@ -52,7 +52,13 @@ class ChangedTeam(Struct):
     team: ListedTeam | UnsetType = UNSET
     former: FormerTeam | UnsetType = UNSET
     warning: (
-        Annotated[str, Meta(description="The change gave names back to the team `-`, whose share is now nearly full.")]
+        Annotated[
+            str,
+            Meta(
+                description="The change left service ids or key prefixes without a team, and the quota share of `-` is "
+                "nearly used up."
+            ),
+        ]
         | UnsetType
     ) = UNSET
 

@@ -32,14 +32,15 @@ Text = Annotated[str, Meta(min_length=1, max_length=1024)]
 Right = Literal["read", "register", "operate", "admin", "none"]
 Days = Annotated[int, Meta(ge=1, le=3650, description="Days from now until the token expires.")]
 Prefixes = Annotated[
-    tuple[str, ...], Meta(max_length=100, description="Prefixes of names. The empty one stands for all.")
+    tuple[str, ...], Meta(max_length=100, description="Prefixes of key or lock names. The empty prefix matches all.")
 ]
 Services = Annotated[
     tuple[Text, ...],
     Meta(max_length=100, description="Limits `register` or `operate` to services with these prefixes."),
 ]
 ExactServices = Annotated[
-    tuple[Text, ...], Meta(max_length=100, description="Like `services`, with whole ids. Both empty: all services.")
+    tuple[Text, ...],
+    Meta(max_length=100, description="Like `services`, with exact ids. If both are empty, all services."),
 ]
 ReadServices = Annotated[
     tuple[Text, ...],
@@ -102,7 +103,10 @@ class AccessToken(Struct, kw_only=True):
     right: TokenPermission
     services: Annotated[
         list[str],
-        Meta(description="Prefixes of the services that it may change. With no `exact_services`, empty is all."),
+        Meta(
+            description="Prefixes of the service ids that the token may change. If this and `exact_services` are "
+            "empty, all services."
+        ),
     ]
     ends_at: Millis | None = None
     used_at: Millis | None = None
@@ -112,13 +116,16 @@ class AccessToken(Struct, kw_only=True):
     read_keys: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the keys that it may read.")] = UNSET
     write_keys: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the keys that it may write.")] = UNSET
     locks: Annotated[list[str] | UnsetType, Meta(description="Prefixes of the locks that it may hold.")] = UNSET
-    exact_services: Annotated[list[str] | UnsetType, Meta(description="Whole ids that it may change.")] = UNSET
-    read_services: Annotated[list[str] | UnsetType, Meta(description="It reads only these prefixes and its own.")] = (
-        UNSET
-    )
+    exact_services: Annotated[
+        list[str] | UnsetType, Meta(description="Exact service ids that the token may change.")
+    ] = UNSET
+    read_services: Annotated[
+        list[str] | UnsetType,
+        Meta(description="The token may read only services with these prefixes, and its own services."),
+    ] = UNSET
     issuer: Annotated[str | UnsetType, Meta(description="Clients present a JWT of this issuer.")] = UNSET
     claims: list[RequiredClaim] | UnsetType = UNSET
-    overlap_ends_at: Annotated[int | UnsetType, Meta(description="Until when an earlier secret works.")] = UNSET
+    overlap_ends_at: Annotated[int | UnsetType, Meta(description="When the earlier secrets expire.")] = UNSET
     created_by: ActorInfo | UnsetType = UNSET
     updated_by: ActorInfo | UnsetType = UNSET
     rotated_by: ActorInfo | UnsetType = UNSET
@@ -143,7 +150,7 @@ class UpdatedToken(Struct):
 class RotatedToken(Struct):
     id: str
     token: Annotated[str, Meta(description="The new secret. No other response contains it.")]
-    overlap_ends_at: Annotated[int | UnsetType, Meta(description="Until when an earlier secret works.")] = UNSET
+    overlap_ends_at: Annotated[int | UnsetType, Meta(description="When the earlier secrets expire.")] = UNSET
     ends_at: Millis | None = None
 
 
@@ -163,9 +170,10 @@ class Identity(Struct, kw_only=True):
     tokens: list[AccessToken]
     subject: Annotated[str | UnsetType, Meta(description="The name in the caller's JWT.")] = UNSET
     issuer: str | UnsetType = UNSET
-    ends_at: Annotated[int | UnsetType, Meta(description="When its secret, its JWT or a token expires.")] = UNSET
+    ends_at: Annotated[int | UnsetType, Meta(description="When the caller's secret, JWT or token expires.")] = UNSET
     claims: Annotated[
-        list[JwtClaim] | UnsetType, Meta(description="If the caller's JWT matches no token, what one could require.")
+        list[JwtClaim] | UnsetType,
+        Meta(description="If the caller's JWT matches no token: its claims that a token could require."),
     ] = UNSET
 
 

@@ -70,7 +70,7 @@ class OneInstance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All instances with this address, of all services. Without `ip`, the address of an instance is its URL's host."""
+    """All instances with this address, of all services. An instance without `ip` has its URL's host as its address."""
 
     ip: Name
     region_id: Region = UNSET

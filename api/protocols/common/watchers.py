@@ -24,7 +24,9 @@ class Listener(Struct, kw_only=True):
     user_agent: Annotated[str | None, Meta(description="The library and version of an xDS client.")] = None
     token: Annotated[str | None, Meta(description="The name of its token.")] = None
     subject: Annotated[str | None, Meta(description="The subject of its JWT.")] = None
-    node_id: Annotated[str | None, Meta(description="Its member. Only with `members=all`.")] = None
+    node_id: Annotated[str | None, Meta(description="The member that it is connected to. Only with `members=all`.")] = (
+        None
+    )
 
     def set_actor(self, actor: Actor | None) -> None:
         if actor is not None:

@@ -34,8 +34,9 @@ SessionId = Annotated[str, Meta(min_length=1, max_length=64, description="The id
 Attempt = Annotated[
     Count,
     Meta(
-        description="A number from one counter per session: new for each acquisition, the same for its retries and its "
-        "release. After a release, a delayed acquire with this or a lower number is refused. 0 turns that off."
+        description="Identifies an acquisition. Increment it for each one in a session, and reuse it for retries "
+        "and the release. After a release, a delayed acquire with this or a lower number is refused. 0 "
+        "disables this check."
     ),
 ]
 WaitMs = Annotated[Count, Meta(description="How long to wait, in milliseconds; at most `watch_wait_ms_max`.")]
@@ -101,7 +102,7 @@ class ExistedResponse(Struct):
 
 
 class ClaimInstance(Request, frozen=True):
-    """The lock is granted only while this instance is available, and revoked when it no longer is."""
+    """The lock is granted only while this instance serves, and revoked when it stops serving."""
 
     service_id: str
     instance_id: str
@@ -118,7 +119,7 @@ class AcquireLock(Request, frozen=True):
     wait_ms: WaitMs = 0
     instance: ClaimInstance | None = None
     standby: Annotated[
-        bool, Meta(description="`instance` need not be available before the grant, only registered and not pulled out.")
+        bool, Meta(description="`instance` need not serve before the grant. It must be registered and not pulled out.")
     ] = False
 
 
@@ -138,7 +139,10 @@ class RevokeLock(Request, frozen=True):
     name: str
     token: Annotated[Positive, Meta(description="Only the holder with this fencing token.")] | None = None
     force: Annotated[
-        bool, Meta(description="End the tenure now. The holder may still be working when its successor starts.")
+        bool,
+        Meta(
+            description="Take the lock from its holder now. The holder may still be working when its successor starts."
+        ),
     ] = False
 
 
@@ -273,7 +277,13 @@ class KeysQuery(Request, frozen=True):
     after: After = ""
     limit: PageLimit = limits.PAGE_ROWS_MAX
     values: Annotated[bool, Meta(description="If false, `value` is null.")] = True
-    separator: Annotated[str, Meta(description="Fold keys that have this text after `prefix` into `prefixes`.")] = ""
+    separator: Annotated[
+        str,
+        Meta(
+            description="Group keys that contain this text after `prefix`, like directories, and list the groups in "
+            "`prefixes`."
+        ),
+    ] = ""
     partial: Partial = False
 
 
@@ -327,7 +337,9 @@ class KeyPurge(Request, frozen=True):
 
 class FailedCondition(Struct):
     index: int
-    revision: Annotated[Revision, Meta(description="The key's revision at the response. 0 if absent, or for a lock.")]
+    revision: Annotated[
+        Revision, Meta(description="The key's current revision. 0 if the key is absent, or for a lock condition.")
+    ]
 
 
 class KeyWriteResponse(Struct):
@@ -371,7 +383,9 @@ class KeyDeletionPreview(Struct):
     revision: Revision
     deleted: int
     undoable: Undoable
-    room_bytes: Annotated[int, Meta(description="The size of the versions that the caller's next writes can keep.")]
+    room_bytes: Annotated[
+        int, Meta(description="How many bytes of replaced values the cluster can retain for the caller's next writes.")
+    ]
 
 
 class KeyUndoResponse(Struct):
@@ -386,11 +400,15 @@ class KeyUndoPreview(KeyUndoResponse):
 
 
 class KeyRestoreResponse(Struct, kw_only=True):
-    revision: Annotated[Revision, Meta(description="That of the restore. If no key changed, the current revision.")]
+    revision: Annotated[
+        Revision, Meta(description="The revision of the restore. If no key changed, the current revision.")
+    ]
     to_revision: Annotated[Revision, Meta(description="The revision to which the keys return.")]
     restored: Annotated[int, Meta(description="Keys that get their earlier value back.")]
-    deleted: Annotated[int, Meta(description="Keys that did not exist then.")]
-    skipped: Annotated[int, Meta(description="Keys that a session holds or held then. They stay as they are.")]
+    deleted: Annotated[int, Meta(description="Keys that did not exist at `to_revision`.")]
+    skipped: Annotated[
+        int, Meta(description="Keys that a session owns, or owned at `to_revision`. They stay as they are.")
+    ]
     session_keys: Annotated[tuple[str, ...], Meta(description="The first 100 of the skipped keys.")]
     undoable: Undoable
     same_second: SameSecond | UnsetType = UNSET
@@ -398,7 +416,10 @@ class KeyRestoreResponse(Struct, kw_only=True):
 
 class KeyRestorePreview(KeyRestoreResponse, kw_only=True):
     steps: Annotated[list[UndoStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
-    writers: Annotated[list[RevertedWriter], Meta(description="Up to 20, those with the fewest keys first.")]
+    writers: Annotated[
+        list[RevertedWriter],
+        Meta(description="Up to 20 writers whose changes are reverted, those with the fewest keys first."),
+    ]
     writer_count: int
 
 

@@ -50,8 +50,8 @@ OPERATIONS = (
     CoordinationOperation(
         "renewSession",
         "Renew a session",
-        "Extends each claim that the response lists as `waiting` or `held`, until `ttl_ms` after this request was "
-        "sent. Nothing else extends a claim.",
+        "A claim is a session's request for a lock. Each claim that the response lists as `waiting` or `held` "
+        "is extended until `ttl_ms` after this request was sent. Nothing else extends a claim.",
         schemas.SessionName,
         schemas.SessionResponse,
         {"id": _SESSION},
@@ -68,7 +68,7 @@ OPERATIONS = (
     CoordinationOperation(
         "listSessions",
         "List sessions",
-        "Those that the caller's token has created, or all for an admin, by id.",
+        "The sessions that the caller's token has created, sorted by id. An admin sees all.",
         schemas.SessionsQuery,
         schemas.SessionsResponse,
         {},
@@ -76,15 +76,16 @@ OPERATIONS = (
     CoordinationOperation(
         "acquireLock",
         "Acquire a lock, or queue for it",
-        "A repeated request returns the same place or token. With `wait_ms`, the response comes as soon as the claim "
-        "no longer waits. The lock `primary/SERVICE`, with an `instance`, elects the primary of that service.",
+        "A repeated request returns the same place in the queue, or the same fencing token. With `wait_ms`, "
+        "the response comes as soon as the claim no longer waits. The lock `primary/SERVICE`, with an "
+        "`instance`, elects the primary of that service.",
         schemas.AcquireLock,
         schemas.ClaimResponse,
         _CLAIM,
     ),
     CoordinationOperation(
         "detachLock",
-        "Keep a lock without its instance",
+        "Detach a held lock from its instance",
         "The instance stops being the primary, and can unregister while the holder finishes its work. Safe to repeat.",
         schemas.DetachLock,
         schemas.DetachedResponse,
@@ -117,7 +118,7 @@ OPERATIONS = (
     ),
     CoordinationOperation(
         "getLockHistory",
-        "Show recent tenures of locks",
+        "Show recent lock events",
         "The last events that are retained, the oldest first.",
         schemas.LockHistoryQuery,
         schemas.LockHistoryResponse,
@@ -134,7 +135,8 @@ OPERATIONS = (
     CoordinationOperation(
         "enablePrimary",
         "Let the cluster choose the primary of a service",
-        "It chooses the longest-registered available instance. This steers traffic, and gives no mutual exclusion.",
+        "It chooses the longest-registered serving instance, and prefers those that are not held. "
+        "This steers traffic, and gives no mutual exclusion.",
         schemas.ElectionName,
         schemas.PrimaryResponse,
         {"service_id": "orders"},
@@ -142,7 +144,8 @@ OPERATIONS = (
     CoordinationOperation(
         "movePrimary",
         "Make another instance the primary",
-        "If a lock elects the primary, its holder is revoked, and the new primary starts when that tenure has ended.",
+        "If a lock elects the primary, the lock is revoked, and the new primary starts when the old "
+        "one no longer holds it.",
         schemas.PrimaryMove,
         schemas.PrimaryResponse,
         {"service_id": "orders", "to": "orders-2"},
@@ -151,7 +154,7 @@ OPERATIONS = (
     CoordinationOperation(
         "listPrimaries",
         "List the primaries of services",
-        "Each service that has an election, by id.",
+        "Each service that has an election, sorted by id.",
         schemas.PrimariesQuery,
         schemas.PrimariesResponse,
         {},
@@ -241,7 +244,7 @@ OPERATIONS = (
     CoordinationOperation(
         "getKeyVersion",
         "Read a key as it was at a revision",
-        "`entry` is null if it did not exist then. The response is 410 if its state then is not retained.",
+        "`entry` is null if it did not exist then. The response is 410 if that version is not retained.",
         schemas.KeyVersionQuery,
         schemas.KeyResponse,
         {"key": _KEY, "revision": 57},
@@ -274,7 +277,7 @@ OPERATIONS = (
     ),
     CoordinationOperation(
         "restoreKeys",
-        "Return all keys with a prefix to an earlier moment",
+        "Restore all keys with a prefix to an earlier revision or time",
         "One write, which can be undone. It skips the keys of sessions. Nothing changes if a version is gone (410), "
         "the quota would be exceeded (409), or the write would be too large to undo (400).",
         schemas.KeyRestore,

@@ -35,8 +35,9 @@ _DESCRIPTION = (
     "A strongly consistent service registry. Well-formed requests get HTTP 200, and `response_status` says whether "
     "they succeeded. Malformed requests get 4xx. Unknown fields are ignored. The operations tagged `coordination` "
     "differ: they report every failure as an HTTP status, and refuse unknown fields.\n\n"
-    "Nodes also serve other prefixes, `.json` at the end of paths, camelCase, and the management API of the Java "
-    "server, for existing clients. `docs/reference/contracts/` in the source describes these."
+    "For existing clients, nodes also serve other path prefixes, the path suffix `.json`, camelCase fields, and the "
+    "management API of the Java server. `docs/reference/contracts/` in the source describes these, and "
+    "`docs/concepts.md` defines serving, available and held instances."
 )
 _TEXT: Json = {"type": "string"}
 _NULL: Json = {"type": "null"}
@@ -57,13 +58,21 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         "List instead the services whose last serving instance expired, was removed by a check, or crashed.",
         {"type": "boolean"},
     ),
-    "trouble": ("Only instances that fail a check or are not up, or services that have some.", {"type": "boolean"}),
-    "warnings": ("With `trouble`: also those that have only a warning.", {"type": "boolean"}),
-    "checks:sort": ("`verdict` puts the worst first. Without it, the oldest is first.", {**_TEXT, "enum": ["verdict"]}),
+    "trouble": (
+        "Only problems: instances that are neither available nor pulled out; services with such an instance, "
+        "or whose instances are all pulled out; machines that are pulled out or have an unavailable instance.",
+        {"type": "boolean"},
+    ),
+    "warnings": ("With `trouble`: also count a check's warning as a problem.", {"type": "boolean"}),
+    "checks:sort": (
+        "`verdict` puts the worst verdict first. By default, the oldest check is first.",
+        {**_TEXT, "enum": ["verdict"]},
+    ),
     "list:from": ("List the services of this imported region instead of the local ones.", _TEXT),
     **{
         f"{rows}:sort": (
-            "The column to sort by; `-` reverses. Numbers in text compare by value, and `health` puts the worst first.",
+            "The column to sort by; a leading `-` reverses the order. Digits sort numerically, and "
+            "`health` puts the worst first.",
             {**_TEXT, "enum": [sign + column for column in columns for sign in ("", "-")]},
         )
         for rows, columns in {
@@ -74,7 +83,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     },
     "verdict": ("Only checks with this verdict.", {**_TEXT, "enum": list(get_args(Verdict))}),
     "cursor": (
-        "The `cursor` of the previous page. A pull-out may recur if others end meanwhile.",
+        "The `cursor` of the previous page. A pull-out may be listed twice if others end between pages.",
         {**_TEXT, "pattern": "^[0-9]{1,19}-[0-9]{1,19}$"},
     ),
     "after": ("The `next` value of the previous page.", _TEXT),
@@ -98,16 +107,24 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         "How long to wait for other members, in milliseconds.",
         {**_COUNT, "minimum": 1, "maximum": 2_000},
     ),
-    "health": ("Only instances in this state.", {**_TEXT, "enum": list(get_args(Health))}),
+    "health": (
+        "Only instances in this state. `healthy` and `up` mean available. `unhealthy` means neither "
+        "available nor pulled out.",
+        {**_TEXT, "enum": list(get_args(Health))},
+    ),
     "collapse": ("One event for each action of an operator, including changes of route rules.", {"type": "boolean"}),
     "include": ("Further events, separated by commas: `keys`, `tokens`, `primaries`, `leaders`, or `all`.", _TEXT),
-    "key_text": ("Omit writes of single keys that do not contain this text, in any case.", _TEXT),
+    "key_text": ("Omit single-key writes whose key does not contain this text. Case-insensitive.", _TEXT),
     "outages:since": (
         "Only outages that had not ended before this time, in milliseconds since 1970-01-01 UTC.",
         _COUNT,
     ),
     "outages:until": ("Only outages that had begun by this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
-    "orderly": ("Also orderly stops and drains without a failing, down or lost instance.", {"type": "boolean"}),
+    "orderly": (
+        "Include orderly outages: those that began with an unregistration or a drain, and had no "
+        "failing, down or lost instance.",
+        {"type": "boolean"},
+    ),
     "ongoing": ("Only outages whose end this member has not recorded.", {"type": "boolean"}),
     "latest": ("Only the last matching outage of each service.", {"type": "boolean"}),
     "period": ("The length of the chart.", {"type": "string", "enum": list(PERIODS), "default": "1h"}),

@@ -8,8 +8,8 @@ REGISTRY_CODES = {
     "partial_fail": "Some instances of a write have failed. `failed_instances` has the code of each.",
     "no-permission": "The caller lacks the permission, or the node does not serve this region or zone.",
     "data-not-found": (
-        "The instance, service or check does not exist, or the requested changes are no longer retained. "
-        "After a heartbeat, register again."
+        "The instance, service or check does not exist, or the requested changes are no longer "
+        "retained. If a heartbeat gets this code, register again."
     ),
     "condition-failed": "`expected_revision` or `expected_epoch` did not match.",
     "request-id-reused": "The request id belongs to another, earlier request. Nothing was changed.",

@@ -21,9 +21,10 @@ _PAGE = {
     "changes": [{"type": "put", "instance": _INSTANCE}],
 }
 _DESCRIPTION = (
-    "For the cluster of another region. It always requires the token of an invitation.\n\n"
-    "With `cursor`, the response has the changes after it. Without, it is the whole export as JSON lines: a `Head` "
-    "without changes, then `Chunk` lines, of which the last has `end`. Discard it if that line is missing."
+    "Called by the importing cluster. Always requires the token of an invitation.\n\n"
+    "With `cursor`, the response has the changes after it. Without `cursor`, it is the whole export as JSON lines: a "
+    "`Head` without changes, then `Chunk` lines, of which the last has `end`. Discard the response if that line is "
+    "missing."
 )
 
 
@@ -51,7 +52,8 @@ def export_operation(schemas_at: str) -> dict[str, object]:
         "responses": {
             "200": {"description": "Changes, or the whole export.", "content": json(wire.Head, example=_PAGE) | lines},
             "409": {
-                "description": "The cursor does not fit: `history`, `scope` or `compacted`. Read the whole export.",
+                "description": "The cursor is no longer valid, for the reason `history`, `scope` or `compacted`. "
+                "Read the whole export.",
                 "content": json(wire.Resync, example={"resync": "compacted"}),
             },
             "default": {"description": "The token is refused, or the node cannot serve now.", "content": json(Fault)},

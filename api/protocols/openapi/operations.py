@@ -93,7 +93,7 @@ _PUBLIC_KEY = {"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": "lniiSVNXa0tqNjc
 _EU = {"region": "eu", "urls": ["https://n1.eu.test:8080"]}
 _COPY = {"name": "eu", "state": "current", "age_ms": 500, "revision": 1, "instances": 1, "instances_max": 100_000}
 _POLICY = {"service_id": "orders", "regions": ["eu"], "min_up": 2, "by": "ann", "reason": "second site"}
-_DEGRADED = schemas.described(str, "Why the member's database was not used, or lacks the latest events.")
+_DEGRADED = schemas.described(str, "Why the member's history database was not used, or lacks the latest events.")
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
 _READ_INSTANCES = (*_READ, "x-artemis-instance-revisions")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
@@ -152,7 +152,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "getService",
             "Look up one service",
-            "Shows the instances that are `up`. An unknown service is `bad-request`.",
+            "Shows the serving instances. An unknown service gets the code `bad-request`.",
             response("FoundService", service=schemas.Service),
             {"service": _SERVICE},
             ("service_id!", "region_id", "zone_id", *_READ_INSTANCES),
@@ -160,8 +160,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "lookUpServices",
             "Look up several services",
-            "Shows the instances that are `up`, at one revision and in the order of the request. An unknown service is "
-            "empty.",
+            "Shows the serving instances, at one revision and in the order of the request. An unknown "
+            "service is empty.",
             response("FoundServices", services=list[schemas.Service]),
             {"services": [_SERVICE]},
             _READ_INSTANCES,
@@ -183,8 +183,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "the `revision` of the response.",
             response(
                 "Changes",
-                "`changes` and the `revision` to continue from. Or `compacted`: reread the services, and continue from"
-                " there.",
+                "`changes`, and the `revision` to continue from. If `compacted` is true, read the services "
+                "again and continue from the revision of that read.",
                 changes=list[schemas.Change],
                 revision=admin.Revision,
                 compacted=bool,
@@ -200,7 +200,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         ),
         DocumentedOperation(
             "listNodes",
-            "List the nodes that can serve now",
+            "List the nodes that can serve requests now",
             "The nodes in the zone of this node come first.",
             response("Nodes", nodes=list[schemas.Node]),
             {"nodes": [_NODE]},
@@ -251,7 +251,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "pullOut",
             "Take instances out of traffic",
-            "Hides an instance, the instances of a machine, of a zone, or of a group of a service. They keep their "
+            "Hides one instance, or those of a machine, zone or group, from lookups. They keep their "
             "leases. They stay out when they register again, until `bring-back` or `until`.",
             _OPERATED,
             {
@@ -328,7 +328,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "getAvailability",
             "Chart the serving instances of a service",
-            "The fewest serving instances in each interval of `period`, and the newest actions of operators in it.",
+            "The fewest serving instances in each interval of `period`, and the newest operator actions "
+            "in that period.",
             response(
                 "Availability",
                 since=admin.Millis,
@@ -336,7 +337,9 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 serving=schemas.described(list[int], "-1 for an interval of which the member has no record."),
                 actions=list[schemas.Event],
                 truncated=admin.Truncated,
-                gaps=schemas.described(list[admin.HistoryGap], "In these, fewer may have served than `serving` says."),
+                gaps=schemas.described(
+                    list[admin.HistoryGap], "During these gaps, fewer instances may have served than `serving` shows."
+                ),
                 degraded=_DEGRADED,
             ),
             {
@@ -350,7 +353,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         ),
         DocumentedOperation(
             "listOutages",
-            "List the periods in which nothing served a service",
+            "List the periods in which a service had no serving instance",
             "The outages that overlap the time from `since` to `until`, the latest start first.",
             response(
                 "Outages",
@@ -379,8 +382,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "explain",
             "Explain why an instance is not listed",
-            "Requires `service`, with or without `instance`, or `ip`. `region` and `zone` are those of the client that"
-            " does not find it.",
+            "Requires either `ip`, or `service` with an optional `instance`. `region` and `zone` locate "
+            "the client whose lookups miss the instance.",
             response("Reasons", reasons=list[schemas.Reason], truncated=admin.Truncated),
             {
                 "reasons": [
@@ -447,7 +450,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "listMachines",
             "List machines with the number of their instances",
-            "Those whose address or name contains `text`, in pages. A machine that is pulled out is always listed.",
+            "Machines whose address or name contains `text`, paginated. A machine that is pulled out is always listed.",
             response("MachineList", machines=list[MachineCounts], next=schemas.Next),
             {
                 "machines": [
@@ -469,7 +472,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "listLostServices",
             "List the services that have lost all instances",
-            "Those of the last hour whose id contains `text`, the longest-lived first, in pages.",
+            "Services that were lost in the last hour and whose id contains `text`, the longest-lived "
+            "first, paginated.",
             response("LostServiceList", services=list[LostService], next=schemas.Next),
             {"services": []},
             ("text", "service", "team", "interrupted", "after", "limit", *_READ),
@@ -478,7 +482,10 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "dismissLosses",
             "Stop reporting that services are lost or interrupted",
             "A service that returns and is lost again is reported again.",
-            response("DismissedLosses", dismissed=described(list[str], "Those of the services that were reported.")),
+            response(
+                "DismissedLosses",
+                dismissed=described(list[str], "The given services that were being reported as lost or interrupted."),
+            ),
             {"dismissed": []},
             _WRITE,
             Dismissal,
@@ -487,11 +494,11 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "getTraffic",
             "List pull-outs and route rules",
-            "With `service`: what concerns this service, and all machines.",
+            "With `service`: only its rules and the pull-outs that can affect it, including those of all machines.",
             response(
                 "Traffic",
-                "At most 1,000 targets, the newest first, and 1,000 rules. The totals count all. A missing region "
-                "matches the `home_regions`, which are those of the members.",
+                "At most 1,000 targets, the newest first, and 1,000 rules. The totals count all pages. An instance or "
+                "target without a region counts as being in `home_regions`, the regions of the members.",
                 out=list[admin.OutOfTraffic],
                 out_total=int,
                 rules=list[RuleShares],
@@ -549,7 +556,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "deleteRule",
             "Delete a route rule",
-            "Callers then treat all available instances alike.",
+            "Callers then balance over all serving instances, whatever their group.",
             _RULE_CHANGED,
             _rule_example("callers choose among the 1 available instance", 10, 0.0),
             _WRITE,
@@ -561,8 +568,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "exportToRegion",
             "Let another region import services",
-            "Responds with the fields of an invitation. Without `update` or `rotate`, it replaces the earlier one for "
-            "this region.",
+            "Responds with the fields of an invitation. Without `update` or `rotate`, it replaces that "
+            "region's earlier invitation.",
             response_of(regions.CreatedExport),
             {"name": "us", "services": ["orders"], **_EU, "token": "…", "replaced": False},
             ("x-artemis-timeout-ms",),
@@ -572,7 +579,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "importRegion",
             "Import the services of another region",
-            "The node tests the invitation with one request. If the region is imported already, its copy stays.",
+            "The node tests the invitation with one request. If the region is already imported, its "
+            "imported instances stay.",
             response_of(regions.ChangedLink),
             {"name": "eu", "existed": False},
             ("x-artemis-timeout-ms",),
@@ -604,7 +612,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "setFailover",
             "Set or delete a failover policy",
-            "While too few of its own instances are up, the service also lists those of these regions.",
+            "While fewer than `min_up` of its own instances are available, the service also lists "
+            "instances from `regions`.",
             response(
                 "PolicyEffect",
                 failover.PolicyEffect.__doc__,
@@ -626,7 +635,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "listFailover",
             "List failover policies and the regions in use",
-            "By service id, in pages of at most 500. With `service`: what applies to this one.",
+            "Sorted by service id, in pages of at most 500. With `service`: only the policy that applies to it.",
             response(
                 "FailoverList",
                 "`in_failover` counts all services that use another region now.",
@@ -821,11 +830,12 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
     "hosts": (
         DocumentedOperation(
             "declareHost",
-            "Declare that a Consul node is the host with its address",
-            "Creates the node if necessary. The host's agent registrations then belong to it.",
+            "Declare that a Consul node represents the host at its address",
+            "Creates the Consul node if necessary. Services that the host registers through the agent API "
+            "then belong to that node.",
             response(
                 "DeclaredHostResponse",
-                host=described(DeclaredHost, "Absent if undeclared since."),
+                host=described(DeclaredHost, "Absent if the host was undeclared in the meantime."),
                 former_address=described(str, "Only if the address of the node has changed."),
             ),
             {"host": _HOST | {"unmoved": 0}},
@@ -836,7 +846,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "listHosts",
             "List the declared hosts",
-            "In pages, by name.",
+            "Sorted by name and paginated.",
             response("HostList", hosts=list[DeclaredHost], next=schemas.Next),
             {"hosts": [_HOST | {"unmoved": 0}]},
             ("after", "limit", *_READ),
@@ -856,7 +866,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "setTeam",
             "Create or replace a team",
-            "Refused if another team owns one of its names (409). Nothing is removed if it is above its share.",
+            "Refused (409) if another team owns one of its service ids or key prefixes. If the team "
+            "already exceeds its quota share, nothing is removed.",
             response_of(teams.ChangedTeam),
             {"existed": False, "team": _LISTED_TEAM},
             _WRITE,
@@ -866,7 +877,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "listTeams",
             "List teams with their usage",
-            "In pages, by name. The last, `-`, has the services and keys without a team.",
+            "Sorted by name and paginated. The last entry, `-`, has the services and keys without a team.",
             response("TeamList", teams=list[ListedTeam], next=schemas.Next),
             {"teams": [_LISTED_TEAM]},
             ("teams:name", "after", "limit", *_READ),

@@ -77,7 +77,11 @@ def response_of(*bodies: type[Struct]) -> type:
 Name = described(str, "Case-insensitive.", pattern=r"\S")
 Port = Annotated[int, Meta(ge=0, le=PORT_MAX)]
 Duration = described(int, "Milliseconds.", ge=0, extra_json_schema=INT64)
-Held = described(bool, "The instance has stopped renewing or its check is silent, but protection keeps it listed.")
+Held = described(
+    bool,
+    "The instance stays listed but may be dead: protection holds it although its lease is overdue "
+    "or its check would fail, or it is imported over a stale link.",
+)
 Next = described(str, "The `after` of the next page. Absent on the last one.")
 Expected = described(
     int,
@@ -138,7 +142,7 @@ NewInstance = derive(
     InstanceSpec,
     required=f"{_KEY} url",
     port=Port,
-    status=described(str, "`up` if absent. Lookups of a service show only instances that are up."),
+    status=described(str, "`up` if absent. With any other status, the instance does not serve."),
     lease_ttl_ms=described(int, "Renew every third of this time.", ge=1, le=31_622_400_000, extra_json_schema=INT64),
     permanent=described(bool, "The instance has no lease. Without a check, this requires the `operate` permission."),
     checks=described(
@@ -162,7 +166,8 @@ Instance = derive(
 )
 FailedInstance = derive(
     "FailedInstance",
-    "An instance that was not registered, and why. After a failed condition also the current values; 0: none.",
+    "An instance that was not registered, and why. After a failed condition, `current_revision` "
+    "and `current_epoch` are those of the existing registration, or 0 if there is none.",
     Instance,
     required=f"{_LISTED} error_code error_message",
     **_FAILURE,
@@ -183,9 +188,11 @@ RegisteredInstance = derive(
     verdict=described(model.Verdict, "The worst verdict of its checks. Absent without checks."),
     pulled_out=described(bool, "Whether an operator has pulled it out. Absent without checks."),
     checks=list[CheckState],
-    available=described(bool, "It should receive requests: it is in traffic, up, and not held."),
+    available=described(bool, "The instance serves and is not held."),
     state=described(
-        str, "`pulled-out`, `starting`, `failing`, `held`, `silent`, `stale`, or its status in lower case."
+        str,
+        "`pulled-out`, `starting`, `failing`, `held` (by a held check), `silent` (held with an "
+        "overdue lease), `stale` (imported, and held), or its status in lower case.",
     ),
     routing_state=described(
         str, "Its state in the routing table: `pulled-out`, `failing`, `starting`, `down`, `held`, `warning` or `up`."
@@ -204,7 +211,7 @@ RegisteredInstance = derive(
 )
 FieldChange = derive(
     "FieldChange",
-    "A field that changed. A value is absent if it was not set, or may be secret.",
+    "A field that changed. A value is absent if it was not set, or if it could be a secret.",
     events.FieldChange,
     required="field",
 )
@@ -224,15 +231,19 @@ Event = derive(
     event=events.EventName,
     actor=ActorInfo,
     changes=list[FieldChange],
-    serving=described(int, "The serving instances of the service afterwards. Absent if the member did not record it."),
-    url=described(str, "Of an instance without `ip`, or of a removed permanent one. It has no credentials or query."),
+    serving=described(
+        int, "The number of serving instances of the service afterwards. Absent if the member did not record it."
+    ),
+    url=described(
+        str, "Only for an instance without `ip`, or a removed permanent one. Credentials and query are omitted."
+    ),
     deleted_token=described(str, "For an expiry: the token that had registered the instance, if it was deleted since."),
     token_deleted_at=Millis,
     key=described(str, "The key, or the common prefix of several `keys`."),
     revision=Revision,
     member=described(str, "The leader."),
     address=described(str, "IP address of the client that requested it."),
-    in_traffic=described(bool, "Whether lookups list the instance since then."),
+    in_traffic=described(bool, "Whether lookups list the instance after the event."),
     detail=described(
         str, "The verdicts of the checks that caused the event, the weights of a rule, or a failover policy."
     ),
@@ -241,16 +252,21 @@ Event = derive(
 )
 Outage = derive(
     "Outage",
-    "A period in which no instance served a service.",
+    "A period in which a service had no serving instance.",
     required="service_id since orderly",
     service_id=described(str, "In lower case."),
     since=Millis,
     until=described(int, "Milliseconds since 1970. Absent while the outage lasts.", extra_json_schema=INT64),
     orderly=described(bool, "It began with an unregistration or a drain, and had no failing, down or lost instance."),
-    start_unknown=described(bool, "The member found it after a gap, so it may have begun before `since`."),
-    end_unknown=described(bool, "It was open when a gap began. It ended by `until`, or goes on as a later period."),
+    start_unknown=described(
+        bool, "The member found the outage after a gap in its history, so it may have begun before `since`."
+    ),
+    end_unknown=described(
+        bool,
+        "The outage was ongoing when a gap in the history began. It ended by `until`, or continues as a later entry.",
+    ),
     team=described(str, "The team that owns the service now."),
-    event=described(Event, "The event that began it. With `start_unknown`, at most the service's last removal."),
+    event=described(Event, "The event that began it. With `start_unknown`, the service's last removal, or absent."),
 )
 Reason = derive(
     "Reason",

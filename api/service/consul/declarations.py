@@ -37,12 +37,18 @@ _BROADCAST = "255.255.255.255"
 
 
 class DeclaredHost(Struct, frozen=True):
-    """A Consul node that stands for the host with its address."""
+    """A Consul node that represents the host at its address."""
 
     name: str
     address: str
     metadata: Annotated[dict[str, str], Meta(description="The metadata of the node.")]
-    unmoved: Annotated[int, Meta(description="The host's services that stay on another node until they register.")]
+    unmoved: Annotated[
+        int,
+        Meta(
+            description="How many of the host's services are still on another Consul node. Each moves when it next "
+            "registers."
+        ),
+    ]
 
 
 class HostDeclarations:

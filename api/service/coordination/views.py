@@ -28,7 +28,7 @@ FencingToken = Annotated[
 
 
 class ClaimInfo(Struct, gc=False):
-    """A session's place in the queue of a lock, or its tenure."""
+    """A session's claim on a lock: it either holds the lock or waits in its queue."""
 
     lock: str
     session: str
@@ -110,7 +110,7 @@ class EventActor(ActorInfo, frozen=True):
 
 
 class LockEvent(Struct, gc=False):
-    """The beginning, revocation or end of a tenure."""
+    """An event in the history of a lock, such as a grant, revocation or release."""
 
     revision: Revision
     at: Time
@@ -183,7 +183,7 @@ class KeyEvent(Struct, gc=False):
 
 
 class VersionsSince(Struct, gc=False):
-    """No version of a write after this revision was dropped. Both fields are 0 if that holds from the beginning."""
+    """No write after this revision has had its version dropped. Both fields are 0 if none was ever dropped."""
 
     revision: Revision
     at: Time
@@ -216,7 +216,7 @@ class KeptWrite(Struct, gc=False):
 
 
 class SameSecond(Struct):
-    """The changes that were made in the second of a restore's `at`, up to that time. The restore keeps them."""
+    """Writes made at or before a restore's `at`, within the same second. The restore does not revert them."""
 
     revision_before: Annotated[Revision, Meta(description="A restore to this revision reverts them too.")]
     count: int
@@ -229,14 +229,17 @@ class PurgedValue(Struct, gc=False):
     key: str
     revision: Annotated[Revision, Meta(description="The revision that wrote the value.")]
     size: int
-    readable: Annotated[bool, Meta(description="Whether it is a version. If not, only a watch can replay it.")]
+    readable: Annotated[
+        bool, Meta(description="Whether it can be read as a version. If not, only a watch can replay it.")
+    ]
 
 
 Undoable = Annotated[
     Literal["all", "some", "none", "too-large", "disabled"],
     Meta(
-        description="An undo can restore `all` keys, `some` (with `partial`) or `none`, since keys of sessions and "
-        "variables have no versions. Nor can it restore any if the write is `too-large`, or versions are `disabled`."
+        description="Which keys an undo can restore: `all`, `some` (with `partial`) or `none`. Session keys and values "
+        "from `artemis apply` variables have no versions. `too-large` (the write) and `disabled` (versions) "
+        "also mean none."
     ),
 ]
 

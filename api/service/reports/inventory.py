@@ -133,9 +133,11 @@ class ServiceCounts(Struct, frozen=True):
     """Instances that only their checks keep out of traffic. Unset if there are none."""
     held: int | UnsetType = UNSET
     """Instances that clients still get although they may be gone: protection holds them, or their import is stale."""
-    warning: Annotated[int, Meta(description="Instances that are up although a check warns.")] | UnsetType = UNSET
+    warning: Annotated[int, Meta(description="Available instances with a check that warns.")] | UnsetType = UNSET
     canary: Annotated[bool, Meta(description="The rule `canary` gives several groups a weight.")] | UnsetType = UNSET
-    failover: Annotated[list[str], Meta(description="The other regions that it uses now.")] | UnsetType = UNSET
+    failover: (
+        Annotated[list[str], Meta(description="The other regions to which the service has failed over.")] | UnsetType
+    ) = UNSET
     primary: Annotated[str, Meta(description="Its primary's id. Empty while the election has none.")] | UnsetType = (
         UNSET
     )

@@ -53,7 +53,7 @@ class LostService(Struct):
         Literal[LossCause, InterruptionCause], Meta(description="`crashed` occurs only among interrupted services.")
     ]
     at: Annotated[int, Meta(description="Milliseconds since 1970.")]
-    lifetime_ms: Annotated[int, Meta(description="From its first registration to its last sign of life.")]
+    lifetime_ms: Annotated[int, Meta(description="From the service's first registration until it was last seen alive.")]
     peak_instances: int
     team: Annotated[str, Meta(description="The team that owns it.")] | UnsetType = UNSET
 

@@ -40,11 +40,11 @@ class MachineCounts(Struct):
     services: _Names
     registered: int
     in_traffic: int
-    up: Annotated[int, Meta(description="Instances that should receive requests.")]
+    up: Annotated[int, Meta(description="Available instances.")]
     pulled_out: Annotated[bool, Meta(description="The machine itself is pulled out.")]
     failing: Annotated[int, Meta(description="Instances that only their checks hide.")] | UnsetType = UNSET
     held: Annotated[int, Meta(description="Instances that only protection keeps in traffic.")] | UnsetType = UNSET
-    warning: Annotated[int, Meta(description="Instances that are up although a check warns.")] | UnsetType = UNSET
+    warning: Annotated[int, Meta(description="Available instances with a check that warns.")] | UnsetType = UNSET
 
 
 async def list_machines(

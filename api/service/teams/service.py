@@ -38,10 +38,20 @@ class ListedTeam(Struct, frozen=True, kw_only=True):
     services: Annotated[list[str], Meta(description="Prefixes of service ids.")]
     exact_services: list[str]
     keys: Annotated[list[str], Meta(description="Prefixes of keys.")]
-    hidden_names: Annotated[int, Meta(description="Names that the caller may not read.")] | UnsetType = UNSET
-    share: Annotated[str | None, Meta(description="Such as `10%`. Absent if the team is only an owner.")] = None
+    hidden_names: (
+        Annotated[
+            int,
+            Meta(description="How many service ids and key prefixes are omitted because the caller may not read them."),
+        ]
+        | UnsetType
+    ) = UNSET
+    share: Annotated[str | None, Meta(description="The quota share, such as `10%`. Absent if the team has none.")] = (
+        None
+    )
     usage: list[QuotaUsage]
-    warning: Annotated[str, Meta(description="Present from 80 % of the share of any quota.")] | UnsetType = UNSET
+    warning: (
+        Annotated[str, Meta(description="Present once the team uses 80% of its quota share of any quota.")] | UnsetType
+    ) = UNSET
 
 
 class TeamChange(NamedTuple):

@@ -23,12 +23,14 @@ WARNED_TEAMS_MAX = 50
 
 
 class QuotaUsage(Struct, frozen=True):
-    """What a team uses of one quota. `probes` are counted per second. `nodes` are Consul's, which have no team."""
+    """A team's usage of one quota. `probes` are per second. `nodes` counts Consul nodes, which have no team."""
 
     quota: QuotaName
     used: float
     cluster_limit: float
-    limit: Annotated[float | None, Meta(description="What the team's share allows. Absent without a share.")] = None
+    limit: Annotated[float | None, Meta(description="What the team's quota share allows. Absent if it has none.")] = (
+        None
+    )
 
 
 def owner_of(registry: Registry, service_id: str) -> str:

@@ -62,8 +62,8 @@ class CoveredService(Struct, frozen=True):
     registered: int
     in_traffic: Annotated[int, Meta(description="Instances that lookups list afterwards, whatever their status.")]
     changed: Annotated[int, Meta(description="Instances that leave lookups, or that become available.")]
-    available_before: Annotated[int, Meta(description="Instances that should receive requests before the change.")]
-    available: Annotated[int, Meta(description="Instances that should receive requests afterwards.")]
+    available_before: Annotated[int, Meta(description="Available instances before the change.")]
+    available: Annotated[int, Meta(description="Available instances afterwards.")]
 
     @property
     def loses_all(self) -> bool:
@@ -75,7 +75,9 @@ class Effect(Struct, frozen=True):
     """What a pull-out or bring-back changes for clients."""
 
     summary: Annotated[str, Meta(description="The instances that change, such as `1 of 2 instances of orders`.")]
-    services: Annotated[list[CoveredService], Meta(description="At most 1,000. Those left with nothing are first.")]
+    services: Annotated[
+        list[CoveredService], Meta(description="At most 1,000. Services left without an available instance come first.")
+    ]
     warnings: list[TrafficWarning]
     needs_confirmation: Annotated[bool, Meta(description="A service loses its last available instance.")]
 

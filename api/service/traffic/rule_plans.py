@@ -40,7 +40,7 @@ class GroupWeight(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CanaryShare(Struct, frozen=True, forbid_unknown_fields=True):
-    """The share of one group. The other groups divide the rest as before, or by their numbers of instances."""
+    """The traffic share of one group. The others divide the rest in their previous ratio, or by instance count."""
 
     group_id: Annotated[str, Meta(pattern=r"\S")]
     percent: Annotated[float, Meta(ge=0, le=100)]

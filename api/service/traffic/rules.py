@@ -58,7 +58,9 @@ ROLLBACK = "rollback"
 class RuleEffect(Struct, frozen=True):
     """What a change of a route rule changes for the callers that use the rule."""
 
-    summary: Annotated[str, Meta(description="The effective shares, such as `stable 100% -> 90%, next 0% -> 10%`.")]
+    summary: Annotated[
+        str, Meta(description="The effective traffic shares, such as `stable 100% -> 90%, next 0% -> 10%`.")
+    ]
     rule: RuleShares
     warnings: list[TrafficWarning]
     needs_confirmation: Annotated[bool, Meta(description="The service loses its last available instance.")]

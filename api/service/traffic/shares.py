@@ -21,16 +21,18 @@ Share = Annotated[float, Meta(ge=0, le=1)]
 
 
 class RoutedGroup(Struct, frozen=True, kw_only=True):
-    """The part of the requests that a route rule sends to one group."""
+    """The traffic share that a route rule gives one group."""
 
     region_id: str | None = None
     zone_id: str | None = None
     group_id: str
-    share: Annotated[Share, Meta(description="What it would get if every group had instances.")]
+    share: Annotated[Share, Meta(description="Its traffic share if every group had serving instances.")]
     weight: int | None = None
     new_weight: Annotated[int | None, Meta(description="A changed weight that takes effect after `release`.")] = None
-    available: Annotated[int, Meta(description="Its instances that should receive requests.")]
-    effective_share: Annotated[Share, Meta(description="What it gets: callers skip groups without such instances.")]
+    available: Annotated[int, Meta(description="The group's available instances.")]
+    effective_share: Annotated[
+        Share, Meta(description="Its actual traffic share. Callers skip groups without serving instances.")
+    ]
 
 
 class RuleShares(Struct, frozen=True):
