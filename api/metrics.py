@@ -250,7 +250,9 @@ def worker_metrics(workers: Sequence[ChildState], resources: ResourceLimits) -> 
         ("artemis_readers", "Worker processes that keep up with the node.", current),
         ("artemis_reader_connections", "Client connections that workers serve.", connections),
     )
-    yield from _counters(("artemis_reader_failures", "Workers that ended, fell behind or differed.", failures))
+    yield from _counters(
+        ("artemis_reader_failures", "Workers that exited, fell behind or whose state diverged.", failures)
+    )
 
 
 def child_process_metrics(children: Sequence[ChildState]) -> Iterator[Metric]:
@@ -275,9 +277,9 @@ def check_metrics(node: ReplicatedRegistry, job: CheckJob) -> Iterator[Metric]:
     text = "Probes of this node, by type and result. The result none means that the probing process was overloaded."
     probes = CounterMetricFamily("artemis_check_probes", text, labels=("type", "result"))
     yield _labelled(probes, job.process.probes.items())
-    text = "Probes that this node left out because it did not keep up, which stretches intervals."
+    text = "Probes that this node skipped because it could not keep up. Checks then run less often."
     yield CounterMetricFamily("artemis_check_probes_skipped", text, job.process.skipped)
-    text = "Failures that another member reported and this node could not confirm, by that member."
+    text = "Failures that another member reported and this node could not confirm, by reporting member."
     yield _labelled(CounterMetricFamily("artemis_check_overruled", text, labels=("member",)), job.overruled.items())
 
 
@@ -294,11 +296,11 @@ def import_metrics(node: ReplicatedRegistry, job: ImportJob, now_ms: Callable[[]
         for use in uses
     )
     gauges: dict[tuple[str, str], Iterable[tuple[str, float]]] = {
-        ("artemis_import_age_seconds", "Age of the copy. +Inf while it is unknown."): [
+        ("artemis_import_age_seconds", "Age of the data imported from the region. +Inf while it is unknown."): [
             (name, age_ms / 1000 if age_ms < UNKNOWN_MS else float("inf")) for name, age_ms in ages
         ],
-        ("artemis_import_stale", "1 if the link is stale."): [(each.name, each.stale) for each in links],
-        ("artemis_import_instances", "Instances in the copy."): [
+        ("artemis_import_stale", "1 if the link to the region is stale."): [(each.name, each.stale) for each in links],
+        ("artemis_import_instances", "Instances imported from the region."): [
             (name, imports.instance_count(name)) for name in imports.by_name
         ],
         ("artemis_failover_services", "Services that have failed over to the region, other than with --always."): [
@@ -308,11 +310,15 @@ def import_metrics(node: ReplicatedRegistry, job: ImportJob, now_ms: Callable[[]
     for (name, text), values in gauges.items():
         yield _labelled(GaugeMetricFamily(name, text, labels=("region",)), values)
     labels = ("region", "reason")
-    resyncs = CounterMetricFamily("artemis_import_resyncs", "Whole exports that this node has applied.", labels=labels)
+    resyncs = CounterMetricFamily(
+        "artemis_import_resyncs", "Full resyncs of an import by this node, by reason.", labels=labels
+    )
     yield _labelled(resyncs, [((name, why), n) for name, each in followers for why, n in each.resyncs.items()])
-    errors = CounterMetricFamily("artemis_import_errors", "Failed attempts of this node.", labels=labels)
+    errors = CounterMetricFamily(
+        "artemis_import_errors", "Failed attempts of this node to update an import, by reason.", labels=labels
+    )
     yield _labelled(errors, [((name, why), n) for name, each in followers for why, n in each.errors.items()])
-    text = "Instances that this node has left out of the copy, because they are too large."
+    text = "Instances that this node did not import because they are too large."
     skipped = CounterMetricFamily("artemis_import_skipped", text, labels=("region",))
     yield _labelled(skipped, [(name, each.skipped) for name, each in followers])
 
@@ -355,7 +361,7 @@ def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> It
     empty = (loss.spelling for loss in featured(losses) if not registry.whole_service(loss.key.service_id))
     yield _findings(deployment.findings(deps))
     yield from _registry(registry, empty)
-    text = "When the first token in use expires, in Unix time. artemis status names it. Absent if none does."
+    text = "Earliest expiry of a token in use, in Unix time. artemis status names it. Absent if none expires."
     expiry = GaugeMetricFamily("artemis_token_expiry_seconds", text)
     yield _labelled(expiry, [((), ends_at_ms / 1000) for ends_at_ms, _ in deps.layer.tokens.expiries()[:1]])
     yield from _gauges(
@@ -382,11 +388,11 @@ def client_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSock
     reached = CounterMetricFamily("artemis_limit_reached", text, labels=("setting", "of"))
     limits = deps.resources.all
     yield _labelled(reached, [((each.setting, of), count) for each in limits for of, count in each.reached.items()])
-    waits = "Times the scheduler throttled a client that was over its share."
+    waits = "Times the scheduler throttled a client for using too much of the node's time."
     yield from _counters(("artemis_client_waits", waits, deps.resources.queue.throttled_steps))
     shed = "New connections that were turned away because the node was overloaded."
     yield from _counters(("artemis_connections_shed", shed, deps.resources.shed))
-    text = "Requests and instances denied for a missing permission, or allowed with a warning."
+    text = "Requests and instances that lacked a permission, whether denied or, with access = warn, allowed."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
     yield _labelled(refused, deps.layer.authorizer.refused.items())
     text = "Warning headers sent for ignored fields and unusable values in registrations."
@@ -432,7 +438,9 @@ def _registry(registry: Registry, lost_services: Iterable[str]) -> Iterator[Metr
         ("artemis_registry_revision", "Revision of the applied state.", registry.revision),
         ("artemis_lease_clock_seconds", "Lease clock of the applied state.", registry.clock_ms / 1000),
     )
-    text = f"Instances of the {LARGEST_SERVICES} largest services, without very long names. 0 for lost services."
+    text = (
+        f"Instances of the {LARGEST_SERVICES} largest services, except those with very long ids. 0 for lost services."
+    )
     largest = GaugeMetricFamily("artemis_registry_service_instances", text, labels=("service",))
     sizes = registry.largest_services(LARGEST_SERVICES) + [(name, 0) for name in lost_services]
     yield _labelled(largest, [(name, size) for name, size in sizes if len(name) <= LABEL_CHARACTERS_MAX])
@@ -460,7 +468,7 @@ def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:
     )
     yield HistogramMetricFamily(
         "artemis_lease_expiry_lateness_seconds",
-        "Lease time from a lease's deadline to its removal, including held leases.",
+        "Time on the lease clock from a lease's deadline to its removal, including held leases.",
         buckets=_buckets([bound / 1000 for bound in LATENESS_BUCKETS_MS], stats.lateness_ms),
         sum_value=stats.lateness_ms_sum / 1000,
     )
@@ -491,10 +499,10 @@ def _coordination(registry: Registry) -> Iterator[Metric]:
         ("artemis_locks", "Locks that have holders or waiters.", len(locks.by_name)),
         ("artemis_lock_holders", "Holders of all locks, including revoked ones.", locks.holder_count),
         ("artemis_lock_waiters", "Waiters of all locks.", locks.waiter_count),
-        ("artemis_locks_blocked", "1 while no lock is granted after a restore.", locks.blocked_until_ms > 0),
+        ("artemis_locks_blocked", "1 while lock grants are suspended after a restore.", locks.blocked_until_ms > 0),
         (
             "artemis_sessions_unbounded_holders",
-            "Consul sessions that hold a key and have neither a TTL nor a check, so that it outlasts their client.",
+            "Consul sessions that hold a key but have neither a TTL nor a check, so the lock outlasts a dead client.",
             len(sessions.unbounded_ids.intersection(keys.of_session)),
         ),
         ("artemis_keys", "Keys in the store.", len(keys.by_name)),
@@ -508,7 +516,7 @@ def _coordination(registry: Registry) -> Iterator[Metric]:
         ),
     )
     yield from _counters(("artemis_key_writes", "Keys that were stored or deleted.", keys.write_count))
-    text = "Tenures that were granted, revoked, released, expired, or ended by force."
+    text = "Lock events, by type: granted, revoked, released, expired or forced."
     events = CounterMetricFamily("artemis_lock_events", text, labels=("type",))
     kinds: tuple[EventType, ...] = ("granted", "revoked", "released", "expired", "forced")
     yield _labelled(events, [(kind, sessions.event_counts[kind]) for kind in kinds])
@@ -530,7 +538,7 @@ def _raft(status: NodeStatus) -> Iterator[Metric]:
         ("artemis_raft_last_log_index", "Last index in the log.", status.last_log_index),
         ("artemis_raft_first_log_index", "First index in the log.", status.first_log_index),
         ("artemis_raft_snapshot_index", "Index of the latest snapshot.", status.snapshot_index),
-        ("artemis_raft_apply_lag_seconds", "Maximum age of the applied state.", lag_s),
+        ("artemis_raft_apply_lag_seconds", "Upper bound on the staleness of the applied state.", lag_s),
         ("artemis_raft_known_leader", "1 if a leader is known.", status.known_leader),
         ("artemis_raft_is_leader", "1 if this node is the leader.", status.role == "leader"),
         ("artemis_state_quarantined", "1 if this node's state differs from its peers'.", status.quarantined),
@@ -554,14 +562,16 @@ def _raft(status: NodeStatus) -> Iterator[Metric]:
 
 def _sessions(sessions: PushSessions) -> Iterator[Metric]:
     """Counters of the push WebSockets of Java and Rust clients."""
-    is_open = GaugeMetricFamily("artemis_push_sessions", "Open sessions.", labels=("kind",))
+    is_open = GaugeMetricFamily(
+        "artemis_push_sessions", "Open push sessions (WebSockets of Java and Rust clients).", labels=("kind",)
+    )
     yield _labelled(is_open, [(kind, sessions.count(kind)) for kind in KINDS])
     for name, text, labels, values in (
-        ("sessions_opened", "Sessions accepted.", ("kind",), [(kind, sessions.opened[kind]) for kind in KINDS]),
-        ("messages", "Messages sent.", ("kind",), [(kind, sessions.sent[kind]) for kind in KINDS]),
-        ("closes", "Sessions ended, by reason.", ("kind", "reason"), sessions.closed.items()),
-        ("refused", "Handshakes refused.", ("kind", "reason"), sessions.refused.items()),
-        ("reloads", "Reloads sent, by cause.", ("cause",), sessions.reloads.items()),
+        ("sessions_opened", "Push sessions accepted.", ("kind",), [(kind, sessions.opened[kind]) for kind in KINDS]),
+        ("messages", "Messages sent to push sessions.", ("kind",), [(kind, sessions.sent[kind]) for kind in KINDS]),
+        ("closes", "Push sessions ended, by reason.", ("kind", "reason"), sessions.closed.items()),
+        ("refused", "Push WebSocket handshakes refused.", ("kind", "reason"), sessions.refused.items()),
+        ("reloads", "Reload messages sent to push sessions, by cause.", ("cause",), sessions.reloads.items()),
         ("heartbeats", "Heartbeats over WebSocket, by outcome.", ("outcome",), sessions.heartbeats.items()),
     ):
         yield _labelled(CounterMetricFamily(f"artemis_push_{name}", text, labels=labels), values)

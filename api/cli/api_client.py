@@ -38,7 +38,9 @@ _PIPED_TOKEN = "artemis.piped_token"
 _PIPED_TLS = "artemis.piped_tls"
 
 REQUEST_ID = click.option(
-    "--request-id", metavar="ID", help="Retry an attempt whose outcome is unknown. It is applied at most once."
+    "--request-id",
+    metavar="ID",
+    help="Idempotency key, to retry a change whose outcome is unknown. The change is applied at most once.",
 )
 """The option for commands that call ``write``."""
 

@@ -22,7 +22,9 @@ change_options = combine(
     click.option("--by", metavar="NAME", help="Your name, for the history. [default: your user name]"),
     click.option("--dry-run", is_flag=True, help="Report the effect without changing anything."),
     click.option("--strict", is_flag=True, help="Fail instead of warning if a name matches nothing."),
-    click.option("--yes", "-y", is_flag=True, help="Do not ask before removing the last available instance."),
+    click.option(
+        "--yes", "-y", is_flag=True, help="Do not ask before leaving a service without an available instance."
+    ),
     REQUEST_ID,
 )
 """The options that ``change_traffic`` reads."""

@@ -136,7 +136,7 @@ class PushSettings(Struct, frozen=True, kw_only=True, rename="push_{}".format):
     reload_on_subscribe: Annotated[
         bool,
         "Tell a Java client to look up a service again when it subscribes to it, so that it misses no change. The Java "
-        "and Rust servers do not.",
+        "and Rust servers do not send this.",
     ] = True
     heartbeat_denied: Annotated[IpAddresses, "Clients that may not open a heartbeat WebSocket."] = ()
     discovery_denied: Annotated[IpAddresses, "Clients that may not open a WebSocket for changes of one service."] = ()
@@ -158,13 +158,12 @@ class TlsSettings(Struct, frozen=True, kw_only=True, rename="tls_{}".format):
     ] = None
     crl_file: Annotated[
         File | None,
-        "Certificate revocation lists (CRLs) of these CAs. Revoked client and member certificates are rejected.",
+        "Revocation lists (CRLs) of the CAs in tls_ca_file. Revoked client and member certificates are rejected.",
     ] = None
     members: Annotated[
         Literal["off", "accept", "send", "require"],
-        "TLS between members: accept it alongside plaintext, also use it for outgoing connections, or require it. Each "
-        "certificate must"
-        " name the node_id of its member.",
+        "TLS between members. accept allows it alongside plaintext, send also uses it for outgoing connections, and"
+        " require refuses plaintext. Each certificate must name the node_id of its member.",
     ] = "off"
     client_certificates: Annotated[
         ClientCertificates, "Whether clients may or must present a certificate signed by a CA in tls_ca_file."
@@ -180,7 +179,9 @@ class AccessSettings(Struct, frozen=True, kw_only=True, rename={"mode": "access"
         "counted.",
     ] = "off"
     anonymous_read: Annotated[IpNetworks, "Clients that may look up and watch services without a token."] = ()
-    anonymous_register: Annotated[IpNetworks, "Clients that may also register instances without a token."] = ()
+    anonymous_register: Annotated[
+        IpNetworks, "Clients that may look up, watch and register instances without a token."
+    ] = ()
 
 
 class CheckSettings(Struct, frozen=True, kw_only=True, rename="check_{}".format):
@@ -202,7 +203,7 @@ class ImportSettings(Struct, frozen=True, kw_only=True, rename="import_{}".forma
     cert_file: Annotated[
         File | None, "Client certificate for exporting regions that require one. Read for each new connection."
     ] = None
-    key_file: Annotated[File | None, "Key of that certificate, readable only by its owner, without a password."] = None
+    key_file: Annotated[File | None, "Unencrypted private key of import_cert_file, readable only by its owner."] = None
 
 
 class AuditSettings(Struct, frozen=True, kw_only=True, rename="audit_{}".format):
@@ -236,7 +237,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     any_region: Annotated[bool, "Serve requests for other regions. If false, refuse them with no-permission."] = True
     any_zone: Annotated[bool, "Serve requests for other zones. If false, refuse them with no-permission."] = True
     contexts: Annotated[
-        Contexts, "Additional path prefixes for /api/…, such as the servlet context of a 1.x server."
+        Contexts, "Additional path prefixes for /api/…, such as the servlet context of a Java 1.x server."
     ] = ()
     allowed_origins: Annotated[
         Origins,
@@ -244,8 +245,8 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     ] = ()
     allowed_hosts: Annotated[
         HostNames,
-        "Names by which browsers may reach this node, besides IP addresses, names without a dot, and the hosts in"
-        " advertise of all members.",
+        "Additional host names by which browsers may reach this node. IP addresses, names without a dot, and the host"
+        " of each member's advertise URL are always allowed.",
     ] = ()
     plain_listen: Annotated[
         HostPort | None,
@@ -280,21 +281,27 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         Meta(ge=60_000, le=366 * DAY_MS),
         "Remove a Consul service whose check has failed for this long, unless it has DeregisterCriticalServiceAfter.",
     ] = 3 * DAY_MS
-    consul_node_meta: Annotated[NodeMeta, "Metadata of this member's node in the Consul API, for node-meta."] = {}
+    consul_node_meta: Annotated[
+        NodeMeta, "Metadata of this member's node in the Consul API, for node-meta filters."
+    ] = {}
     rate_limiting: Annotated[bool, "Enforce rate_limits."] = True
     rate_limits: Annotated[RateLimits, f"Maximum number of requests per client in {WINDOW_S} s, by operation."] = {}
     # Below the 2 s within which a node without a quorum must respond.
     request_timeout_ms: Annotated[Milliseconds, "Default request timeout. Slow disks or links extend it."] = 1_800
-    request_timeout_ms_max: Annotated[Milliseconds, "Maximum timeout of a request, named or extended."] = 30_000
+    request_timeout_ms_max: Annotated[
+        Milliseconds, "Maximum request timeout, whether a client asks for it or slow disks or links extend it."
+    ] = 30_000
     body_bytes_max: Annotated[
         int,
         Meta(ge=1, le=1 << 30),
-        "Maximum size of a request body, before and after decompression. One write may take 1 MiB.",
+        "Maximum size of a request body, before and after decompression. A single write is also limited to 1 MiB.",
     ] = 2 * 1024 * 1024
     # Bounds how long a write blocks the event loop, since each node applies it atomically. Clients rely on the default:
     # do not lower it.
     items_max: Annotated[
-        Count, "Maximum number of instances or keys in one request. A lookup may name as many services, or 5,000."
+        Count,
+        "Maximum number of instances or keys in one request. It also limits the services in one lookup, but never to"
+        " fewer than 5,000.",
     ] = 5_000
     cache_bytes_max: Annotated[Bytes, "Size of the lookup response cache."] = 64 * 1024 * 1024
     held_bytes_max: Annotated[
@@ -305,8 +312,8 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     client_percent_max: Annotated[
         int,
         Meta(ge=1, le=100),
-        "Percentage of connections_max, sockets_max and held_bytes_max that one client address may use. Each of "
-        "rate_limits is the same percentage of the limit for all clients together.",
+        "Percentage of connections_max, sockets_max and held_bytes_max that one client address may use. It also "
+        "sets the rate limits of all clients together: at 50, they are twice the per-client rate_limits.",
     ] = 50
     client_percent_exempt: Annotated[
         IpNetworks, "Load balancers, proxies and NAT gateways, which are exempt from the per-client limits."
@@ -320,7 +327,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     ] = 10_000
     change_cache_bytes_max: Annotated[Bytes, "Size of the change cache for watches."] = 8 * 1024 * 1024
 
-    default_ttl_ms: Annotated[Ttl, "Default lease TTL, if neither of the next two settings applies."] = 20_000
+    default_ttl_ms: Annotated[Ttl, "Default lease TTL, unless java_registry_ttl_ms or snake_ttl_ms applies."] = 20_000
     java_registry_ttl_ms: Annotated[
         Ttl, "Default lease TTL of an instance whose metadata contains java_registry."  # ``java-http.md`` 5.2
     ] = 90_000
@@ -348,8 +355,8 @@ class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):
     ttl_s: Annotated[int, Meta(ge=0, le=86_400), "TTL of DNS records: how long resolvers may cache a response."] = 0
     resolve_hosts: Annotated[
         bool,
-        "Resolve the host names of instances with the system's resolver, and serve their addresses in DNS. Forwarders"
-        " and proxies cannot use a host name otherwise.",
+        "Resolve the host names of instances with the system's resolver, and serve their addresses in DNS. Without"
+        " it, HAProxy, nginx, CoreDNS and dnsmasq cannot use instances that have only a host name.",
     ] = False
 
 
@@ -367,7 +374,7 @@ class Config(Struct, frozen=True, kw_only=True):
         "Bootstrap a new cluster if this node and all its peers are empty. If false, wait for an existing one.",
     ] = True
     auto_rejoin: Annotated[
-        bool, "Rejoin as a learner if this node is empty and the cluster knows it with other data. Safe on all members."
+        bool, "Rejoin as a learner if this member has lost its data and starts empty. Safe to set on all members."
     ] = False
     upgrade_hold: Annotated[
         EarlierVersion,
@@ -384,7 +391,7 @@ class Config(Struct, frozen=True, kw_only=True):
     secret_file: Annotated[
         Files,
         "File with the secret all members share: at least 16 bytes, readable by its owner only (chmod 600; 640 is"
-        " accepted for a file of root's if the node runs as another user). To rotate it, list several files: this "
+        " accepted if root owns it and the node runs as another user). To rotate the secret, list several files: this "
         "member uses the first and accepts all.",
     ] = ()
     insecure: Annotated[
@@ -419,14 +426,14 @@ class Config(Struct, frozen=True, kw_only=True):
     xds_listen: Annotated[
         HostPort | None,
         "Address on which this node serves xDS to gRPC applications and Envoy, with the TLS and access rules of listen."
-        " Requires the extra xds. If unset, xDS is disabled.",
+        " Requires the package extra 'xds'. If unset, xDS is disabled.",
     ] = None
     xds_tls_listen: Annotated[
         HostPort | None,
-        "Additional xDS address with TLS but without client certificates, which gRPC Java cannot present.",
+        "Additional xDS address with TLS but without client certificates, for gRPC Java, which cannot present one.",
     ] = None
     xds_plain_listen: Annotated[
-        HostPort | None, "Additional xDS address without TLS, which gRPC Node cannot use for xDS."
+        HostPort | None, "Additional xDS address without TLS, for gRPC Node, which cannot use TLS for xDS."
     ] = None
     audit: AuditSettings = AuditSettings()
     backup: BackupSettings = BackupSettings()

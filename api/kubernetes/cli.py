@@ -42,10 +42,10 @@ def _export_rule(text: str) -> ExportRule:
 @click.command(context_settings={"show_default": True, "max_content_width": 120})
 @click.version_option(package_name="artemis-registry")
 @click.option("--cluster", type=_name, metavar="NAME", required=True, help="A unique name for this Kubernetes cluster.")
-@repeatable_option("--import-namespace", type=_name, metavar="NAME", help="Import from here.")
-@click.option("--import-all", is_flag=True, help="Import Services without the annotation artemis/import too.")
+@repeatable_option("--import-namespace", type=_name, metavar="NAME", help="Import the Services of this namespace.")
+@click.option("--import-all", is_flag=True, help="Also import Services that lack the annotation artemis/import.")
 @click.option("--address-family", type=click.Choice(["IPv4", "IPv6"]), default="IPv4", help="Addresses to import.")
-@click.option("--region", metavar="NAME", help="Region of the sync and of the instances it imports.")
+@click.option("--region", metavar="NAME", help="Region of the imported instances. It is also sent with lookups.")
 @click.option("--ttl", type=click.IntRange(3, 86_400), default=120, metavar="SECONDS", help="TTL of the leases.")
 @click.option(
     "--outage-limit",
@@ -58,7 +58,7 @@ def _export_rule(text: str) -> ExportRule:
     "--export",
     type=_export_rule,
     metavar="SERVICE[=[NAME][:PORT]]",
-    help="Export this service, or with a final * all that begin so.",
+    help="Export this service. A trailing * exports all services with that prefix.",
 )
 @click.option("--export-namespace", type=_name, metavar="NAME", help="Where to create the exported Services.")
 @click.option("--kubeconfig", type=FILE, help="How to reach Kubernetes. Default: the files that KUBECONFIG lists.")
@@ -86,7 +86,9 @@ def _export_rule(text: str) -> ExportRule:
     help="Least severe level to log.",
 )
 @click.option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Format of the log on stderr.")
-@click.option("--dry-run", is_flag=True, help="Print the writes of one pass, and exit: with 1 if there are problems.")
+@click.option(
+    "--dry-run", is_flag=True, help="Print the writes of one pass, and exit. The exit code is 1 if there are problems."
+)
 def command(**given: Any) -> None:
     """Register the endpoints of Kubernetes Services in Artemis, and create Services for the services of Artemis.
 

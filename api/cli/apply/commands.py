@@ -49,11 +49,13 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
     "paths",
     metavar="PATH",
     required=True,
-    help="A file, or a directory with all that is below it.",
+    help="A file, or a directory to read recursively.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show the difference. The exit code is 1 if there is one.")
-@click.option("--prune", is_flag=True, help="Delete what this set has created and the files no longer define.")
-@click.option("--prune-all", is_flag=True, help="Prune without asking, even if the files are empty or unrelated.")
+@click.option("--prune", is_flag=True, help="Delete the objects that this set owns and its files no longer define.")
+@click.option(
+    "--prune-all", is_flag=True, help="Prune without asking, even if the files are empty or unrelated to the set."
+)
 @click.option("--yes", "-y", is_flag=True, help="Do not ask before --prune deletes. Its other safeguards still apply.")
 @single_option(
     "--set",
@@ -61,16 +63,16 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
     metavar="NAME",
     type=_set_name,
     strict=True,
-    help="The name of the set. [default: the field set in the files, else the name of the first PATH]",
+    help="The name of the set. [default: the field 'set' in the files, else the name of the first PATH]",
 )
-@click.option("--adopt", is_flag=True, help="Make this set the owner of defined objects that it has not created.")
+@click.option("--adopt", is_flag=True, help="Take ownership of existing objects that the files define.")
 @click.option("--reason", metavar="TEXT", default="", help="The reason, such as a commit, for the history.")
 @click.option("--by", metavar="NAME", help="Your name, for the history. [default: your user name]")
 @click.option(
     "--schema", is_flag=True, is_eager=True, expose_value=False, callback=_print_schema, help="Print the JSON Schema."
 )
 def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: bool, **flags: Any) -> int:
-    """Create and update the permanent instances, rules, primaries, failover policies, keys and teams in files.
+    """Create and update permanent instances, rules, primaries, failover policies, keys and teams from files.
 
     All files are validated first: if one has an error, nothing changes. The files of one apply form a set, and the
     cluster records which objects each set has created.
@@ -130,11 +132,15 @@ def _default_name(path: Path) -> str:
     "services",
     metavar="PREFIX",
     type=service_prefix,
-    help="Only these services.",
+    help="Only services with this prefix.",
 )
-@repeatable_option("--keys", "key_prefixes", metavar="PREFIX", help="Only such keys.")
-@single_option("--set", "set_name", metavar="NAME", type=_set_name, strict=True, help="A name to write into the files.")
-@click.option("--with-values", is_flag=True, help="Write keys and URLs that came from variables in clear.")
+@repeatable_option("--keys", "key_prefixes", metavar="PREFIX", help="Only keys with this prefix.")
+@single_option(
+    "--set", "set_name", metavar="NAME", type=_set_name, strict=True, help="The set name to write into the files."
+)
+@click.option(
+    "--with-values", is_flag=True, help="Write the values of keys and URLs that came from variables, not references."
+)
 def export(
     directory: Path | None,
     format_name: str | None,
@@ -146,8 +152,8 @@ def export(
     """Write the permanent instances, rules, primaries, failover policies, keys and teams as files for artemis apply.
 
     DIRECTORY gets a file for each kind. Without it, one file goes to stdout. With --service or --keys, only what they
-    name is exported. The headers and queries of checks, and what came from environment variables, become references
-    to variables.
+    name is exported. Check headers, check URLs with a query, and values that came from environment variables are
+    written as references to variables.
 
     Example: artemis export registry --format yaml --service orders --keys config/orders/
     """

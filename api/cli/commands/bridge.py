@@ -39,35 +39,59 @@ def _ttl_s(text: str) -> int:
 @click.command(cls=CliCommand, context_settings={"show_default": True})
 @click.argument("kind", type=click.Choice(KINDS))
 @click.argument("urls", metavar="URL[,URL...]", nargs=-1, required=True)
-@click.option("--direction", type=click.Choice(["both", "in", "out"]), default="both", help="in: only into Artemis.")
-@repeatable_option("--service", type=not_blank, metavar="PATTERN", help="Copy only these, such as 'shop-*'.")
-@repeatable_option("--keys", metavar="PREFIX", help="Copy these keys from Consul too.")
-@click.option("--name", type=_name, metavar="NAME", help="Marks the copies and names the lock. [default: the kind]")
-@click.option("--region", type=not_blank, metavar="NAME", help="Region of copies without one. [default: the node's]")
+@click.option(
+    "--direction",
+    type=click.Choice(["both", "in", "out"]),
+    default="both",
+    help="in copies only into Artemis, out only into the old registry.",
+)
+@repeatable_option(
+    "--service", type=not_blank, metavar="PATTERN", help="Copy only matching services, such as 'shop-*'."
+)
+@repeatable_option("--keys", metavar="PREFIX", help="Also copy the Consul keys with this prefix.")
+@click.option(
+    "--name",
+    type=_name,
+    metavar="NAME",
+    help="Name of this bridge, which marks its copies and names its lock. [default: the kind]",
+)
+@click.option(
+    "--region", type=not_blank, metavar="NAME", help="Region for copied instances that have none. [default: the node's]"
+)
 @click.option("--interval", type=seconds, default="1s", metavar="TIME", help="How often to read the old registry.")
-@click.option("--ttl", type=_ttl_s, default="120s", metavar="TIME", help="Lease of the copies in Artemis and Eureka.")
+@click.option(
+    "--ttl", type=_ttl_s, default="120s", metavar="TIME", help="Lease TTL of the copies in Artemis and Eureka."
+)
 @click.option(
     "--settle",
     type=seconds_or_zero,
     metavar="TIME",
-    help="How long copies of missing instances stay after a registry may have lost data. [default: by kind]",
+    help="How long copies of missing instances stay after a registry may have lost data."
+    " [default: depends on the registry]",
 )
 @click.option("--dry-run", is_flag=True, help="Print the writes of one pass, and exit.")
-@click.option("--check", is_flag=True, help="Compare both sides. Exit with 0 if nothing registers at the old one.")
+@click.option(
+    "--check", is_flag=True, help="Compare both registries. Exit with 0 if every instance has moved to Artemis."
+)
 @click.option("--clean", is_flag=True, help="Remove the copies of this bridge, and exit.")
 @click.option("--old-token-file", type=FILE, metavar="PATH", help="File with a bearer token for the old registry.")
 @click.option("--old-user", metavar="NAME", help="User for basic authentication at the old registry.")
-@click.option("--old-password-file", type=FILE, metavar="PATH", help="Its password. Or set ARTEMIS_OLD_PASSWORD.")
+@click.option(
+    "--old-password-file",
+    type=FILE,
+    metavar="PATH",
+    help="File with that user's password. Or set ARTEMIS_OLD_PASSWORD.",
+)
 @click.option("--old-cacert", type=FILE, metavar="PATH", help="CA of the old registry's certificates.")
 @click.option("--old-cert", type=FILE, metavar="PATH", help="Client certificate for the old registry.")
-@click.option("--old-key", type=FILE, metavar="PATH", help="Its key, if that is in a separate file.")
+@click.option("--old-key", type=FILE, metavar="PATH", help="Key of --old-cert, if it is in a separate file.")
 @click.option("--probe-listen", metavar="HOST:PORT", help="Serve /livez, /readyz and /metrics here.")
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", help="Log level."
 )
 @click.option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Log format.")
 def bridge(**given: Any) -> int:
-    """Keep Artemis and an old registry complete in both directions, while applications move one at a time.
+    """Copy instances between Artemis and an old registry in both directions, while applications move one at a time.
 
     The kind 'artemis' is the Java or the Rust server. Give the URLs of all nodes of the old registry.
 

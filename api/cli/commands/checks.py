@@ -31,7 +31,12 @@ check_options = combine(
         help="A health check: http[=PATH or URL], tcp[=HOST:PORT], grpc[=[HOST:PORT][/SERVICE]] or ttl=TIME.",
     ),
     click.option("--check-interval", metavar="TIME", type=seconds, help="Time between probes. [default: 10s]"),
-    click.option("--remove-after", metavar="TIME", type=seconds, help="Unregister it after a check fails this long."),
+    click.option(
+        "--remove-after",
+        metavar="TIME",
+        type=seconds,
+        help="Unregister the instance once a check has failed for this long.",
+    ),
 )
 """The options that ask for checks, for ``check_fields``."""
 
@@ -131,7 +136,7 @@ def _require_registered(service: str, instance: str) -> None:
 @click.argument("service", shell_complete=service_names)
 @click.argument("instance", shell_complete=instance_names)
 def run_checks(service: str, instance: str) -> int:
-    """Have every member probe an INSTANCE of SERVICE now. No verdict changes.
+    """Have every member probe an INSTANCE of SERVICE now, without changing any verdict.
 
     The exit code is 1 if a probe fails or a member cannot probe.
 

@@ -28,7 +28,7 @@ _change_options = combine(
 
 @click.group("failover", cls=CliGroup, short_help="Fail over to other regions.")
 def failover() -> None:
-    """Let a service also list the instances of imported regions while too few of its own are up.
+    """Add instances from imported regions to a service while too few of its own are available.
 
     Example: artemis failover list
     """
@@ -36,11 +36,18 @@ def failover() -> None:
 
 @failover.command("set")
 @_change_options
-@repeatable_option("--to", "targets", metavar="REGION,…", required=True, help="The preferred one first.")
-@click.option("--min-up", type=click.IntRange(1), metavar="N", help="Add regions while fewer are up. [default: 1]")
-@click.option("--always", is_flag=True, help="Use all the regions, however many instances are up.")
+@repeatable_option(
+    "--to", "targets", metavar="REGION,…", required=True, help="Regions to fail over to, the preferred one first."
+)
+@click.option(
+    "--min-up",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Add regions while fewer than N instances are available. [default: 1]",
+)
+@click.option("--always", is_flag=True, help="Use all the regions, however many instances are available.")
 def set_policy(service: str, targets: tuple[str, ...], min_up: int | None, always: bool, **params: Any) -> None:
-    """Set the failover policy of SERVICE. With '*', set that of all services without their own.
+    """Set the failover policy of SERVICE. Use '*' for all services that have no policy of their own.
 
     Example: artemis failover set orders --to eu,ap --min-up 2 --reason "second site"
     """
@@ -56,7 +63,7 @@ def set_policy(service: str, targets: tuple[str, ...], min_up: int | None, alway
 @failover.command()
 @_change_options
 def unset(service: str, **params: Any) -> None:
-    """Delete the failover policy of SERVICE. Instances of other regions leave it at once.
+    """Delete the failover policy of SERVICE. Lookups of SERVICE stop listing other regions' instances at once.
 
     Example: artemis failover unset orders
     """

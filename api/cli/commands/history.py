@@ -38,12 +38,17 @@ def end_time(text: str) -> int:
 
 
 UNTIL = click.option(
-    "--until", metavar="TIME", type=end_time, help="Only events up to this time (2026-03-02T09:14), or this old (2h)."
+    "--until",
+    metavar="TIME",
+    type=end_time,
+    help="Only events up to this time (2026-03-02T09:14), or at least this old (2h).",
 )
 ACTOR = click.option(
-    "--actor", metavar="NAME", type=not_blank, help="Only changes by this token, or by this subject of a JWT."
+    "--actor", metavar="NAME", type=not_blank, help="Only changes by this token, or by this JWT subject."
 )
-BEFORE = click.option("--before", metavar="CURSOR", help="Show the next page. The previous one prints its cursor.")
+BEFORE = click.option(
+    "--before", metavar="CURSOR", help="Show the next page. Use the cursor that the previous page printed."
+)
 
 
 def hint_extent(found: Mapping[str, Any]) -> None:
@@ -78,7 +83,7 @@ def actor_text(actor: Mapping[str, str] | None) -> str | None:
     "--last",
     metavar="TIME",
     type=past_time,
-    help="Only events of this period (2h), or from this time on (2026-03-02T09:14; UTC unless it has an offset).",
+    help="Only events since this time (2026-03-02T09:14; UTC unless it has an offset), or this long ago (2h).",
 )
 @UNTIL
 @ACTOR
@@ -98,9 +103,11 @@ def actor_text(actor: Mapping[str, str] | None) -> str | None:
     "--key-text",
     metavar="TEXT",
     type=not_blank,
-    help="With --include keys, hide writes of a key that does not contain TEXT. Those of several keys always show.",
+    help="With --include keys, hide single-key writes whose key does not contain TEXT. Multi-key writes are shown.",
 )
-@click.option("--wide", is_flag=True, help="Add each instance's address, what changed, and how many served afterwards.")
+@click.option(
+    "--wide", is_flag=True, help="Add each instance's address, what changed, and how many instances served afterwards."
+)
 def history(
     service: str,
     instance: str,

@@ -13,9 +13,9 @@ from artemis.api.service.text import counted
 
 @click.group("host", cls=CliGroup, short_help="Give hosts their Consul node names and metadata.")
 def host() -> None:
-    """Manage the Consul nodes that stand for hosts. The node of any other host is named after its address.
+    """Manage the Consul nodes that represent hosts. An undeclared host's node is named after its address.
 
-    A change requires the operate permission, without a limit to services.
+    A change requires the operate permission for all services.
 
     Example: artemis host list
     """
@@ -31,7 +31,10 @@ def _entry(text: str) -> tuple[str, str]:
 @host.command()
 @click.argument("name", type=not_blank)
 @single_option(
-    "--address", metavar="IP", strict=True, help="The address from which the host calls. [default: the node's]"
+    "--address",
+    metavar="IP",
+    strict=True,
+    help="Source address of the host's requests. [default: the Consul node's address]",
 )
 @repeatable_option(
     "--meta",
@@ -40,10 +43,10 @@ def _entry(text: str) -> tuple[str, str]:
     help="Replace the node's metadata with these entries.",
 )
 def declare(name: str, address: str | None, meta: tuple[tuple[str, str], ...]) -> None:
-    """Declare that the Consul node NAME is the host with its address, and create the node if necessary.
+    """Bind the Consul node NAME to the host at --address, and create the node if necessary.
 
-    What that host registers through the agent API then belongs to the node. Its existing services move at their next
-    registration.
+    Services that the host registers through the agent API then belong to this node. Its existing services move there at
+    their next registration.
 
     Example: artemis host declare db-host-1 --address 10.0.0.2 --meta rack=r7
     """
@@ -66,7 +69,7 @@ def declare(name: str, address: str | None, meta: tuple[tuple[str, str], ...]) -
 
 @host.command("list")
 def list_hosts() -> None:
-    """List the declared hosts. UNMOVED counts the services that are on another node until they register again.
+    """List the declared hosts. UNMOVED counts a host's services that stay on another node until they register again.
 
     Example: artemis host list
     """
@@ -81,9 +84,9 @@ def list_hosts() -> None:
 @host.command()
 @click.argument("name", type=not_blank)
 def undeclare(name: str) -> None:
-    """End the declaration of the node NAME. The node stays in the catalog.
+    """Unbind the Consul node NAME from its host. The node stays in the catalog.
 
-    The host's services leave it at their next registration.
+    The host's services leave the node at their next registration.
 
     Example: artemis host undeclare db-host-1
     """

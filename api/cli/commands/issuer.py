@@ -29,18 +29,28 @@ def issuer() -> None:
 
 @issuer.command()
 @click.argument("name")
-@click.option("--url", required=True, metavar="URL", help="The claim iss of its JWTs, where members discover its keys.")
+@click.option(
+    "--url",
+    required=True,
+    metavar="URL",
+    help="The iss claim of the JWTs. Members discover the issuer's keys at this URL.",
+)
 @repeatable_option(
     "--audience",
     "audiences",
     type=not_blank,
     required=True,
     metavar="NAME",
-    help="A value for the claim aud. A JWT needs one of those given.",
+    help="An accepted value of the aud claim. A JWT must have at least one.",
 )
 @click.option("--name-claim", default="sub", metavar="CLAIM", help="The claim that names the caller. [default: sub]")
 @click.option("--ca-file", type=FILE, metavar="PATH", help="CA of the provider's certificate. [default: the system's]")
-@click.option("--bearer-file", type=FILE, metavar="PATH", help="Token with which members fetch the keys. It is stored.")
+@click.option(
+    "--bearer-file",
+    type=FILE,
+    metavar="PATH",
+    help="Bearer token with which members fetch the keys. The cluster stores it.",
+)
 @click.option("--jwks-url", metavar="URL", help="Fetch the keys here, without discovery.")
 @click.option("--jwks-file", type=FILE, metavar="PATH", help="Fixed public keys, as a JWKS. Nothing is fetched.")
 def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, **body: object) -> None:

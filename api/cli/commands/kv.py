@@ -52,7 +52,7 @@ _EXPECTED_REVISION = click.option(
     "--expected-revision",
     metavar="REVISION",
     type=click.IntRange(0),
-    help="Only if the key has this revision; 0: only if it does not exist.",
+    help="Only if the key has this revision, or with 0 only if it does not exist.",
 )
 
 
@@ -87,7 +87,10 @@ def get(name: str, revision: int | None) -> None:
 @click.argument("value", required=False)
 @click.option("--file", metavar="PATH", type=_INPUT, help="Take the value from this file, unchanged; - for stdin.")
 @click.option(
-    "--from-revision", metavar="REVISION", type=click.IntRange(1), help="Take the value and flags that KEY had then."
+    "--from-revision",
+    metavar="REVISION",
+    type=click.IntRange(1),
+    help="Take the value and flags that KEY had at this revision.",
 )
 @click.option("--flags", type=click.IntRange(0, 2**64 - 1), help="A number to store with the value. The default is 0.")
 @_EXPECTED_REVISION
@@ -128,7 +131,9 @@ def put(
 
 @kv.command()
 @KEY
-@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY: pay also covers payroll/.")
+@click.option(
+    "--prefix", is_flag=True, help="Delete all keys that begin with KEY. For example, pay also matches payroll/."
+)
 @click.option("--dry-run", is_flag=True, help="List the keys that would be deleted.")
 @_EXPECTED_REVISION
 @REQUEST_ID

@@ -99,7 +99,8 @@ def history(prefix: str, exact: bool, **filters: str | int | None) -> None:
 def undo(revision: int, prefix: str, partial: bool, dry_run: bool, request_id: str | None) -> None:
     """Restore what the write at REVISION has replaced, and delete the keys that it created.
 
-    Nothing changes if one of its keys has other content now, or has no version. An undo can be undone.
+    Nothing changes if one of the keys now differs from what that write left, or if its earlier value is not retained.
+    An undo can be undone.
 
     Example: artemis kv undo 57 --dry-run
     """
@@ -135,14 +136,15 @@ def _parse_target(text: str) -> dict[str, int]:
     metavar="REVISION|TIME",
     required=True,
     type=_parse_target,
-    help="A revision, a time (2026-03-02T09:14, in UTC unless it has a zone), or how long ago (2h).",
+    help="A revision, a time (2026-03-02T09:14, in UTC unless it has an offset), or how long ago (2h).",
 )
 @click.option("--dry-run", is_flag=True, help="Show what would change.")
 @REQUEST_ID
 def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str | None) -> None:
-    """Return the keys that begin with PREFIX to an earlier moment, and delete those that were created since.
+    """Restore the keys that begin with PREFIX to an earlier state, and delete those that were created since.
 
-    This is one write, which can be undone. Nothing changes if a version is missing. Keys of sessions stay as they are.
+    This is one write, which can be undone. Nothing changes if a required earlier value is not retained. Keys that
+    belong to a session stay as they are.
 
     Example: artemis kv restore config/pay/ --to 56 --dry-run
     """

@@ -21,11 +21,11 @@ Row = Mapping[str, Any]
 
 @click.command(cls=CliCommand, short_help="List the clients that watch or read services.")
 @click.argument("service", default="", shell_complete=service_names)
-@click.option("--all-members", is_flag=True, help="List the clients of all members. Requires version 0.6.0.")
+@click.option("--all-members", is_flag=True, help="List the clients of all members.")
 @click.option(
     "--readers",
     is_flag=True,
-    help="Also list who has read over HTTP in the last 10 minutes. Implies --all-members. Requires version 0.7.0.",
+    help="Also list the clients that have read over HTTP in the last 10 minutes. Implies --all-members.",
 )
 def listeners(service: str, all_members: bool, readers: bool) -> None:
     """List the clients that watch SERVICE, or any service, on each node in --server.
@@ -34,7 +34,7 @@ def listeners(service: str, all_members: bool, readers: bool) -> None:
     uses. Each xDS stream counts as a client.
 
     Clients that poll appear only with --readers. LAST is the time since their last read, and INTERVAL the longest gap
-    between their last reads. PASSING is whether a Consul client asks only for instances that should get traffic.
+    between their recent reads. PASSING is whether a Consul client asks only for passing instances (?passing).
 
     Example: artemis listeners orders --readers
     """

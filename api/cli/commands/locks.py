@@ -43,16 +43,16 @@ RETRY_S = 1.0
     help="How long the lock outlasts a holder that has died or is cut off.",
 )
 @click.option(
-    "--wait", metavar="TIME", type=seconds_or_zero, help="Give up after this time; 0 only tries. [default: never]"
+    "--wait", metavar="TIME", type=seconds_or_zero, help="Give up after this time; 0 tries once. [default: never]"
 )
 @click.option(
-    "--limit", type=click.IntRange(1), default=1, show_default=True, help="Number of holders, for a semaphore."
+    "--limit", type=click.IntRange(1), default=1, show_default=True, help="Maximum number of holders, for a semaphore."
 )
 @click.option(
     "--leftovers",
     type=flags.LEFTOVER_POLICIES,
     help="What to do with the background jobs of COMMAND when it exits. Only wait-all also waits for daemons."
-    " [default: wait until idle for a minute]",
+    " [default: wait, but stop them once they have been idle for a minute]",
 )
 @flags.SAME_JOB
 def lock(
@@ -66,9 +66,9 @@ def lock(
 ) -> int:
     """Wait for the lock NAME, run COMMAND, and release the lock.
 
-    COMMAND gets the fencing token in ARTEMIS_LOCK_TOKEN. If the lock is lost, all its processes get SIGTERM, and
-    SIGKILL before anyone else can hold the lock. That also happens if this command is killed. The lock is also held
-    for background jobs that COMMAND leaves behind, but not for daemons, which keep running.
+    COMMAND gets the fencing token in ARTEMIS_LOCK_TOKEN. If the lock is lost or artemis lock is killed, all processes
+    of COMMAND get SIGTERM, and then SIGKILL before anyone else can hold the lock. After COMMAND exits, the lock stays
+    held while its background jobs run. Daemons keep running without the lock.
 
     The exit code is that of COMMAND, 1 if the lock was not free within --wait, or 75 if it was lost.
 
@@ -143,7 +143,7 @@ def _wait_for_lock(
 @BEFORE
 @click.option("--revoke", is_flag=True, help="Tell the holders of the lock with exactly this name to stop.")
 @click.option(
-    "--holder", metavar="TOKEN", type=click.IntRange(1), help="With --revoke: only the holder with this token."
+    "--holder", metavar="TOKEN", type=click.IntRange(1), help="With --revoke: only the holder with this fencing token."
 )
 @click.option("--force", is_flag=True, help="With --revoke: do not wait for the holder, which may still be working.")
 @REQUEST_ID
@@ -252,9 +252,9 @@ def list_primaries(service: str | None) -> None:
 @primary.command()
 @click.argument("service", shell_complete=service_names)
 def enable(service: str) -> None:
-    """Let the cluster choose the primary of SERVICE among its available instances.
+    """Let the cluster choose the primary of SERVICE among its serving instances, preferably one that is not held.
 
-    This steers traffic. It gives no mutual exclusion, because the instances are not asked.
+    This only steers traffic. It gives no mutual exclusion, because the instances take no part in the election.
 
     Example: artemis primary enable proxy
     """
@@ -286,7 +286,7 @@ def disable(service: str) -> None:
 def move(service: str, to: str | None, request_id: str | None) -> None:
     """Make another instance the primary of SERVICE.
 
-    A primary that holds a lock is told to stop, and its successor starts after it has.
+    A primary that holds a lock is told to stop, and its successor starts once it has stopped.
 
     Example: artemis primary move orders --to orders-2
     """

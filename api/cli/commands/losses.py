@@ -16,12 +16,13 @@ BATCH_SIZE = 100
 
 @click.command(cls=CliCommand, short_help="List the services that lost all instances.")
 @click.argument("text", default="")
-@single_option("--team", metavar="TEAM", help="Only the services of this team, or with - those without one.")
-@click.option("--interrupted", is_flag=True, help="List the services whose last serving instance has failed instead.")
+@single_option("--team", metavar="TEAM", help="Only the services of this team; - for those without a team.")
+@click.option("--interrupted", is_flag=True, help="Instead, list the services whose last serving instance has failed.")
 def lost(text: str, team: str | None, interrupted: bool) -> None:
-    """List the services that lost all their instances within the last hour, or those whose name contains TEXT.
+    """List the services that lost all their instances within the last hour. TEXT filters them by name.
 
-    LIVED is the time for which the service was alive, the longest first. PEAK is the most instances that it had.
+    LIVED is the time from the service's first registration to its last sign of life; the longest-lived come first. PEAK
+    is the most instances that it had.
 
     Example: artemis lost pay
     """
@@ -44,9 +45,10 @@ def lost(text: str, team: str | None, interrupted: bool) -> None:
 @click.argument("services", metavar="[SERVICE]...", nargs=-1)
 @single_option("--prefix", metavar="TEXT", strict=True, help="All lost or interrupted services that begin with TEXT.")
 def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
-    """End the finding service-lost for each SERVICE. If the service returns and is lost again, it is reported again.
+    """Clear the finding service-lost for each SERVICE. If the service returns and is lost again, it is reported again.
 
-    This also ends an interruption, which pages after the last serving instance has failed.
+    This also clears an interruption: the report that a service's last serving instance has failed, which fires an
+    alert.
 
     Example: artemis dismiss --prefix batch-
     """

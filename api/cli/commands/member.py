@@ -58,7 +58,7 @@ def _role(each: Mapping[str, Any]) -> str:
 @member.command()
 @click.argument("node_id", metavar="ID")
 @click.argument("address", metavar="HOST:PORT")
-@click.option("--read-replica", is_flag=True, help="Keep it a non-voter permanently.")
+@click.option("--read-replica", is_flag=True, help="Keep the member a learner (non-voter) permanently.")
 def add(node_id: str, address: str, read_replica: bool) -> None:
     """Add a member, and print how to start it. The other members connect to it at HOST:PORT.
 

@@ -25,7 +25,7 @@ from artemis.api.service.text import change_texts, is_orderly_event
 _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "DETAILS")
 
 
-@click.command(cls=CliCommand, short_help="List the periods in which nothing served a service.")
+@click.command(cls=CliCommand, short_help="List the periods in which a service had no serving instance.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.option(
     "--since",
@@ -37,8 +37,12 @@ _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "D
 @click.option(
     "--until", metavar="TIME", type=end_time, help="Only outages that had begun by this time, or this long ago."
 )
-@single_option("--team", metavar="TEAM", help="Only the services of this team, or with - those without one.")
-@click.option("--orderly", is_flag=True, help="Also show orderly stops and drains, such as the end of a job.")
+@single_option("--team", metavar="TEAM", help="Only the services of this team; - for those without a team.")
+@click.option(
+    "--orderly",
+    is_flag=True,
+    help="Also show outages that began with an orderly stop or a drain, such as the end of a job.",
+)
 @click.option("--ongoing", is_flag=True, help="Show only outages that have not ended.")
 @click.option("--latest", is_flag=True, help="Show only the last outage of each service.")
 @BEFORE
@@ -46,9 +50,9 @@ _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "D
 def outages(
     service: str, since: int | None, orderly: bool, ongoing: bool, latest: bool, **filters: str | int | None
 ) -> None:
-    """List the periods in which no instance of SERVICE, or of any service, was available, the latest first.
+    """List the periods in which SERVICE, or any service, had no serving instance, the latest first.
 
-    EVENT is what began the period. A time after <= is a bound, because this member did not record the exact one.
+    EVENT is what began the period. <= before a time means then or earlier: this member did not record the exact time.
 
     Example: artemis outages --since 24h --team shop
     """

@@ -32,7 +32,7 @@ SUBJECTS_SHOWN = 5
     "--discard-from",
     metavar="ENTRY",
     type=click.IntRange(1),
-    help="Give up this log entry, which cannot be applied, and all later ones.",
+    help="Discard this log entry, which cannot be applied, and all later ones.",
 )
 @click.argument("settings", metavar="[SETTING]…", nargs=-1, type=click.UNPROCESSED)
 def recover(confirm: str | None, discard_from: int | None, settings: tuple[str, ...]) -> None:
@@ -42,7 +42,7 @@ def recover(confirm: str | None, discard_from: int | None, settings: tuple[str, 
     tokens. Other members must join with empty data directories, or restore recovered.backup from this member's
     data_dir. SETTING stands for the flags of artemis-node, such as --config.
 
-    If a log entry cannot be applied, the command changes nothing, and lists the writes that --discard-from gives up.
+    If a log entry cannot be applied, the command changes nothing, and lists the writes that --discard-from would drop.
 
     Example: artemis recover --config /etc/artemis/member.toml
     """

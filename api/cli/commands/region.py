@@ -38,7 +38,7 @@ ADDED_NAMES_SHOWN = 20
 def region() -> None:
     """Export services to the cluster of another region, and import its services.
 
-    The service orders of region eu is imported as orders@eu. A link has one direction; for both, make two. All
+    The service orders of region eu is imported as orders@eu. A link has one direction; for both, create two. All
     commands but list require the admin permission.
 
     Example: artemis region list
@@ -55,7 +55,9 @@ def region() -> None:
     help="Export services with this prefix.",
 )
 @click.option("--all", "everything", is_flag=True, help="Export all services.")
-@repeatable_option("--url", "urls", metavar="URL", help="Where NAME connects. [default: all members]")
+@repeatable_option(
+    "--url", "urls", metavar="URL", help="URL at which the region NAME connects to this cluster. [default: all members]"
+)
 @click.option("--update", is_flag=True, help="Only change the services. The link keeps its invitation.")
 @click.option("--rotate", is_flag=True, help="Only change the secret. The link stays up.")
 def export(
@@ -127,7 +129,7 @@ def _widening(export: Mapping[str, Any], widened: Mapping[str, Any]) -> str:
 @region.command()
 @click.argument("name")
 def unexport(name: str) -> None:
-    """Stop exporting to the region NAME. Its copy becomes stale, and stays until it removes the import.
+    """Stop exporting to the region NAME. That region keeps a stale copy until it removes the import.
 
     Example: artemis region unexport us
     """
@@ -139,12 +141,19 @@ def unexport(name: str) -> None:
 
 @region.command("import")
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
-@repeatable_option("--url", "urls", metavar="URL", help="Connect only there. [default: as in FILE]")
-@click.option("--instances-max", type=int, metavar="N", help="Refuse a larger copy. [default: as before, or 100000]")
+@repeatable_option(
+    "--url", "urls", metavar="URL", help="Connect to the exporting region only at this URL. [default: as in FILE]"
+)
+@click.option(
+    "--instances-max",
+    type=int,
+    metavar="N",
+    help="Refuse an import of more than N instances. [default: as before, or 100000]",
+)
 def import_region(file: str, urls: tuple[str, ...], instances_max: int | None) -> None:
     """Import the services that the invitation in FILE offers. With -, read it from standard input.
 
-    If the region is imported already, this changes the link and keeps the copy.
+    If the region is imported already, this updates the link and keeps the imported instances.
 
     Example: artemis region import us.invitation
     """
@@ -172,7 +181,7 @@ def import_region(file: str, urls: tuple[str, ...], instances_max: int | None) -
 @region.command()
 @click.argument("name")
 def remove(name: str) -> None:
-    """Stop importing the region NAME, and remove its instances. No failover policy may name it.
+    """Stop importing the region NAME, and remove its instances. This fails while a failover policy names it.
 
     Example: artemis region remove eu
     """

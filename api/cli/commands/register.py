@@ -116,7 +116,7 @@ def _metadata(pairs: Sequence[str], tags: Sequence[str]) -> dict[str, str]:
 @click.argument("instance", default="")
 @instance_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="Lease TTL.")
-@click.option("--permanent", is_flag=True, help="Keep it until it is unregistered, instead of for --ttl.")
+@click.option("--permanent", is_flag=True, help="Keep the instance until it is unregistered, instead of for --ttl.")
 @check_options
 @REQUEST_ID
 def register(service: str, instance: str, ttl: float, permanent: bool, request_id: str | None, **given: Any) -> None:
@@ -167,7 +167,7 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
     """Remove an INSTANCE of SERVICE from the registry.
 
     A program that is still running will register again. To keep it out of traffic, use artemis pull-out.
-    For the last instance of a lost service, this ends the finding service-lost.
+    Unregistering the last instance that a lost service had clears the finding service-lost.
 
     Example: artemis unregister database db-1
     """
@@ -232,11 +232,11 @@ def _raise_if_rejected(response: Mapping[str, Any]) -> None:
         raise CommandError(failed.get("error_message", "the registry refused it"), exit_code, code)
 
 
-@click.command(cls=CliCommand, short_help="Wait until instances are up.")
+@click.command(cls=CliCommand, short_help="Wait until enough instances serve.")
 @click.argument("service", shell_complete=service_names)
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Instances to wait for.")
 def wait(service: str, count: int) -> None:
-    """Wait until --count instances of SERVICE are up. The default --timeout is one minute.
+    """Wait until --count instances of SERVICE are serving. The default --timeout is one minute.
 
     The exit code is 1 after a timeout, and 3 if no node responded.
 

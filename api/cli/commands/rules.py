@@ -25,7 +25,9 @@ UNWEIGHTED_CALLERS = (
 _SERVICE = click.argument("service", shell_complete=service_names)
 _RULE = click.argument("name", metavar="RULE")
 _CANARY_RULE = click.option("--rule", "name", metavar="RULE", default=CANARY, show_default=True, help="Rule name.")
-_STAGE = click.option("--stage", is_flag=True, help="Store the weights, but apply them only with artemis release.")
+_STAGE = click.option(
+    "--stage", is_flag=True, help="Store the weights without applying them. artemis release applies them."
+)
 
 
 def _percent(text: str) -> float:
@@ -53,15 +55,15 @@ def _set_weights(service: str, name: str, fields: Mapping[str, object], params: 
         hint("These shares are unchanged. artemis release applies the new weights; add --dry-run to preview them.")
 
 
-@click.group("canary", cls=CliGroup, short_help="Send a share of the requests to a new version.")
+@click.group("canary", cls=CliGroup, short_help="Send a percentage of the requests to a new version.")
 def canary() -> None:
-    """Send a share of a service's requests to one group, or roll that group back.
+    """Send a percentage of a service's requests to one group, or roll that group back.
 
     Example: artemis canary set orders next 10 --reason "version 2"
     """
 
 
-@canary.command("set", short_help="Start a canary, or change its share.")
+@canary.command("set", short_help="Start a canary, or change its traffic share.")
 @_SERVICE
 @click.argument("group")
 @click.argument("percent", type=_percent)
@@ -71,8 +73,8 @@ def canary() -> None:
 def set_canary(service: str, group: str, percent: float, name: str, stage: bool, **params: Any) -> None:
     """Send PERCENT of the requests for SERVICE to GROUP, and the rest to its other groups.
 
-    This creates the route rule if necessary. Use 100 to finish a rollout. The share stays when instances or zones come
-    and go.
+    This creates the route rule if necessary. Use 100 to finish a rollout. The group keeps its traffic share when
+    instances or zones come and go.
 
     The Python client, Traefik, Envoy, xDS, SRV records and Consul's weights follow the share. DNS A records, Eureka,
     and the Java SDK without its RPC library have no weights: they only leave out a group whose share is 0.
@@ -92,9 +94,9 @@ def set_canary(service: str, group: str, percent: float, name: str, stage: bool,
 @_CANARY_RULE
 @change_options
 def roll_back_canary(service: str, group: str, name: str, **params: Any) -> None:
-    """Set the share of GROUP to 0 and pull it out, so that callers that ignore the rule avoid it too.
+    """Set the traffic share of GROUP to 0 and pull it out, so that callers that ignore the rule avoid it too.
 
-    The group returns when it gets a share again.
+    The group is brought back when it gets a traffic share again.
 
     Example: artemis canary rollback orders next --reason "error rate"
     """
@@ -144,7 +146,7 @@ def roll_back_rule(service: str, name: str, **params: Any) -> None:
 @_RULE
 @change_options
 def delete_rule(service: str, name: str, **params: Any) -> None:
-    """Delete a RULE of SERVICE. Callers then treat all available instances alike.
+    """Delete a RULE of SERVICE. Callers then treat all serving instances alike.
 
     Example: artemis rule delete orders colors --reason "blue is retired"
     """

@@ -34,7 +34,7 @@ from artemis.api.cli.wrapper import flags
 @single_option(
     "--listen-port",
     type=click.IntRange(1, 65_535),
-    help="The port on which COMMAND listens, if it is published as another. Callers and checks use --port or --url.",
+    help="The port on which COMMAND listens, if not the published one. Callers and checks use --port or --url.",
 )
 @check_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Lease TTL.")
@@ -50,13 +50,13 @@ from artemis.api.cli.wrapper import flags
 @click.option(
     "--leftovers",
     type=flags.LEFTOVER_POLICIES,
-    help="With --primary: what to do with the other processes of COMMAND when it exits. A wait ends within a minute;"
-    " wait-all stays the primary until all have ended. [default: wait if COMMAND succeeded]",
+    help="With --primary: what to do with the other processes of COMMAND when it exits. wait stops them within a"
+    " minute; with wait-all, the instance stays the primary until all have ended. [default: wait if COMMAND succeeded]",
 )
 @click.option(
     "--no-crash-report",
     is_flag=True,
-    help="Do not report a failure of COMMAND as a crash, which pages if nothing else serves. For jobs.",
+    help="Do not report a failure of COMMAND as a crash, which fires an alert if no other instance serves. For jobs.",
 )
 @flags.SAME_JOB
 def run(
@@ -78,9 +78,10 @@ def run(
     signal that ended it. The program keeps running if no node responds. If it fails without having been asked to stop,
     its unregistration reports a crash.
 
-    With --primary, COMMAND starts when the instance is elected, with the fencing token in ARTEMIS_LOCK_TOKEN. It is
-    stopped before another instance can be elected, also if no node responds for most of --ttl, and then competes
-    again. Such a program needs no port, so this also runs a scheduler on exactly one of several machines.
+    With --primary, COMMAND starts when the instance is elected, with the fencing token in ARTEMIS_LOCK_TOKEN. COMMAND
+    is stopped before another instance can be elected. It is also stopped if no node responds for most of --ttl. The
+    instance then competes again. No port is required, so this can also run a scheduler on exactly one of several
+    machines.
 
     Example: artemis run orders --port 8080 -- gunicorn orders:app
     """

@@ -32,10 +32,13 @@ _filter_options = combine(
         "--health",
         metavar="STATE",
         type=click.Choice(_HEALTH, case_sensitive=False),
-        help=f"Only instances in this state: {', '.join(_HEALTH)}. unhealthy is unavailable, but not pulled out.",
+        help=f"Only instances in this state: {', '.join(_HEALTH)}. healthy and up mean available; unhealthy means"
+        " unavailable but not pulled out.",
     ),
-    single_option("--team", metavar="TEAM", help="Only the services of this team, or with - those without one."),
-    single_option("--from", metavar="REGION", help="The imports from this region, instead of the local services."),
+    single_option("--team", metavar="TEAM", help="Only the services of this team; - for those without a team."),
+    single_option(
+        "--from", metavar="REGION", help="List the services imported from this region instead of the local ones."
+    ),
 )
 """Options that are query parameters of the same name. An instance must meet all of them."""
 
@@ -46,7 +49,8 @@ _filter_options = combine(
 def services(text: str, **filters: Any) -> None:
     """List the services whose name contains TEXT, or all. With filters, those that have a matching instance.
 
-    UP is the number of available instances. The others are pulled out, failing, silent or not up.
+    UP is the number of available instances. The others are pulled out, hidden by a check or held, or have a status
+    other than up.
 
     Example: artemis services pay --health unhealthy
     """
@@ -89,7 +93,7 @@ def instances(service: str | None, **filters: Any) -> None:
 def find(text: str, **filters: Any) -> None:
     """Find instances by id, address, machine or URL, in all services.
 
-    A colon after an address excludes longer ones: 10.0.0.7: does not match 10.0.0.70.
+    End an address with a colon to exclude longer ones. For example, '10.0.0.7:' does not match 10.0.0.70.
 
     Example: artemis find 10.0.0.7
     """

@@ -25,9 +25,9 @@ _COLUMNS = {
 """The quotas of each column of the list, which shows the fullest."""
 
 
-@click.group("team", cls=CliGroup, short_help="Give teams their names and shares of the quotas.")
+@click.group("team", cls=CliGroup, short_help="Assign services, keys and quota shares to teams.")
 def team() -> None:
-    """Manage the teams that own services and keys. A share keeps one team from using up a quota for all.
+    """Manage the teams that own services and keys. A quota share keeps one team from using up a quota for all.
 
     Changing a team requires the admin permission.
 
@@ -42,22 +42,26 @@ def team() -> None:
     "services",
     metavar="PREFIX",
     type=service_prefix,
-    help="It owns the services whose id starts with this.",
+    help="The team owns the services whose id has this prefix.",
 )
-@repeatable_option("--exact-service", "exact_services", metavar="ID", help="It owns this service.")
+@repeatable_option("--exact-service", "exact_services", metavar="ID", help="The team owns the service with this id.")
 @repeatable_option(
     "--keys",
     metavar="PREFIX",
     type=service_prefix,
-    help="It owns the keys that start with this.",
+    help="The team owns the keys with this prefix.",
 )
 @single_option(
-    "--share", metavar="PERCENT", strict=True, help="How much of each quota it may use, such as 10%, or none."
+    "--share",
+    metavar="PERCENT",
+    strict=True,
+    help="Quota share: how much of each quota the team may use, such as 10%, or none.",
 )
 def set_team(share: str | None, **body: Any) -> None:
-    """Create the team NAME, or replace its definition. With only --share, it keeps its names.
+    """Create the team NAME, or replace its definition.
 
-    The team - stands for all names without a team. Nothing is removed if a team is above its new share.
+    With only --share, the team keeps its service ids and key prefixes. The team '-' stands for all services and keys
+    without a team. Nothing is removed if a team is above its new quota share.
 
     Example: artemis team set shop --service shop- --exact-service cart --keys config/shop/ --share 10%
     """
@@ -82,9 +86,10 @@ def set_team(share: str | None, **body: Any) -> None:
 
 @team.command("list")
 def list_teams() -> None:
-    """List the teams, and how much of the cluster's quotas each uses. The team - has all other names.
+    """List the teams, and how much of the cluster's quotas each uses.
 
-    CHECKS also covers probes per second, and KEYS their bytes: each column shows the fuller quota.
+    The team '-' stands for all services and keys without a team. CHECKS covers the quotas of checks and of probes per
+    second, and KEYS those of keys and of their bytes. Each column shows the higher percentage.
 
     Example: artemis team list
     """
@@ -100,7 +105,7 @@ def list_teams() -> None:
 @team.command("show")
 @click.argument("name")
 def show_team(name: str) -> None:
-    """Show the names of the team NAME, and what it uses of each quota.
+    """Show the service ids and key prefixes of the team NAME, and what it uses of each quota.
 
     Example: artemis team show shop
     """
@@ -119,7 +124,7 @@ def show_team(name: str) -> None:
 @team.command()
 @click.argument("name")
 def delete(name: str) -> None:
-    """Delete the team NAME. Its instances and keys stay, and count as those of the team - from then on.
+    """Delete the team NAME. Its instances and keys stay, and then count towards the team '-' (no team).
 
     Example: artemis team delete shop
     """

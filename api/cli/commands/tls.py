@@ -72,8 +72,8 @@ def tls() -> None:
 def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, ...]) -> None:
     """Create a CA, and the certificate and settings of each member.
 
-    The member listens for clients at HOST:PORT, and for other members at PORT + 1000. The first certificate expires
-    after one year, and each further one three weeks later.
+    The member listens for clients at HOST:PORT, and for other members at PORT + 1000. The first member's certificate
+    expires after one year, and each further one three weeks after the previous one.
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443 --check-networks 10.0.0.0/8
     """

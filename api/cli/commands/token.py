@@ -82,7 +82,7 @@ _TOKEN_FIELDS = combine(
         "services",
         type=service_prefix,
         metavar="PREFIX",
-        help="Limit it to registering or operating these services.",
+        help="Let the token register or operate only the services with this prefix.",
     ),
     repeatable_option(
         "--exact-service",
@@ -96,19 +96,20 @@ _TOKEN_FIELDS = combine(
         "read_services",
         type=_read_service,
         metavar="PREFIX",
-        help="Limit its reads to these services and its own. DNS and anonymous_read are not limited.",
+        help="Limit reads to services with this prefix, plus those of --service and --exact-service. DNS and"
+        " anonymous_read are not limited.",
     ),
-    repeatable_option("--read-keys", type=_prefix, metavar="PREFIX", help="Keys that it may read; * for all."),
-    repeatable_option("--write-keys", type=_prefix, metavar="PREFIX", help="Keys that it may read and write."),
-    repeatable_option("--locks", type=_prefix, metavar="PREFIX", help="Locks that it may hold."),
-    click.option("--days", type=int, help="Days from now until it expires."),
+    repeatable_option("--read-keys", type=_prefix, metavar="PREFIX", help="Keys that the token may read; * for all."),
+    repeatable_option("--write-keys", type=_prefix, metavar="PREFIX", help="Keys that the token may read and write."),
+    repeatable_option("--locks", type=_prefix, metavar="PREFIX", help="Locks that the token may hold."),
+    click.option("--days", type=int, help="Days from now until the token expires."),
     click.option("--issuer", metavar="NAME", help="Identify clients by a JWT of this issuer, not by a secret."),
     repeatable_option(
         "--claim",
         "claims",
         type=_claim,
         metavar="NAME=VALUE",
-        help="A claim that the JWT must have. It needs all of those given.",
+        help="A claim that the JWT must have. All given claims are required.",
     ),
 )
 

@@ -38,13 +38,18 @@ _target_options = combine(
         "--ip",
         metavar="IP",
         strict=True,
-        help="All instances at this address: their ip, or else the host of their URL.",
+        help="All instances at this address, which is their ip field, or else the host of their URL.",
     ),
     single_option(
         "--zone", metavar="ZONE", strict=True, help="The instances in this zone: those of SERVICE, or of all services."
     ),
     single_option("--group", metavar="GROUP", strict=True, help="The instances of SERVICE in this group, in one zone."),
-    single_option("--region", metavar="REGION", strict=True, help="Their region. [default: where they are registered]"),
+    single_option(
+        "--region",
+        metavar="REGION",
+        strict=True,
+        help="The region of the instances. [default: where they are registered]",
+    ),
     change_options,
 )
 """The parameters that ``pull-out`` and ``bring-back`` share."""
@@ -52,7 +57,9 @@ _target_options = combine(
 
 @click.command("pull-out", cls=CliCommand, short_help="Take instances out of traffic (drain them).")
 @_target_options
-@click.option("--for", "for_s", metavar="TIME", type=seconds, help="Bring them back after this time, such as 2h.")
+@click.option(
+    "--for", "for_s", metavar="TIME", type=seconds, help="Bring the instances back after this time, such as 2h."
+)
 @click.option(
     "--min-available",
     metavar="N",
@@ -273,8 +280,8 @@ def _values(rows: Iterable[Row], field: str) -> list[str]:
 def traffic(service: str, is_complete: bool) -> None:
     """List the pull-outs and route rules of SERVICE, or of all services.
 
-    SHARE is the part of the requests that a group gets now, which is 0% while UP, its number of available instances, is
-    0. NEW is a staged weight, which artemis release applies.
+    SHARE is a group's current traffic share, which is 0% while none of its instances serves. UP is its number of
+    available instances. NEW is a staged weight, which artemis release applies.
 
     Example: artemis traffic orders
     """

@@ -31,7 +31,8 @@ _CHANGE_LABELS = {"new": "registered", "change": "changed", "delete": "removed"}
 def watch(services: tuple[str, ...], since: int | None, command: str | None) -> None:
     """Print the instances of SERVICES, or of all services, and then every change until Ctrl-C.
 
-    With --since, print only the changes after that revision. --exec receives the lines of --json.
+    With --since, print only the changes after that revision. The --exec command gets the lines that --json
+    would print.
 
     Example: artemis watch orders --exec 'systemctl reload haproxy'
     """

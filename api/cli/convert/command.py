@@ -26,7 +26,9 @@ _FORMATS = {".properties": "Java .properties", ".toml": "Rust TOML"}
 @repeatable_option("--also", type=_PATH, help="Another .properties file of the same server.")
 @click.option("--advertise", metavar="URL", help="URL at which clients reach this node.")
 @click.option("--secret-file", metavar="PATH", help="File with the secret all members share.")
-@click.option("--raft-port-offset", type=int, metavar="N", help="Raft port of each member, minus its HTTP port.")
+@click.option(
+    "--raft-port-offset", type=int, metavar="N", help="Added to each member's HTTP port to get its Raft port."
+)
 @click.option("--force", is_flag=True, help="Overwrite OUTPUT.")
 def convert_config(
     source: Path,

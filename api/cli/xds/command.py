@@ -48,7 +48,7 @@ def _target(text: str) -> str:
 @click.option(
     "--language",
     type=click.Choice(["python", "go", "java", "node"], case_sensitive=False),
-    help="The application's gRPC library. With TLS, Java and Node need files of their own.",
+    help="The application's gRPC library. With TLS, Java and Node each need a different bootstrap file.",
 )
 @click.option(
     "--id",
@@ -83,10 +83,10 @@ def xds_bootstrap(
 ) -> None:
     """Print a bootstrap file with all members that have xds_listen. Applications find it in GRPC_XDS_BOOTSTRAP.
 
-    Callers prefer the first member, so the order depends on --id or the host name. The command says if a running
-    channel needs --address to leave a member that is down.
+    gRPC prefers the first member, so members are ordered by a hash of --id to spread the load. The command tells you if
+    a running channel cannot fail over to another member without --address.
 
-    With xDS, gRPC ignores the application's own service config. State its retries and timeouts here.
+    With xDS, gRPC ignores the application's own service config. Set retries and timeouts with the options below.
 
     Example: artemis xds-bootstrap --retries 2 > xds.json
     """

@@ -60,7 +60,7 @@ _CHECK = health.CheckDefinition(type="tcp")
 class Check(_Definition, frozen=True, kw_only=True):
     """A health check. The instance is listed only while all of its checks pass."""
 
-    type: Annotated[health.CheckType, _about("Members probe all but `ttl`, to which the instance reports.")]
+    type: Annotated[health.CheckType, _about("Members run the probes. With `ttl`, the instance reports instead.")]
     name: Annotated[str | None, _about("A name that is unique within the instance.")] = None
     url: Annotated[str | Secret | None, _about("http: a URL or a path. Default: `health_check_url`.")] = None
     method: Annotated[Literal["GET", "HEAD"], _about("http: the method of the request.")] = "GET"
@@ -76,7 +76,8 @@ class Check(_Definition, frozen=True, kw_only=True):
     passes: Annotated[_Threshold, _about("Consecutive successful probes until it passes.")] = _CHECK.passes
     initial: Annotated[Literal["starting", "passing"], _about("The verdict before the first result.")] = "starting"
     remove_after_ms: Annotated[
-        _RemoveAfter | None, _about("Unregister the instance after failing this long. The next apply recreates it.")
+        _RemoveAfter | None,
+        _about("Unregister the instance once the check has failed this long. The next apply recreates it."),
     ] = None
     ttl_ms: Annotated[_Ttl | None, _about("ttl: the time without a report after which the check fails.")] = None
 
@@ -103,7 +104,7 @@ class PermanentInstance(_Definition, frozen=True, kw_only=True):
     machine_name: Annotated[str | None, _about("The name of its machine.")] = None
     protocol: Annotated[str | None, _about("The protocol that it speaks, such as `https`.")] = None
     health_check_url: Annotated[str | None, _about("The default URL of its HTTP checks.")] = None
-    status: Annotated[str, _about("Only an instance that is `up` gets requests.")] = "up"
+    status: Annotated[str, _about("An instance serves only if its status is `up`.")] = "up"
     tags: Annotated[list[str], _about("Tags. They are stored in the metadata entry `tags`.")] = []
     metadata: Annotated[dict[str, str], _about("Names and values.")] = {}
     checks: Annotated[list[Check], Meta(max_length=health.INSTANCE_CHECKS_MAX), _about("Its health checks.")] = []
@@ -151,8 +152,12 @@ class Rule(_Definition, frozen=True, kw_only=True):
     """A route rule, which divides the requests for a service among its groups."""
 
     service_id: Annotated[Id, _about("Its service.")]
-    name: Annotated[Id, _about("Callers follow `canary` unless they choose another rule.")] = CANARY
-    groups: Annotated[list[Group], Meta(min_length=1, max_length=GROUPS_MAX), _about("Other groups get no requests.")]
+    name: Annotated[Id, _about("Its name. Callers follow `canary` unless they choose another rule.")] = CANARY
+    groups: Annotated[
+        list[Group],
+        Meta(min_length=1, max_length=GROUPS_MAX),
+        _about("The weights. Groups that are not listed get no requests."),
+    ]
 
     def ref(self) -> ObjectRef:
         return ObjectRef("rule", canonical(self.service_id), canonical(self.name))
@@ -170,7 +175,7 @@ class Rule(_Definition, frozen=True, kw_only=True):
 
 
 class Primary(_Definition, frozen=True, kw_only=True):
-    """The cluster chooses a primary among the available instances of a service."""
+    """The cluster chooses a primary among the serving instances of a service, preferably one that is not held."""
 
     service_id: Annotated[Id, _about("The service.")]
 
@@ -185,14 +190,16 @@ class Primary(_Definition, frozen=True, kw_only=True):
 
 
 class FailoverPolicy(_Definition, frozen=True, kw_only=True):
-    """When a service also lists the instances of imported regions."""
+    """A failover policy, which decides when a service also lists instances from imported regions."""
 
     service_id: Annotated[Id, _about("The service, or `*` for all that have no policy of their own.")]
     regions: Annotated[
         list[Id], Meta(min_length=1, max_length=POLICY_REGIONS_MAX), _about("Regions, the preferred one first.")
     ]
-    min_up: Annotated[int, Meta(ge=1, le=1_000_000), _about("Add regions while fewer instances are up.")] = 1
-    always: Annotated[bool, _about("Use all the regions, however many instances are up.")] = False
+    min_up: Annotated[
+        int, Meta(ge=1, le=1_000_000), _about("Add regions while fewer instances than this are available.")
+    ] = 1
+    always: Annotated[bool, _about("Use all the regions, however many instances are available.")] = False
 
     def ref(self) -> ObjectRef:
         return ObjectRef("failover", canonical(self.service_id))
@@ -247,7 +254,9 @@ class Team(_Definition, frozen=True, kw_only=True):
     services: Annotated[_Names, _about("Prefixes of the ids of its services.")] = []
     exact_services: Annotated[_Names, _about("Whole ids of its services.")] = []
     keys: Annotated[_Names, _about("Prefixes of its keys.")] = []
-    share: Annotated[str | None, _about("How much of each quota it may use, such as `10%`. Default: no limit.")] = None
+    share: Annotated[
+        str | None, _about("Its quota share: how much of each quota it may use, such as `10%`. Default: no limit.")
+    ] = None
 
     def ref(self) -> ObjectRef:
         return ObjectRef("team", name=canonical(self.name))
