@@ -251,6 +251,7 @@ class _Run:
 
     def _rest(self, cluster: System, size: int) -> None:
         """Measure the memory and CPU use of the idle cluster."""
+        cluster.finish_deferred_work()
         time.sleep(SETTLE_S)
         before_us, began = cluster_cpu_us(cluster), time.perf_counter()
         time.sleep(self._options.idle_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from benchmarks.systems import REGISTER, System
 from benchmarks.watch_sockets import Told, Watcher
@@ -14,6 +15,7 @@ from jepsen_lite.registry import Consistency, instances_body, service_body
 INSTANCES_PER_SERVICE = 10
 BATCH = 100
 HOUR_MS = 3_600_000
+HISTORY_S = 120.0
 SUCCESS = b'"errorCode":"success"'
 ARGUMENTS = ("--log-level", "warning", "--no-rate-limiting")
 """Node flags. Rate limiting is off because the measured rate is close to its limit of 10,000 registrations a second."""
@@ -45,6 +47,15 @@ class Artemis(System):
 
     def listener(self, told: Told) -> Watcher:
         return Watcher(service_id(0), told)
+
+    def finish_deferred_work(self) -> None:
+        for node in self.ids:
+            self.nodes[node].wait_until(partial(self._has_recorded_all, node), "has written its history", HISTORY_S)
+
+    def _has_recorded_all(self, node: str) -> bool:
+        """The history's response has the field ``degraded`` while its database lacks applied changes."""
+        text = self.text(node, "/api/history?limit=1", timeout_s=10)
+        return '"events"' in text and '"degraded"' not in text
 
 
 def service_id(service: int) -> str:

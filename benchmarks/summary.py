@@ -34,6 +34,7 @@ PERCENT = "% of a core"
 ETCD_OPERATIONS = {
     "register one": "register one instance",
     "look up 10, linearizable": "linearizable lookup of 10 instances",
+    "heartbeat of one": "a single heartbeat, at saturation",
 }
 """The labels of the operations of ``peers`` that the summary shows."""
 

@@ -90,6 +90,9 @@ class System(Cluster):
         for workload in self.fill(first, end):
             asyncio.run(send_all(self, node, workload))
 
+    def finish_deferred_work(self) -> None:
+        """Wait for the work that earlier writes have left to the background, if the system reports any."""
+
 
 async def send_all(cluster: Cluster, node: str, workload: Workload, senders: int = SENDERS) -> float:
     """Send each request once, a few at a time; the seconds it took. Raises ``BenchmarkError`` when one fails."""

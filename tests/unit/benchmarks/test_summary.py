@@ -70,6 +70,7 @@ def test_the_table_replaces_the_text_between_the_markers(results: Path) -> None:
         "| Eureka 2.0 | 2,000 clients poll every second during a deploy | 30 % of a core | 60 % of a core | 0.50 |",
         "| etcd 3.0 | register one instance | 600 µs | 400 µs | 1.50 |",
         "| etcd 3.0 | linearizable lookup of 10 instances | 600 µs | 400 µs | 1.50 |",
+        "| etcd 3.0 | a single heartbeat, at saturation | 600 µs | 400 µs | 1.50 |",
         "| etcd 3.0 | 1,000 applications renew leases and watch | 30 % of a core | 40 % of a core | 0.75 |",
         "",
         "Measured on: A processor, 2 cores, data on ext4.",
@@ -84,7 +85,7 @@ def test_the_bars_are_proportional_to_the_ratios(results: Path) -> None:
     bars = [each for each in image.iter(f"{SVG}rect") if each.get("fill") != summary.chart.BACKGROUND]
     parity = float(next(image.iter(f"{SVG}line")).attrib["x1"]) - float(bars[0].attrib["x"])
     ratios = [float(bar.attrib["width"]) / parity for bar in bars]
-    assert ratios == pytest.approx([0.25, 0.5, 1.5, 1.5, 0.75], abs=0.01)
+    assert ratios == pytest.approx([0.25, 0.5, 1.5, 1.5, 1.5, 0.75], abs=0.01)
     assert "keys & values" in [each.text for each in image.iter(f"{SVG}text")]
 
 
