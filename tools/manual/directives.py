@@ -11,7 +11,7 @@ from itertools import count
 from tools.manual.markup import fenced, indexed
 
 DEFINITION = re.compile(
-    r"^- (?P<term>`(?P<code>[^`]+)`(?: \(\w+\))?|\*\*(?P<title>[^`*]+)\*\*): (?P<text>.*)", re.MULTILINE
+    r"^- (?P<term>`(?P<code>[^`]+)`(?: \([^()]+\))?|\*\*(?P<title>[^`*]+)\*\*): (?P<text>.*)", re.MULTILINE
 )
 SIGNATURE = re.compile(
     r"\s*```python\n(?:@(?P<decorator>\w+)\n)?(?P<keyword>class|def|async def) (?P<signature>.+?)\n```", re.DOTALL

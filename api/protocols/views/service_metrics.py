@@ -35,15 +35,15 @@ ID_CHARACTERS_MAX = 200
 """A longer service id is shortened in its label, so that it still has series of its own."""
 
 _HELP = {
-    "artemis_services_state_age_seconds": "Maximum age of the state that the series of the services show.",
+    "artemis_services_state_age_seconds": "Upper bound on the staleness of the state behind these series.",
     "artemis_services_omitted": f"Services that have no series, because there are over {SERVICES_MAX:,}.",
-    "artemis_service_instances": "Instances registered in this cluster, by state. Only the state up is shown at 0.",
+    "artemis_service_instances": "Instances registered in this cluster, by state. Counts of 0 appear only for up.",
     "artemis_service_failover_instances": "Serving instances that a failover adds from other regions.",
     "artemis_service_lost": "1 while the service is reported as lost.",
     "artemis_service_interrupted": "1 if the last serving instance expired, was removed by a check, or crashed.",
-    "artemis_service_required": "1 if the parameter required of the scrape names the service.",
+    "artemis_service_required": "1 if the scrape's query parameter 'required' names the service.",
     "artemis_service_owner": "1, with the team that owns the service. Absent for a service without a team.",
-    "artemis_team_share_used": "The part of its share of a quota that a team uses. The team - has all other names.",
+    "artemis_team_share_used": "Fraction of its quota share that a team uses. The team '-' means no team.",
 }
 
 
@@ -53,7 +53,7 @@ async def serve_service_metrics(deps: Dependencies, request: ApiRequest) -> ApiR
     scope = deps.layer.discovery.read_scope(request.principal, *required)
     read = await wait_for_read(deps, view_options(deps, request))
     page = await deps.layer.service_health.page(scope, required)
-    pieces = _encode(page, read.status.apply_lag_ms)
+    pieces = encode_page(page, read.status.apply_lag_ms)
     if deps.layer.teams.any_exist:
         ratios = await deps.layer.teams.ratios(request.principal)
         pieces = chain(pieces, _encode_teams(page, deps.layer.teams.owner_of, ratios))
@@ -78,7 +78,7 @@ def _parse_required(deps: Dependencies, query: Sequence[tuple[str, str]]) -> dic
     return required
 
 
-def _encode(page: HealthPage, age_ms: int) -> Iterator[bytes]:
+def encode_page(page: HealthPage, age_ms: int) -> Iterator[bytes]:
     """Yield the body in pieces that each take about a millisecond."""
     age_s = "+Inf" if age_ms >= UNKNOWN_MS else age_ms / 1000
     yield f"{_header('artemis_services_state_age_seconds')}artemis_services_state_age_seconds {age_s}\n".encode()

@@ -36,3 +36,17 @@ def test_every_metric_in_the_source_of_a_node_is_listed() -> None:
     named = {name for path in paths for name in re.findall(r'"(artemis_[a-z_]+)"', path.read_text("utf-8"))}
     assert {"artemis_node_ready", "artemis_service_instances", "artemis_team_share_used"} <= named
     assert named - set(re.findall(r"(?m)^- `(\w+?)(?:_total)?`", page("metrics"))) == set()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "`artemis_node_ready` (gauge):",
+        "`artemis_http_request_duration_seconds` (histogram; by `operation`):",
+        # An idle node has no sample of these two.
+        "`artemis_check_probes_total` (counter; by `type`, `result`):",
+        "`artemis_service_failover_instances` (gauge; by `service_id`, `always`):",
+    ],
+)
+def test_a_metric_is_listed_with_its_labels(line: str) -> None:
+    assert f"- {line}" in page("metrics")
