@@ -1,4 +1,4 @@
-"""The chart of a service's available instances: one column for each interval, which links to its events."""
+"""The chart of a service's serving instances: one column for each interval, which links to its events."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ class Interval(NamedTuple):
         if self.serving is None:
             return "no record"
         if self.serving == 0:
-            return "none available"
+            return "none serving"
         if self.is_incomplete:
-            return f"incomplete: {self.serving:,} available in the recorded part"
-        return f"at least {self.serving:,} available"
+            return f"incomplete: {self.serving:,} serving in the recorded part"
+        return f"at least {self.serving:,} serving"
 
     @property
     def style(self) -> str:

@@ -112,7 +112,7 @@ def test_a_removal_and_a_return_outlast_the_changes_of_other_services(site):
         "",
     )
     page = site.console("history", service="payments", only="services")
-    assert (page.column("Event"), page.column("Available")) == (
+    assert (page.column("Event"), page.column("Serving")) == (
         ["registered", "unregistered", "registered"],
         ["1", "0", "1"],
     )
@@ -143,7 +143,7 @@ def test_an_action_has_the_serving_instances_after_it(site):
     assert counts() == [0, 1, 0, None], "a machine has several services"
     assert counts(service="beside") == [0, 1]
     page = site.console("history", service="drained", only="services")
-    assert page.column("Available")[:4] == ["0", "1", "0", "1"]
+    assert page.column("Serving")[:4] == ["0", "1", "0", "1"]
 
 
 def test_a_wrong_port_of_a_checked_instance_shows_with_the_old_address(site):

@@ -185,7 +185,7 @@ def test_the_overview_has_a_row_for_each_service_with_an_outage_in_24_hours(cons
         (HOSTILE, "5 s", "changed: a"),
         ("long", "25 h", "changed: a"),
     ]
-    assert console.get(page.link("key_text=%3Cscript")).column("Available")[0] == "0"
+    assert console.get(page.link("key_text=%3Cscript")).column("Serving")[0] == "0"
     assert console.get(page.link("outages?since")).column("Service") == [HOSTILE] * 3 + ["long"]
     assert not [tag for tag, attributes in page.found if tag == "img" and "onerror" in attributes]
 

@@ -172,8 +172,8 @@ async def test_an_interval_in_which_an_outage_was_missed_never_claims_a_minimum(
     columns = chart_of("orders", found).columns
     (marked,) = [column for column in columns if column.style == "incomplete"]
     assert marked.since_ms <= missed_ms < marked.until_ms
-    assert (marked.serving, marked.text) == (3, "incomplete: 3 available in the recorded part")
-    assert columns[-1].text == "at least 3 available"
+    assert (marked.serving, marked.text) == (3, "incomplete: 3 serving in the recorded part")
+    assert columns[-1].text == "at least 3 serving"
 
     member.cluster.advance(period.step_s * period.points * 1000)
     assert (await member.charts.chart("orders", period)).gaps == []
