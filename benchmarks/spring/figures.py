@@ -97,12 +97,14 @@ class SpringReport(msgspec.Struct, frozen=True, kw_only=True):
 
     def in_page(self, page: str) -> str:
         """``page`` with a table for each protocol between its markers. Raises ``ValueError`` if it lacks them."""
+        # The manual describes this version, so it leaves out the release, whose name has its version.
+        current = [row for row in self.rows if not row.registry.startswith("Artemis ")]
         lines = []
         for protocol in ("consul", "eureka"):
-            estates = [list(rows) for name, rows in groupby(self.rows, attrgetter("estate")) if protocol in name]
-            others = " | ".join(f"ratio to {row.registry.removeprefix('Artemis ')}" for row in estates[0][1:])
+            estates = [list(rows) for name, rows in groupby(current, attrgetter("estate")) if protocol in name]
+            others = " | ".join(f"ratio to {row.registry}" for row in estates[0][1:])
             lines += [f"| with {protocol.title()}'s API | applications | at rest | deploy | {others} | extrapolated |"]
-            lines += ["|---|---|---|---|---|---|---|", *map(_sizing_row, estates), ""]
+            lines += ["|---|---|---|---|---|---|", *map(_sizing_row, estates), ""]
         lines.append(textwrap.fill(f"Measured on: {hardware_of(self.about)}.", 120))
         return between(page, BEGIN, END, "\n".join([*lines, ""]))
 
