@@ -153,6 +153,6 @@ def _register_collectors(
     metrics.register(CallbackCollector(node_metrics, deps, views, deployment))
     process_metrics.register(CallbackCollector(client_metrics, deps, sessions, sockets, views))
     ProcessCollector(registry=process_metrics)
-    text = "What other machines can do because of the settings; /readyz?verbose names it."
+    text = "Number of security weaknesses in the settings. /readyz?verbose names them."
     Gauge("artemis_weaknesses", text, registry=metrics).set_function(lambda: len(deployment.weaknesses))
     process_metrics.register(requests)

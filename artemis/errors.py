@@ -68,7 +68,7 @@ class InvalidInput(ArtemisError):
 class Unavailable(ArtemisError):
     """The operation is not possible now. Another node or a later attempt may succeed.
 
-    ``definite`` is False if the write has left the node that accepted it.
+    ``definite`` is False if the write may still be applied.
     """
 
     def __init__(self, message: str, *, definite: bool, reason_code: ReasonCode | None = None) -> None:

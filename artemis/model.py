@@ -276,7 +276,7 @@ class FailoverRecord(Record, gc=False):
 
 
 def is_available(instance: Instance, *, pulled_out: bool = False, silent: bool = False) -> bool:
-    """Whether an instance should receive requests. Every view, count and warning decides it here.
+    """Whether an instance *serves* or, if ``silent`` is passed, is *available*. Every view and count decides it here.
 
     Its status must be ``up``, in any case, or missing. ``pulled_out``: an operator has taken it out of traffic.
     ``silent``: its lease is overdue and only protection keeps it. Only reports for operators pass ``silent``. Lookups

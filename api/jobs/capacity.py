@@ -209,7 +209,7 @@ class CapacityJob:
         yield ratios
         text = "Client connections that were closed so that their clients move to a less loaded member."
         yield CounterMetricFamily("artemis_connections_rebalanced", text, self._moved)
-        text = "1 while this node misses heartbeats because it is slow. Their leases and TTL checks are then held."
+        text = "1 while this node misses heartbeats because it is slow. The affected leases and TTL checks are held."
         overloaded = GaugeMetricFamily("artemis_overloaded", text, labels=("cause",))
         current = "load" if self.overload.cause == "throttled" else self.overload.cause
         for cause in ("cpu", "load", "lag"):

@@ -125,7 +125,7 @@ class Quota(
     instance_bytes: Annotated[
         int,
         Meta(ge=1, le=1 << 24),
-        "Maximum size of one instance. What Consul or Eureka clients register may take as much again.",
+        "Maximum size of one instance. The original Consul or Eureka registration has a limit of the same size.",
     ] = 64 * 1024
 
     def shared(self) -> Amounts:

@@ -26,7 +26,7 @@ PRIMARY_PREFIX = "primary/"
 """The holder of the lock with this prefix and a canonical service id is the primary of that service."""
 
 RevocationReason = Literal["operator", "moved", "unavailable", "restored"]
-"""``moved``: an operator chose another primary. ``unavailable``: the claim's instance became unavailable. ``restored``:
+"""``moved``: an operator chose another primary. ``unavailable``: the claim's instance stopped serving. ``restored``:
 the claim comes from a backup."""
 
 ClaimState = Literal["waiting", "held", "revoked"]
@@ -139,10 +139,10 @@ class LockClaim(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """Maximum number of holders. All claims of a lock agree on it."""
     value: bytes
     instance: InstanceKey | None
-    """The claim is granted only while this instance is available, and revoked when it no longer is."""
+    """The claim is granted only while this instance serves, and revoked when it no longer does."""
     standby: bool
-    """If set, the instance need not be available yet, only registered and not drained. Cleared once the claim holds the
-    lock and its instance is available."""
+    """If set, the instance need not serve yet, only registered and not drained. Cleared once the claim holds the
+    lock and its instance serves."""
     ticket: int
     """Waiters are served in the order of their tickets."""
     since_at_ms: int

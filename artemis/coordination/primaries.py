@@ -85,7 +85,7 @@ class Primaries(Part):
         return self._roles.as_registered(record)
 
     def _available(self, service_id: str, state: State) -> Iterator[InstanceKey]:
-        """The available instances of a service, the longest-registered first, except that held instances come last."""
+        """The serving instances of a service, the longest-registered first, except that held instances come last."""
         held = []
         for record in self._catalog.index.service(service_id) or ():
             if record.source == "own" and self._catalog.is_available(record):
@@ -114,7 +114,7 @@ class Primaries(Part):
         return self._successor_of_held(key, state) is None
 
     def _successor_of_held(self, key: InstanceKey, state: State) -> InstanceKey | None:
-        """The instance to which a held but available primary has to yield, or None."""
+        """The instance to which a held primary has to yield, or None."""
         find = self._catalog.find_own
         if state.log_format < formats.SUCCESSOR_PASSES_TEST:
             best = next(self._available(key.service_id, state))
@@ -246,7 +246,7 @@ class Primaries(Part):
             self._change(service_id, Election("lock", holder.instance, holder.token, holder.since_at_ms), state)
 
     def _next_primary(self, service_id: str, former: InstanceKey | None, state: State) -> InstanceKey | None:
-        """The instance that the cluster chooses in place of a primary that is missing, unavailable or has to yield."""
+        """The instance that the cluster chooses in place of a primary that is gone, not serving or has to yield."""
         if former is not None and self._is_available(former):
             return self._successor_of_held(former, state)
         first = next(self._available(service_id, state), None)

@@ -64,7 +64,7 @@ class ProtectionSettings(
     share_percent: Annotated[
         int,
         Meta(ge=1, le=100),
-        "Share of its leases that a service, or the whole registry, may lose within the window before it is protected.",
+        "Percentage of its leases that a service, or the whole registry, may lose in the window before protection.",
     ] = 15
     leases_min: Annotated[
         int,

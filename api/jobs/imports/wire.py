@@ -113,7 +113,7 @@ class Chunk(Struct, omit_defaults=True):
 
 
 class Resync(Struct):
-    """The body of HTTP 409: the cursor does not fit, so the importer has to read the whole export."""
+    """The body of HTTP 409: the cursor is no longer valid, so the importer has to read the whole export."""
 
     resync: str
 

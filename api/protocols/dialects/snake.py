@@ -132,7 +132,7 @@ class Snake(Dialect):
     def _rows(
         self, records: Iterable[Record], table: RoutingTable, *, only_up: bool = False, revised: bool = False
     ) -> bytes:
-        """``only_up``: omit instances that are not available (``rust-http.md`` 1.2)."""
+        """``only_up``: omit instances that do not serve (``rust-http.md`` 1.2)."""
         rows, held = [], table.service.held
         for record in records:
             instance = record.instance

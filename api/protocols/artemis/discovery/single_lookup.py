@@ -29,7 +29,7 @@ from artemis.model import Record, canonical
 
 ROUND_ROBIN = "round-robin"
 UP_BYTES_MAX = 32 * 1024 * 1024
-"""Size limit of the cache of available instances. Records count at their full size, because the cache keeps them alive
+"""Size limit of the cache of serving instances. Records count at their full size, because the cache keeps them alive
 after the registry has replaced or removed them."""
 
 
@@ -65,10 +65,10 @@ class SingleLookup:
             UP_BYTES_MAX,
             lambda name, entry: len(name) + sum([record.size for record in entry[1]]) + ENTRY_OVERHEAD_BYTES,
         )
-        """Caches the available instances of each service, because decoding takes 1 µs per instance."""
+        """Caches the serving instances of each service, because decoding takes 1 µs per instance."""
 
     async def respond(self, request: DialectRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
-        """Respond with one available instance."""
+        """Respond with one serving instance."""
         dialect = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         service_id = body.service_id or ""
         read, found = await self._deps.layer.discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
