@@ -116,7 +116,9 @@ test-repeats:  ## before a release: all that CI leaves out, which is the five ta
 	$(MAKE) --keep-going --jobs=1 $(addprefix test-repeats-,simulation cluster protocols releases python)
 
 REPEATS_SIMULATION := tests/simulation tests/property tests/unit/artemis tests/unit/consensus
-REPEATS_CLUSTER := tests/cluster/test_*.py
+# The folders of tests/cluster, except those that test-repeats-protocols runs.
+REPEATS_CLUSTER := $(filter-out $(patsubst %,tests/cluster/%/,containers deploying real_size shared windows xds), \
+	$(sort $(dir $(wildcard tests/cluster/*/test_*.py))))
 REPEATS_RELEASES := tests/releases
 
 test-repeats-simulation: $(INSTALLED)  ## further seeds and planted bugs for consensus and the state machine

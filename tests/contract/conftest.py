@@ -12,7 +12,8 @@ from artemis.api.http.application import Application
 REPEATED = (
     "test_golden.py::test_the_answer_is_the_one_in_the_file",
     # Routes with ``fast=True``, and WebSockets
-    "test_http_consul*",
+    "test_consul_agent.py::*",
+    "test_consul_catalog.py::*",
     "test_http_discovery.py::*",
     "test_http_keys.py::*",
     "test_http_locks.py::*",

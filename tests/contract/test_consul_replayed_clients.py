@@ -1,4 +1,4 @@
-"""The requests of programs that expect a Consul agent. ``tests/cluster/test_consul_programs.py`` runs them."""
+"""The requests of programs that expect a Consul agent. ``tests/cluster/consul/test_consul_programs.py`` runs them."""
 
 import asyncio
 import re

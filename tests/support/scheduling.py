@@ -20,7 +20,7 @@ WORKER_BYTES = 640 * MIB
 LONGEST_FIRST = (
     "tests/kubernetes/",
     "tests/cluster/shared/",
-    "tests/cluster/test_migration.py",
+    "tests/cluster/bridge/test_migration.py",
     "tests/cluster/deploying/",
     "tests/cluster/xds/",
     "tests/simulation/test_mutants.py",
@@ -43,14 +43,25 @@ WAITING_WORKERS = 2
 """Further workers outside the quick tier. They run only ``MOSTLY_WAITING``, and so add little to the peak load."""
 MOSTLY_WAITING = (
     "tests/cluster/shared",
-    *(
-        f"tests/cluster/test_{name}.py"
-        for name in (
-            *("failover", "paging", "client_servers", "changing_credentials", "capacity", "partitions", "java_sdk"),
-            *("programs", "overloaded_member", "slow_links", "health_checks", "primary_scenario", "slow_disks"),
-            *("workload_recipes", "lease_ends", "protection", "patroni", "bridge_eureka", "consul_programs"),
-        )
-    ),
+    "tests/cluster/regions/test_failover.py",
+    "tests/cluster/monitoring/test_paging.py",
+    "tests/cluster/client/test_client_servers.py",
+    "tests/cluster/security/test_changing_credentials.py",
+    "tests/cluster/overload/test_capacity.py",
+    "tests/cluster/consensus/test_partitions.py",
+    "tests/cluster/java/test_java_sdk.py",
+    "tests/cluster/proxies/test_programs.py",
+    "tests/cluster/leases/test_overloaded_member.py",
+    "tests/cluster/consensus/test_slow_links.py",
+    "tests/cluster/checks/test_health_checks.py",
+    "tests/cluster/coordination/test_primary_scenario.py",
+    "tests/cluster/consensus/test_slow_disks.py",
+    "tests/cluster/security/test_workload_recipes.py",
+    "tests/cluster/leases/test_lease_ends.py",
+    "tests/cluster/leases/test_protection.py",
+    "tests/cluster/consul/test_consul_patroni.py",
+    "tests/cluster/bridge/test_bridge_eureka.py",
+    "tests/cluster/consul/test_consul_programs.py",
     *(release.version for release in releases()[1:-1]),
 )
 """Units of work that use a CPU for at most about a quarter of their time. The longest in CI come first."""

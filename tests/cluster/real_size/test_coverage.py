@@ -27,7 +27,7 @@ INDEPENDENT_OF_SIZE = {
     "failover set, failover unset": "changes one policy",
     "tls init, tls issue, tls revoke, config check, config print, config reload": "uses no data of the registry",
     "convert-config, xds-bootstrap, completion": "uses no data of the registry",
-    "bridge": "tests/cluster/test_bridge_*.py move more than its batches hold",
+    "bridge": "tests/cluster/bridge/test_bridge_*.py move more than its batches hold",
 }
 
 SIZE_NAME = re.compile(

@@ -36,7 +36,7 @@ OUTPUTS = {
 
 
 def blocks(name: str) -> list[str]:
-    """A block that begins with the name of a file is run by its server, in ``tests/cluster/test_recipes.py``."""
+    """A block that begins with the name of a file is run by its server, in ``tests/cluster/client/test_recipes.py``."""
     found = BLOCK.findall((ROOT / name).read_text("utf-8"))
     return [block for block in found if "artemis.client" in block and not re.match(r"# \S+\.py\n", block)]
 

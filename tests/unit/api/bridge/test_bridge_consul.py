@@ -1,4 +1,4 @@
-"""The bridge's Consul adapter against a scripted server. ``tests/cluster/test_bridge_consul.py`` has the real one."""
+"""The bridge's Consul adapter against a scripted server. ``tests/cluster/bridge/`` has the real one."""
 
 import asyncio
 

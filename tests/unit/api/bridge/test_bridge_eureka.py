@@ -1,4 +1,4 @@
-"""Eureka's peers and response cache. ``tests/cluster/test_bridge_eureka.py`` has the real servers."""
+"""Eureka's peers and response cache. ``tests/cluster/bridge/test_bridge_eureka.py`` has the real servers."""
 
 import httpx
 import pytest

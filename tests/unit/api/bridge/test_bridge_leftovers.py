@@ -1,4 +1,4 @@
-"""What ``--dry-run`` says about agents. ``tests/cluster/test_consul_without_agents.py`` asks a real Consul."""
+"""What ``--dry-run`` says about agents. ``tests/cluster/consul/test_consul_without_agents.py`` asks a real Consul."""
 
 import asyncio
 
