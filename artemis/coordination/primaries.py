@@ -1,10 +1,10 @@
 """Primaries: the one instance of a service that carries the tag ``primary``.
 
 In an election of kind ``lock``, the primary is the instance whose session holds the service's lock, while the lock is
-not revoked and the instance is available. That election exists while the lock has holders or waiters. With the kind
-``cluster``, the state machine chooses the longest-registered available instance, and keeps it while it is available. A
+not revoked and the instance serves. That election exists while the lock has holders or waiters. With the kind
+``cluster``, the state machine chooses the longest-registered serving instance, and keeps it while it serves. A
 *held* instance has timed out, but self-preservation keeps it listed. It is probably dead, so it is the primary only
-until another available instance passes a liveness test that it failed (see ``holds``).
+until another serving instance passes a liveness test that it failed (see ``holds``).
 
 Elections are reviewed at the end of every entry that changed their service, its held instances, or their lock. The
 former primary loses the tag at an earlier revision than the next one gains it.

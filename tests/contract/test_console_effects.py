@@ -47,7 +47,7 @@ def test_the_last_available_instance_needs_a_typed_confirmation(console, action,
     assert console.post(action, {**target, **AUTHOR, "sure": "yes"}).status_code == 400
     assert "healthy" in console.get("service", id="vault").states()
     submit(console, action, **target, sure=name)
-    assert "No instance is available." in console.get("service", id="vault").text
+    assert "No instance serves." in console.get("service", id="vault").text
 
 
 @pytest.mark.parametrize("action", ["pull-out", "unregister"])
