@@ -169,4 +169,6 @@ async def test_a_client_whose_node_died_subscribes_elsewhere_and_misses_nothing(
         await subscribed(talk, service)
         assert await calls.ids(refuge, service) == {"meanwhile"}
         succeeded(await calls.register(writer, service, ["afterwards"]))
-        assert brief(await talk.hear()) == ("new", service, "afterwards")
+        *earlier, _ = await heard_until(talk, ("new", service, "afterwards"))
+        # A follower may apply the first write only after the subscription, and then pushes it too.
+        assert {brief(push) for push in earlier} <= {("new", service, "meanwhile")}
