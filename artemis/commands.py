@@ -23,7 +23,7 @@ from artemis.nodes.model import SetMemberMeta
 from artemis.parts import PARTS
 from artemis.transactions import Transaction
 
-LOG_FORMAT = 12
+LOG_FORMAT = 13
 """Newest format of log entries that this version reads and writes. ``formats`` has the history."""
 
 OLDEST_LOG_FORMAT = 1

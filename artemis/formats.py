@@ -170,3 +170,5 @@ CRASHES: Final = 12
 INTERRUPTIONS: Final = 12
 """The state records the services whose last serving instance has failed. A dismissal ends that too
 (``interruptions``)."""
+
+# Format 13, written by version 0.10.0, has the rules of format 12.

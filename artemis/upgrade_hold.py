@@ -12,7 +12,7 @@ from typing import Final
 from artemis.commands import LOG_FORMAT
 from artemis.errors import Unavailable
 
-RELEASE_FORMATS: Final = {"0.4.0": 7, "0.5.0": 8, "0.6.0": 9, "0.7.0": 10, "0.8.0": 11}
+RELEASE_FORMATS: Final = {"0.4.0": 7, "0.5.0": 8, "0.6.0": 9, "0.7.0": 10, "0.8.0": 11, "0.9.0": 12}
 """The log format of each release that a hold may name.
 
 Older formats lack transactions, so writes would not be atomic for as long as the hold lasts. The running version is

@@ -41,7 +41,7 @@ from tests.simulation.harness.disk import SimDisk
 from tests.support.replica import Replica, frozen_bytes, instance, register
 
 GOLDEN = Path(__file__).with_name("formats.txt")
-RELEASED_FORMAT = 11
+RELEASED_FORMAT = 12
 """Log format of the newest release."""
 SINCE_4 = {Manage, SetRetention, PutToken, DeleteToken, UseTokens}
 FORMER_NAMES = {"Configure": "SetProtection", "Limit": "SetQuota", "Retain": "SetRetention"}
