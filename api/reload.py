@@ -246,6 +246,5 @@ def cluster_settings(config: Config) -> tuple[ClusterSetting, ...]:
         SetCoordinationQuota(config.coordination_quota),
         SetRetention(config.operation_log),
         SetMemberMeta(config.node_id, tuple(sorted(config.http.consul_node_meta.items()))),
-        # Last, because older members may not support it, and it would then block the commands after it.
         SetKeyVersions(config.key_versions),
     )

@@ -27,9 +27,10 @@ import msgspec
 
 from artemis import snapshot
 from artemis.byte_source import ByteSource
+from artemis.commands import Entry
 from artemis.errors import DataDamaged
 from artemis.registry import RESTORE_GAP, FrozenState, Registry
-from artemis.upgrade_hold import capped_format
+from artemis.upgrade_hold import PREVIOUS_FORMAT, capped_format
 
 MAGIC = b"ARTEMISB"
 """Followed by one byte with the format."""
@@ -37,6 +38,9 @@ MAGIC = b"ARTEMISB"
 FORMAT = 1
 
 JUMP = RESTORE_GAP
+
+_UPGRADE_ENTRIES_MAX = 100_000
+"""Bounds the upgrade of an old backup. Any work that is left stays queued in the state, and the new cluster does it."""
 
 _CHECKSUM_BYTES = 16
 _LENGTH = struct.Struct(">I")
@@ -174,9 +178,23 @@ def initial_state(backup: Backup, hold: int | None = None) -> InitialState:
 
     ``hold``: the log format at which the setting ``upgrade_hold`` pins the cluster, or None.
     """
-    log_format = capped_format(hold, backup.registry.log_format)
-    backup.registry.start_new_cluster(log_format, backup.label.at_ms)
-    state = backup.registry.freeze()
-    # The restored state depends on the log format. Including the format in the term keeps members that restored into
-    # different formats from bootstrapping together.
-    return InitialState(state, JUMP + (int.from_bytes(backup.checksum[:4]) + log_format) % JUMP)
+    registry = backup.registry
+    is_migrated = registry.log_format < PREVIOUS_FORMAT
+    log_format = capped_format(hold, registry.log_format)
+    if registry.log_format < log_format:
+        _upgrade(registry, log_format, backup.label.at_ms)
+    registry.start_new_cluster(backup.label.at_ms)
+    # Members whose restored states differ must not bootstrap together, so the term covers what the state depends on:
+    # the backup, the new format, and whether this version has migrated the data.
+    variant = int.from_bytes(backup.checksum[:4]) + log_format + (JUMP // 2 if is_migrated else 0)
+    return InitialState(registry.freeze(), JUMP + variant % JUMP)
+
+
+def _upgrade(registry: Registry, log_format: int, at_ms: int) -> None:
+    """Apply the entries with which a running cluster enters a newer format. Some migrations take many entries."""
+    # No time passes. The grace period covers all of the lease clock, so that nothing in the backup expires.
+    entry = Entry(registry.clock_ms, (), log_format, at_ms, grace_ms=registry.clock_ms)
+    for _ in range(_UPGRADE_ENTRIES_MAX):
+        registry.apply(registry.applied_index + 1, entry)
+        if not registry.unfinished:
+            return

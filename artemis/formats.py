@@ -23,21 +23,15 @@ PROTECTION_NEEDS_RENEWAL: Final = 3
 """Only leases that were renewed at least once count towards the threshold of protection."""
 BOUNDED_OUTCOMES: Final = 3
 """The cached outcomes of requests are bounded in size, not only in number."""
-DURABLE_DIGESTS: Final = 3
-"""A member sends a state digest only after the log entries that it covers are on disk."""
 
-# Format 4 adds tokens, tombstones and the management plane.
+# Format 4 adds tokens, tombstones, the management plane, membership changes, and the client's address in a proposal.
 
 WALL_CLOCK: Final = 4
 """An entry carries the wall clock of the leader."""
-CLIENT_ADDRESS: Final = 4
-"""A proposal may carry the address of its client."""
 CHANGE_DETAILS: Final = 4
 """A change has a cause. Snapshots store it, with the change's client address, visibility and time."""
 HIDDEN_IN_DIGEST: Final = 4
 """The digest covers the number of hidden records."""
-MEMBER_CHANGES: Final = 4
-"""The log may have configuration entries. Older versions close a connection that carries a membership change."""
 
 # Format 5 spreads a pull-out of very many instances over several entries (``management.sweep``).
 
@@ -46,8 +40,8 @@ HIDDEN_IN_SNAPSHOT: Final = 5
 BATCHED_PULL_OUT_EXPIRY: Final = 5
 """One entry ends a limited number of expired pull-outs."""
 
-# Format 6, written by version 0.3.0, adds health checks, permanent instances, native registrations, imports and
-# failover.
+# Format 6, written by version 0.3.0, adds health checks, permanent instances, native registrations, imports,
+# failover, and the cluster id.
 
 QUOTA_OF_RESULT: Final = 6
 """The quota applies to the result of a command. Before, duplicates and items that fail their condition counted too."""
@@ -65,10 +59,6 @@ RESTORED_FLAG: Final = 6
 unused range."""
 NAMED_SECTIONS: Final = 6
 """Each section of a snapshot starts with a row that has its name."""
-EXPORT_TOKENS: Final = 6
-"""A token may have the permission ``export``."""
-CLUSTER_IDENTITY: Final = 6
-"""A configuration may have a ``ClusterIdentity``."""
 
 # Format 7, written by version 0.4.0, adds:
 # - transactions and ``RenewGroups``;
@@ -89,12 +79,6 @@ FAILOVER_WITHOUT_ROLE: Final = 7
 """A failover record does not keep the role that its instance has in the election of another region."""
 REVISIONS_WITHOUT_CHANGES: Final = 7
 """Events of sessions, locks, primaries and keys consume revisions that belong to no service."""
-TWO_TOKEN_SECRETS: Final = 7
-"""An export token may have two secrets."""
-SCOPED_OPERATE_TOKENS: Final = 7
-"""An ``operate`` token may be limited to services. Earlier versions would let such a token change every service."""
-PREFIX_ONLY_TOKENS: Final = 7
-"""A token may have the permission ``none``."""
 
 # Format 8, written by version 0.5.0, adds:
 # - reports of overloaded members, during which leases and TTL checks are held. A session ends when its TTL check
@@ -129,10 +113,6 @@ ACTORS: Final = 9
 """A proposal may carry its authenticated actor, which the histories store (``attribution``)."""
 REVISION_IN_TOMBSTONE: Final = 9
 """A tombstone has the revision of its removal."""
-PINGS: Final = 9
-"""Members send ``Ping``, ``Pong`` and ``Chosen``. Older versions close a connection that carries one of them."""
-QUERIES: Final = 9
-"""Members send ``Query`` and ``QueryReply``. Older versions close a connection that carries one of them."""
 
 # Format 10, written by version 0.7.0, adds ``ManageWithMinimum`` and ``RestoreKeys``.
 
@@ -145,9 +125,6 @@ VERSIONS_BY_CONTENT: Final = 10
 """A put that changes nothing does not count towards a key's ten retained versions, and does not block an undo. A
 version can refer to a later write for its value instead of storing a copy. Snapshots store these references, and keep
 separate records of the dropped versions of session-owned keys and of such puts."""
-EXPORT_ACTORS: Final = 10
-"""An export token may be an ``ExtendedToken``. Version 0.6.0 would update such a token with a ``PutToken`` that cannot
-be decoded."""
 
 # Format 11, written by version 0.8.0, adds ``EditTeams``.
 

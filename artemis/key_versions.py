@@ -316,7 +316,7 @@ class KeyVersions(Part):
             self._has_begun = True
             if state.revision_before_entry:
                 table.gaps.add_prefix("", (state.revision_before_entry, state.at_ms))
-        # Not ``enters_format``, because restoring a backup changes the format without a log entry.
+        # Not ``enters_format``, because earlier releases restored backups into a newer format without a log entry.
         if table.aging_since_ms is None and state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
             table.use_lease_clock(state.clock_ms)
         if table.writes:

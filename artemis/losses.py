@@ -12,7 +12,7 @@ the reader's wall clock. A wrong clock can hide it, but not delete it.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from typing import Literal
 from zlib import crc32
@@ -135,7 +135,7 @@ class Losses(Part):
     def current(self, now_ms: int, state: State) -> list[ServiceLoss]:
         """The losses to report, the oldest first. ``now_ms``: the wall clock."""
         found = []
-        for loss in self._stored_or_derived(state):
+        for loss in self._by_service.values():
             if loss.dismissed or not self._is_recent(self._lost_ms(loss), loss.at_ms, now_ms, state):
                 continue
             # A service is not reported while it has failed over to instances of another region.
@@ -179,13 +179,8 @@ class Losses(Part):
         expired = self._health.census.expired.get(service_id, 0)
         return len(self._catalog.index.service(service_id) or ()) == expired
 
-    def _stored_or_derived(self, state: State) -> Iterable[ServiceLoss]:
-        if state.log_format >= self.since_format:
-            return self._by_service.values()
-        return self._derived(state)
-
     def _derived(self, state: State) -> list[ServiceLoss]:
-        """The losses that follow from tombstones and checks, for the formats that do not store them."""
+        """The losses that follow from tombstones and checks, when the log enters the format that stores them."""
         found = []
         for service_id, each in state.part(Tombstones).losses.items():
             if not self._catalog.index.service(service_id):
@@ -285,8 +280,7 @@ class Losses(Part):
         return self._times is not None and (bool(self._by_service) or self._dropped_at_ms is not None)
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
-        if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
-            self._inherit(state)
+        self._inherit(state)
 
     def _inherit(self, state: State) -> None:
         """Mark all losses as inherited. Those without a lease time get the current one."""

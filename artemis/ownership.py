@@ -104,7 +104,7 @@ class UpdateSet(Command, frozen=True, tag=146):
         return len(self.entries)
 
     def as_set_owner(self) -> SetOwner:
-        """The part of this step that log format 7 can express."""
+        """The changes of ownership in this step."""
         owned = tuple(entry.ref for entry in self.entries if entry.role in ("own", "adopt"))
         released = tuple(entry.ref for entry in self.entries if entry.role == "leave")
         return SetOwner(self.set_name, owned, released)

@@ -144,9 +144,8 @@ class Registry(RegistryState):
         """One step of ``refusal``, for callers that yield between steps. ``Plan.refusal`` then checks the quotas."""
         return self._transactions.plan(step, plan, self)
 
-    def start_new_cluster(self, log_format: int, saved_at_ms: int) -> None:
+    def start_new_cluster(self, saved_at_ms: int) -> None:
         """Turn the state of a backup into the initial state of a new cluster (``artemis.backup``)."""
-        self.log_format = log_format
         self.restored = True
         self.applied_index += RESTORE_GAP
         self.revision_before_entry = self.revision

@@ -1,4 +1,4 @@
-"""The upgrade hold, which keeps a cluster at the log format of an earlier release so that it can be rolled back.
+"""The upgrade hold, which keeps a cluster at the log format of the previous release so that it can be rolled back.
 
 Operators name the release in the setting ``upgrade_hold``. Members exchange its log format (``consensus.digests``).
 The hold is not replicated state, because the earlier release could not read that.
@@ -12,12 +12,10 @@ from typing import Final
 from artemis.commands import LOG_FORMAT
 from artemis.errors import Unavailable
 
-RELEASE_FORMATS: Final = {"0.4.0": 7, "0.5.0": 8, "0.6.0": 9, "0.7.0": 10, "0.8.0": 11, "0.9.0": 12}
-"""The log format of each release that a hold may name.
-
-Older formats lack transactions, so writes would not be atomic for as long as the hold lasts. The running version is
-absent on purpose: a hold that named it by mistake would allow the newest format, and so finalize the upgrade.
-"""
+PREVIOUS_RELEASE: Final = "0.9.0"
+"""The only release that a hold may name, and with which this version can share a cluster."""
+PREVIOUS_FORMAT: Final = 12
+"""The log format of ``PREVIOUS_RELEASE``, and the oldest in which this version serves (``consensus.format_gate``)."""
 
 
 def capped_format(hold: int | None, current: int) -> int:
@@ -27,14 +25,14 @@ def capped_format(hold: int | None, current: int) -> int:
 
 def hold_for(log_format: int) -> str | None:
     """The value of ``upgrade_hold`` that keeps a format, or None if it is the newest or too old to be held."""
-    return next((version for version, newest in RELEASE_FORMATS.items() if newest == log_format), None)
+    return PREVIOUS_RELEASE if log_format == PREVIOUS_FORMAT else None
 
 
 def release_of(log_format: int) -> str:
-    """Name the oldest release that reads a held format, such as "version 0.6.0"."""
+    """Name the release of a held format, such as "version 0.9.0"."""
     if version := hold_for(log_format):
         return f"version {version}"
-    return f"a version with log format {log_format}"  # the hold of a member that runs a later version
+    return f"a version with log format {log_format}"  # the hold of a member that runs another version
 
 
 def too_late(hold: int | None, stored_format: int) -> str | None:
@@ -45,7 +43,9 @@ def too_late(hold: int | None, stored_format: int) -> str | None:
 
 
 def require_format(required: int, current: int, holds: Mapping[str, int]) -> None:
-    """Raise ``Unavailable`` if the members' ``holds`` keep the log from the format that a request requires."""
+    """Raise ``Unavailable`` if a request requires a newer format than the log has. ``holds`` may be the cause."""
+    # A state in an older format has only not caught up yet: requests wait until it has ``PREVIOUS_FORMAT``.
+    current = max(current, PREVIOUS_FORMAT)
     if required <= current:
         return
     if members := sorted(member for member, hold in holds.items() if hold < required):
@@ -54,3 +54,8 @@ def require_format(required: int, current: int, holds: Mapping[str, int]) -> Non
             " remove that setting to finalize the upgrade",
             definite=True,
         )
+    raise Unavailable(
+        "not all members are known to support this: one is unreachable or runs an older version",
+        definite=True,
+        reason_code="older-member",
+    )

@@ -205,7 +205,7 @@ class _Node:
     def __init__(self, *, continues_revisions: bool = False) -> None:
         self.registry = Registry()
         if continues_revisions:  # as after a restore, revisions begin above those of any earlier registry
-            self.registry.start_new_cluster(self.registry.log_format, saved_at_ms=0)
+            self.registry.start_new_cluster(saved_at_ms=0)
         self._clock_ms = 1
         self._seq = 0
         self._listeners: list[Callable[[int], None]] = []

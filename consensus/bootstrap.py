@@ -201,8 +201,8 @@ class Bootstrap:
         return reply.status == "added"
 
     def _is_source(self, peer: str) -> bool:
-        # Accept any peer if no source cluster is chosen yet, or if its id was empty: such a cluster is being upgraded,
-        # and may get its id at any moment.
+        # Accept any peer if no source cluster is chosen yet, or if its id was empty: such a cluster
+        # may get its id at any moment.
         return not self._source or self._source == self.identities.of(peer).cluster_id
 
     # -- replies -------------------------------------------------------------------------------------------------------

@@ -37,8 +37,8 @@ class Credentials(msgspec.Struct, frozen=True, array_like=True, tag=25):
     """The receiver's name was removed before the cluster got its id, so only the name can identify it."""
 
 
-LEGACY: Final = Credentials()
-"""Stands in for a node of version 0.2.0 or older, which sends no credentials."""
+UNKNOWN: Final = Credentials()
+"""Stands in for the credentials of a node that has not presented any yet."""
 
 Rejection = Literal["foreign", "removed"]
 

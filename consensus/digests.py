@@ -55,7 +55,7 @@ REPORT_SECONDS = 0.5
 flood its peers, because it passes an hour of checkpoints in a second."""
 
 IDLE_REPORT_SECONDS = 2.0
-"""Longest time between two reports. Versions up to 0.1.0 send none while there are no leases."""
+"""Longest time between two reports."""
 
 SERVING_SECONDS = 5.0
 """A member counts as serving if it has reported within this time and lags this node by no more than this time."""
@@ -140,14 +140,6 @@ class StateDigests:
         return holds
 
     @property
-    def format_cap(self) -> int:
-        """The newest log format that this version and all known upgrade holds allow."""
-        log_format = self.state.registry.log_format
-        if log_format == LOG_FORMAT:
-            return log_format  # fast path for the usual case: every HTTP response reads this property
-        return capped_format(min(self.holds().values(), default=None), log_format)
-
-    @property
     def announced_format(self) -> int:
         """The newest log format that this node allows the leader to use."""
         return capped_format(self.hold, self.state.registry.log_format)
@@ -169,11 +161,6 @@ class StateDigests:
     def last_report(self, peer: str) -> StateDigest | None:
         """Return the last report of a connected peer, however old it is."""
         return self._last_reports[peer][1] if peer in self._last_reports else None
-
-    def supports(self, peer: str, log_format: int) -> bool:
-        """Whether a connected peer is known to read ``log_format``, and thus the message types added with it."""
-        report = self.last_report(peer)
-        return report is not None and report.readable_format >= log_format
 
     def peer_loads(self) -> dict[str, MemberLoad | None]:
         """Return the last reported load of each peer that serves, with ``serving_ms`` brought up to date."""
@@ -210,9 +197,9 @@ class StateDigests:
         else:
             self._own_digest()
 
-    def tick(self, interval: float = IDLE_REPORT_SECONDS) -> None:
-        """Send a report if none was sent for ``interval`` seconds. Call this several times per second."""
-        if self.clock() - self._reports[-1][0] >= interval:
+    def tick(self) -> None:
+        """Send a report if none was sent for ``IDLE_REPORT_SECONDS``. Call this several times per second."""
+        if self.clock() - self._reports[-1][0] >= IDLE_REPORT_SECONDS:
             self.report()
 
     def report(self) -> None:

@@ -15,6 +15,7 @@ from artemis.consensus.bootstrap import Bootstrap
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
+from artemis.consensus.format_gate import FormatGate
 from artemis.consensus.identities import Identities
 from artemis.consensus.joins import Joins
 from artemis.consensus.leadership import Leadership
@@ -35,7 +36,6 @@ from artemis.consensus.messages import (
     MembersReply,
     Message,
     Missed,
-    Overloaded,
     Ping,
     Pong,
     PreVoteGranted,
@@ -62,7 +62,6 @@ from artemis.consensus.reads import Reads
 from artemis.consensus.response_times import ResponseTimes
 from artemis.consensus.rollback_detection import RollbackDetector
 from artemis.consensus.snapshotting import SnapshotManager
-from artemis.evidence import Evidence
 
 BEFORE_ADMISSION = (
     Introduction,
@@ -92,6 +91,7 @@ class MessageDispatcher:
     proposals: Proposals
     reads: Reads
     digests: StateDigests
+    gate: FormatGate
     rollback_detector: RollbackDetector
     bootstrap: Bootstrap
     snapshots: SnapshotManager
@@ -196,14 +196,16 @@ class MessageDispatcher:
         match message:
             case StateDigest():
                 self._report(peer, message)
-            case Overloaded() if self.core.role == "leader":
-                self.proposals.report_overload(peer, Evidence("unknown", everything=True))
             case Missed() if self.core.role == "leader":
                 self.proposals.report_overload(peer, message.evidence)
             case Query() | QueryReply() if self.on_query is not None:
                 self.on_query(peer, message)
 
     def _report(self, peer: str, report: StateDigest) -> None:
+        self.gate.on_report(peer, report)
+        if peer in self.gate.refused:
+            self.digests.on_disconnected(peer)  # forget what it announced before
+            return
         self.digests.on_report(peer, report)
         self.reachability.on_report(peer, report.reached)
         if self.identities.of(peer).admitted:
@@ -213,6 +215,7 @@ class MessageDispatcher:
     def _accepts(self, peer: str, message: Message) -> bool:
         return (
             peer not in self.identities.rejected
+            and self.gate.accepts(peer, message)
             and (self.bootstrap.done or isinstance(message, BEFORE_ADMISSION))
             and (self.identities.of(peer).admitted or isinstance(message, FROM_UNADMITTED))
             and (peer not in self.bootstrap.foreign or isinstance(message, Introduction | RejoinIndex))

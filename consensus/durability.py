@@ -52,7 +52,9 @@ class Outbox:
     """Sends messages to other members, at once or after the journal is on disk."""
 
     def __init__(self, journal: Journal, send: Callable[[str, Message], None]) -> None:
-        self.send = send
+        self._send = send
+        self.muted: set[str] = set()
+        """Peers to which nothing is sent (``format_gate``)."""
         self.links_up: dict[str, int] = {}
         """Connected peers, each with a generation number that changes on reconnect."""
         self._links = 0
@@ -68,6 +70,11 @@ class Outbox:
 
     def on_disconnected(self, peer: str) -> None:
         self.links_up.pop(peer, None)
+
+    def send(self, peer: str, message: Message) -> None:
+        """Send at once. The message is dropped if the connection is down."""
+        if peer not in self.muted:
+            self._send(peer, message)
 
     def send_when_durable(self, peer: str, message: Message) -> None:
         """Send once everything now in the journal is on disk. The message is dropped if the disk fails or hangs."""

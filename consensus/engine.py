@@ -21,10 +21,11 @@ from artemis.consensus.applier import Applier
 from artemis.consensus.bootstrap import Bootstrap, warn_if_peers_changed
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.deadline import Deadline
-from artemis.consensus.digests import REPORT_SECONDS, StateDigests
+from artemis.consensus.digests import StateDigests
 from artemis.consensus.dispatch import MessageDispatcher
 from artemis.consensus.durability import Durability, Outbox
 from artemis.consensus.environment import Environment
+from artemis.consensus.format_gate import FormatGate
 from artemis.consensus.identities import Identities
 from artemis.consensus.joins import Joins
 from artemis.consensus.leadership import Leadership
@@ -155,28 +156,6 @@ class Engine:
 
     def _build_state_machine(self, request_base: int, upgrade_hold: int | None) -> None:
         """Build the write path, the read path, and the components that apply and verify entries."""
-        self.proposals = Proposals(
-            core=self.core,
-            state=self.state,
-            outbox=self.outbox,
-            clock=self._clock,
-            timer=self.timer,
-            limits=self._limits,
-            rng=self._env.rng,
-            pace=self.pace,
-            refuse_if_stopped=self._refuse_if_stopped,
-            upgrade_holds=lambda: self.digests.holds(),
-        )
-        self.reads = Reads(
-            core=self.core,
-            state=self.state,
-            outbox=self.outbox,
-            clock=self._clock,
-            timer=self.timer,
-            limits=self._limits,
-            base=request_base,
-            refuse_if_stopped=self._refuse_if_stopped,
-        )
         self.reachability = Reachability(self.core, self.outbox, self._env.transport, self._clock)
         self.digests: StateDigests = StateDigests(
             node_id=self.node_id,
@@ -189,6 +168,31 @@ class Engine:
             reached=self.reachability.reached,
             own_slowness=lambda: self.response_times.slowness(),
             hold=upgrade_hold,
+        )
+        self.gate = FormatGate(self.core, self.state, self.outbox, self._env.transport, self.digests)
+        self.proposals = Proposals(
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            limits=self._limits,
+            rng=self._env.rng,
+            pace=self.pace,
+            refuse_if_stopped=self._refuse_if_stopped,
+            digests=self.digests,
+            gate=self.gate,
+        )
+        self.reads = Reads(
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            limits=self._limits,
+            base=request_base,
+            refuse_if_stopped=self._refuse_if_stopped,
+            gate=self.gate,
         )
         self.response_times: ResponseTimes = ResponseTimes(
             node_id=self.node_id,
@@ -226,7 +230,7 @@ class Engine:
             timer=self.timer,
             batcher=self.proposals.batcher,
             read_index=self.reads.read_index,
-            digests=self.digests,
+            gate=self.gate,
             pace=self.pace,
             succession=succession,
             timing=self._timing,
@@ -255,7 +259,6 @@ class Engine:
         )
         self.membership = Membership(
             core=self.core,
-            state=self.state,
             outbox=self.outbox,
             timer=self.timer,
             transport=self._env.transport,
@@ -309,6 +312,7 @@ class Engine:
             timer=self.timer,
             durability=self.durability,
             digests=self.digests,
+            gate=self.gate,
             bootstrap=self.bootstrap,
             snapshots=self.snapshots,
             changes=self.changes,
@@ -330,6 +334,7 @@ class Engine:
             proposals=self.proposals,
             reads=self.reads,
             digests=self.digests,
+            gate=self.gate,
             rollback_detector=self.rollback_detector,
             bootstrap=self.bootstrap,
             snapshots=self.snapshots,
@@ -406,10 +411,6 @@ class Engine:
         self.response_times.tick()
         estimate = self.response_times.estimate()
         self.pace.update(estimate, was_paused=self.timer.stalls.reason(self._clock()) is not None)
-        if estimate.members[self.node_id].slack_ms:
-            # This node is short of CPU. Peers of version 0.5.0 learn only from digests that they must extend their
-            # election timeouts.
-            self.digests.tick(REPORT_SECONDS)
         if stalled:
             # After a stall, read the messages that piled up before treating any timeout as real.
             self.timer.set(self.timer.grace_until)
@@ -423,7 +424,8 @@ class Engine:
         self.snapshots.tick()
         self.digests.advance_scrub(now)
         self.rollback_detector.tick()
-        if self.core.elections.has_live_leader:
+        # Peers that have refused this node's former version wait for a report before they elect a leader with it.
+        if self.core.elections.has_live_leader or not self.gate.is_open:
             self.digests.tick()
         if self.core.role == "leader":
             self._guarded(self.leadership.give_way_if_slow, estimate)
@@ -495,7 +497,8 @@ class Engine:
             if core.behind and core.applied_index > applied:
                 self.timer.wake()  # apply the next slice after the messages that arrived meanwhile
         if core.role == "leader" and (not self._may_campaign() or self.leadership.was_stalled):
-            reason = self.durability.reason() or self.digests.quarantined or "its event loop stalled"
+            held = None if self.gate.may_lead else "a member holds an older log format"
+            reason = self.durability.reason() or self.digests.quarantined or held or "its event loop stalled"
             log.warning("this node steps down as leader: %s", reason)
             core.elections.step_down()
         if stalled and core.role == "leader":
@@ -625,7 +628,7 @@ class Engine:
     # -- Raft core callbacks -------------------------------------------------------------------------------------------
 
     def _may_campaign(self) -> bool:
-        return self.durability.healthy and self.digests.quarantined is None
+        return self.durability.healthy and self.digests.quarantined is None and self.gate.may_lead
 
     def _on_committed(self) -> None:
         """Let the followers apply the committed entries at the same time as their leader."""

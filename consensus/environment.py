@@ -85,7 +85,7 @@ class PeerTransport(Protocol):
         """Write the queued messages now, rather than after the other work of this event-loop iteration."""
 
     def listener(self, peer: str) -> Credentials:
-        """Return the credentials of the node that accepted this node's connection to ``peer``, or ``LEGACY``."""
+        """Return the credentials of the node that accepted this node's connection to ``peer``, or ``UNKNOWN``."""
 
     def connected_addresses(self) -> dict[str, str]:
         """Return the IP address of each peer whose outbound connection is up."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from artemis.consensus.credentials import LEGACY, Credentials, rejection
+from artemis.consensus.credentials import UNKNOWN, Credentials, rejection
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock, PeerTransport
 from artemis.consensus.raft.core import RaftCore
@@ -80,7 +80,7 @@ class Identities:
 
     def of(self, peer: str) -> Credentials:
         """Return the credentials that ``peer`` presented last."""
-        return self._received.get(peer, LEGACY)
+        return self._received.get(peer, UNKNOWN)
 
     def has_connected(self, peer: str) -> bool:
         """Whether ``peer`` has opened an authenticated connection to this process."""
@@ -123,8 +123,7 @@ class Identities:
             self._check(peer)
 
     def _send(self, peer: str) -> None:
-        # A node of version 0.2.0 or older closes the connection when it gets an unknown message type.
-        if self.transport.listener(peer) is not LEGACY and (own := self.own(peer)) != self._sent.get(peer):
+        if (own := self.own(peer)) != self._sent.get(peer):
             self._sent[peer] = own
             self.outbox.send(peer, own)
 

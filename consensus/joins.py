@@ -8,7 +8,8 @@ A member that lost its data joins in the same way, under its old name but with a
 is a new member, so forgetting its earlier votes and acknowledgements is safe. Its log starts after the change, so it
 never votes for a candidate, or follows a leader, that could mistake it for its predecessor.
 
-A cluster without an id, which has members of version 0.2.0 or older, uses their protocol (``_answer_legacy``).
+A cluster gets its id only when its leader has heard from all members. Until then it cannot record incarnations, and
+uses a simpler protocol (``_answer_without_id``).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Joins:
         """Tell ``peer`` what the cluster knows about its name, and as leader take the next step of its join."""
         config, founders = self.core.configuration, self.core.journal.founders
         if config.identity is None or not founders:
-            self._answer_legacy(peer, message)
+            self._answer_without_id(peer, message)
             return
         member = config.find(peer)
         status = "unknown" if member is None else self._status(config, member, message.journal_id)
@@ -64,7 +65,7 @@ class Joins:
         is_founder = member.node_id in self.core.journal.founders and not config.incarnation(member.node_id)
         return "added" if not member.voter and not is_founder and member.journal_id in (b"", journal_id) else "lost"
 
-    def _answer_legacy(self, peer: str, message: Introduction) -> None:
+    def _answer_without_id(self, peer: str, message: Introduction) -> None:
         journal, founders = self.core.journal, self.core.journal.founders
         member = self.core.possible_configurations()[0].find(peer)
         if founders and peer not in founders and member is not None:

@@ -11,13 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from artemis import formats
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.deadline import Deadline
-from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
+from artemis.consensus.format_gate import FormatGate
 from artemis.consensus.lease_clock import IDLE_STEP_MS, LeaseClock
 from artemis.consensus.messages import Chosen, Forward, TimeoutNow
 from artemis.consensus.pace import Pace
@@ -71,7 +70,7 @@ class Leadership:
     timer: Timer
     batcher: ProposalBatcher
     read_index: ReadIndexQueue
-    digests: StateDigests
+    gate: FormatGate
     pace: Pace
     succession: Succession
     timing: Timing
@@ -168,9 +167,9 @@ class Leadership:
 
     @property
     def _can_upgrade_format(self) -> bool:
-        """Whether all members support a newer log format than the log currently uses."""
+        """Whether the members support a newer log format than the log currently uses."""
         log_format = self.state.registry.log_format
-        return log_format < LOG_FORMAT and log_format < self.digests.common_format
+        return log_format < LOG_FORMAT and log_format < (self.gate.entry_format() or 0)
 
     @property
     def due_at(self) -> float:
@@ -202,14 +201,13 @@ class Leadership:
             # A leader without peers gets no forwarded proposals, so its stalls are harmless. Discount them, or
             # ``was_stalled`` would make it step down as soon as a member is added.
             self._stalls_before = self.timer.stalls.count
-        if core.leader_ready and self._lease_clock is None:
+        if core.leader_ready and self._lease_clock is None and self.gate.entry_format() is not None:
             # Everything that earlier leaders committed is applied, so this node may stamp entries.
             state, heard_at = self.state, core.elections.leader_heard_at
             self._lease_clock = LeaseClock(state.registry.clock_ms, state.clock_moved_at, heard_at, self.clock())
         if self._lease_clock is not None:
             self._lease_clock.on_committed(core.commit_index, self.clock())
-            if self.state.registry.log_format >= formats.EXPIRY_GRACE:
-                self._lease_clock.grace_ms = int(self.pace.grace * 1000)
+            self._lease_clock.grace_ms = int(self.pace.grace * 1000)
         if self._transfer is not None:
             self._advance_transfer(self._transfer)
         if self.batcher.gather():
@@ -260,7 +258,7 @@ class Leadership:
         """Encode the entry to append now, or return None.
 
         An entry is needed for queued proposals, a due lease clock step, work left over from the previous entry, or a
-        new log format that all members now support. Whatever the reason, the entry includes the queued proposals.
+        new log format that the members now support. Whatever the reason, the entry includes the queued proposals.
         """
         clock, batcher, registry, now = self._lease_clock, self.batcher, self.state.registry, self.clock()
         if clock is None or self._transfer is not None:
@@ -277,9 +275,10 @@ class Leadership:
             rest_due = batcher.in_flight == 0 and (registry.unfinished or self._can_upgrade_format)
             if not step_due and not rest_due:
                 return None
+        if (entry_format := self.gate.entry_format()) is None:
+            return None
         index = self.core.journal.last_index + 1
         batcher.on_appended(index, now)
-        entry_format = self.digests.common_format if self._can_upgrade_format else registry.log_format
         entry = batcher.next_entry(clock.stamp(now, index), entry_format, self.wall_ms(), clock.grace_ms)
         self._last_entry_bytes = len(entry)
         self._last_entry_at = now
@@ -334,7 +333,7 @@ class Leadership:
         complete = [peer for peer in followers if peer in core.voters and core.replication.has_whole_log(peer)]
         if complete and self._successor is None:
             self._successor = min(complete)
-            if transfer.chosen and self.digests.supports(self._successor, formats.PINGS):
+            if transfer.chosen:
                 self.outbox.send(self._successor, Chosen(core.term + 1))
             self.outbox.send(self._successor, TimeoutNow(core.term))
         if transfer.deadline.has_passed(self.clock()):

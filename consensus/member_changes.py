@@ -26,7 +26,7 @@ from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import Timing
 from artemis.consensus.status import MemberList, MemberStatus
 from artemis.consensus.timer import Timer
-from artemis.errors import ArtemisError, InvalidInput, ReasonCode, Unavailable
+from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 ChangeCallback = Callable[[ArtemisError | None], None]
 """Called once, with None when the change is committed or with an error. Must not raise."""
@@ -54,7 +54,6 @@ class _PendingChange:
     """True once the request was given to a leader. From then on it may take effect even if the caller gets an error."""
     reason: str = "no leader could be reached in time"
     """Why the change has not happened yet. Becomes the error message at the deadline."""
-    reason_code: ReasonCode | None = None
 
 
 @dataclass(eq=False, repr=False)
@@ -127,12 +126,7 @@ class MemberChanges:
             return
         self._sent_at = now
         for number, request in list(self._pending.items()):
-            if not self.membership.changes_supported:
-                request.reason = (
-                    "not all members are known to support this: one is unreachable or runs an older version"
-                )
-                request.reason_code = "older-member"
-            elif core.role == "leader":
+            if core.role == "leader":
                 request.sent = True
                 self.on_reply(self.handle_request(number, request.change))
             elif core.leader_id is not None and (request.sent or core.elections.has_live_leader):
@@ -146,7 +140,7 @@ class MemberChanges:
         for number, request in list(self._pending.items()):
             if request.deadline.has_passed(now):
                 del self._pending[number]
-                request.done(Unavailable(request.reason, definite=not request.sent, reason_code=request.reason_code))
+                request.done(Unavailable(request.reason, definite=not request.sent))
 
     def _request_promotion(self, wait_ms: int) -> None:
         """Request promotion to voter once this learner has kept up for ``wait_ms``."""
@@ -169,7 +163,6 @@ class MemberChanges:
             return
         if reply.result == "later":
             request.reason = reply.reason
-            request.reason_code = None
             return
         del self._pending[reply.number]
         request.done(None if reply.result == "done" else InvalidInput(reply.field, reply.reason))

@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from artemis.consensus.credentials import Credentials
+from artemis.consensus.credentials import UNKNOWN, Credentials
 from artemis.errors import DataDamaged, InvalidInput
 
 MEMBERS: Final = b"\x10"
@@ -56,7 +56,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     removed: tuple[str, ...] = ()
     """Names of former members that have not been added again."""
     identity: ClusterIdentity | None = None
-    """None until all members support log format 6."""
+    """None until the leader has heard from all members."""
 
     def incarnation(self, node_id: str) -> int:
         """Return the incarnation of the member with this name, or of its next holder if the name is free."""
@@ -68,8 +68,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         return self.identity is not None and node_id in self.removed and node_id not in dict(self.identity.incarnations)
 
     def stored_form(self) -> object:
-        """Return the value to encode. Without an identity it has only the two fields that versions up to 0.2.0
-        expect."""
+        """Return the value to encode. Without an identity, the stored format has only two fields."""
         return self if self.identity is not None else (self.members, self.removed)
 
     @property
@@ -112,7 +111,7 @@ def apply_change(
         if change.verb == "remove":
             return config
         if change.verb == "add" and config.identity is None:
-            rule = "was removed, and can be added again once all members run version 0.3.0 or later"
+            rule = "was removed, and can be added again once the leader has heard from all members"
             raise InvalidInput("id", f"{node_id} {rule}; until then use another id")
     if change.address is not None:
         for other in members:
@@ -182,7 +181,7 @@ class PeerSet(NamedTuple):
     """Former members. Their certificates are still accepted for a handshake, so that they learn of their removal."""
     named: frozenset[str] = frozenset()
     """Members named in the settings or reported by another member. Their certificates are accepted too."""
-    credentials: Callable[[str], Credentials] | None = None
+    credentials: Callable[[str], Credentials] = lambda _peer: UNKNOWN
     """Returns the credentials that this node presents to a peer."""
 
 

@@ -17,8 +17,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from artemis import formats
-from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import PeerTransport, Random
@@ -38,7 +36,6 @@ class Membership:
     """Keeps the engine's components and connections in line with the active configuration."""
 
     core: RaftCore
-    state: AppliedState
     outbox: Outbox
     timer: Timer
     transport: PeerTransport
@@ -99,11 +96,6 @@ class Membership:
         """Return a member's address from this node's settings, or else the one that the member advertised."""
         return self.addresses.get(node_id) or self._advertised.get(node_id)
 
-    @property
-    def changes_supported(self) -> bool:
-        """True if all members support configuration entries."""
-        return self.state.registry.log_format >= formats.MEMBER_CHANGES
-
     # -- as leader -----------------------------------------------------------------------------------------------------
 
     def change_blocker(self) -> str | None:
@@ -129,13 +121,9 @@ class Membership:
         self.timer.wake()
 
     def assign_cluster_id(self) -> None:
-        """Give the cluster a random id, once all members support it and have presented their journal ids."""
+        """Give the cluster a random id, once all members have presented their journal ids."""
         core = self.core
-        if (
-            self.identities.cluster_id
-            or self.state.registry.log_format < formats.CLUSTER_IDENTITY
-            or self.change_blocker() is not None
-        ):
+        if self.identities.cluster_id or self.change_blocker() is not None:
             return
         peers = {peer: self.identities.of(peer) for peer in core.peers()}
         if all(theirs.journal_id and theirs.admitted and core.match_index(peer) for peer, theirs in peers.items()):

@@ -4,8 +4,11 @@ Most messages carry the sender's term. The Raft messages have the meaning given 
 ``RequestVote``, ``AppendEntries``; figure 13: ``InstallSnapshot``) and the dissertation (3.10 leadership transfer, 6.4
 ReadIndex, 9.6 pre-vote). A connection that delivers an undecodable message is closed.
 
-A *journal id* is the random id of a node's data directory. The *log format* is the version of the entry encoding, and
-also determines which messages a member knows. An *upgrade hold* pins it, so that an upgrade can be rolled back.
+A *journal id* is the random id of a node's data directory. The *log format* is the version of the entry encoding. An
+*upgrade hold* pins it, so that an upgrade can be rolled back.
+
+Fields are positional. A new field goes last and needs a default, so that the previous release can skip or omit it.
+Earlier releases used tag 30 and a fourth field of ``Forward``: do not give them a new meaning.
 """
 
 from __future__ import annotations
@@ -140,8 +143,6 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=12):
     term: int
     incarnation: int
     proposals: tuple[tuple[int, bytes], ...]
-    linger_ms: int = 0
-    """Ignored. Version 0.3.0 sends a time here for which the leader may delay the proposals."""
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13):
@@ -213,7 +214,7 @@ class MemberLoad(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class Slowness(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The fields of ``Measurements`` that version 0.5.0 exchanges with its digests."""
+    """The fields of ``Measurements`` that a digest carries, for the time until the first ping."""
 
     sync_ms: int = 0
     slack_ms: int = 0
@@ -232,26 +233,23 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
     index: int
     digest: int
     format: int
-    """The newest format that the leader may use. An upgrade hold lowers it. Version 0.1.0 sends 1."""
+    """The newest format that the leader may use. An upgrade hold lowers it."""
     reached: dict[str, str] = {}
-    """The IP address at which the sender reaches each member (``reachability``). Older versions skip this field."""
+    """The IP address at which the sender reaches each member (``reachability``)."""
     load: MemberLoad | None = None
-    """Older versions neither send nor read this field."""
     slowness: Slowness | None = None
-    """Versions up to 0.4.0 neither send nor read this field."""
     unheard: tuple[str, ...] = ()
-    """The members that the sender has not heard recently. Versions up to 0.4.0 neither send nor read this field."""
+    """The members that the sender has not heard recently."""
     hold: UpgradeHold | None = None
-    """Versions up to 0.6.0 neither send nor read this field."""
 
     @property
     def readable_format(self) -> int:
-        """The newest format that the sender's version reads, which also determines the messages that it knows."""
+        """The newest format that the sender's version reads."""
         return self.format if self.hold is None else self.hold.readable_format
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """Admits an added node with this journal to a cluster that has no id. Since log format 4."""
+    """Admits an added node with this journal to a cluster that has no id."""
 
     journal_id: bytes
     founders: dict[str, bytes]
@@ -259,16 +257,16 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class Contact(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Advertises the sender's Raft address. Since log format 4."""
+    """Advertises the sender's Raft address."""
 
     host: str
     port: int
     members: tuple[str, ...] = ()
-    """The members known to the sender, whose certificates the receiver then accepts. Older versions skip this field."""
+    """The members known to the sender, whose certificates the receiver then accepts."""
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """Asks the leader of ``term`` for a membership change (``member_changes``). Since log format 4."""
+    """Asks the leader of ``term`` for a membership change (``member_changes``)."""
 
     term: int
     number: int
@@ -276,7 +274,7 @@ class ChangeMembers(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
 
 class MembersReply(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """The leader's reply to the ``ChangeMembers`` request with this ``number``. Since log format 4."""
+    """The leader's reply to the ``ChangeMembers`` request with this ``number``."""
 
     number: int
     result: Literal["done", "later", "refused"]
@@ -291,16 +289,11 @@ under another journal id, so it has lost its data."""
 
 
 class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """Reply to an ``Introduction`` in a cluster that has an id (``joins``). Since log format 6."""
+    """Reply to an ``Introduction`` in a cluster that has an id (``joins``)."""
 
     term: int
     founders: dict[str, bytes]
     status: JoinStatus
-
-
-class Overloaded(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Asks the leader to record that the sender is too overloaded to serve client heartbeats
-    (``artemis.leases.overload``). Since log format 8."""
 
 
 class Measurements(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -321,7 +314,7 @@ class Measurements(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=31):
-    """Requests a ``Pong``. Sent only to members that support log format 9."""
+    """Requests a ``Pong``."""
 
     stamp: int
     measurements: Measurements
@@ -333,24 +326,23 @@ class Pong(msgspec.Struct, frozen=True, array_like=True, tag=32):
     stamp: int
     measurements: Measurements
     wall_ms: int | None = None
-    """The sender's wall clock. Version 0.6.0 neither sends nor reads this field."""
+    """The sender's wall clock."""
 
 
 class Chosen(msgspec.Struct, frozen=True, array_like=True, tag=33):
-    """An operator has chosen the receiver to lead ``term``. Sent only to members that support log format 9."""
+    """An operator has chosen the receiver to lead ``term``."""
 
     term: int
 
 
 class Missed(msgspec.Struct, frozen=True, array_like=True, tag=34):
-    """Asks the leader to postpone the expiry of leases whose heartbeats the overloaded sender may have missed. Replaces
-    ``Overloaded`` in log format 9."""
+    """Asks the leader to postpone the expiry of leases whose heartbeats the overloaded sender may have missed."""
 
     evidence: Evidence
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=35):
-    """A request to the receiver's API layer (``queries``). Sent only to members that support log format 9."""
+    """A request to the receiver's API layer (``queries``)."""
 
     number: int
     payload: bytes
@@ -390,7 +382,6 @@ Message = (
     | MembersReply
     | Credentials
     | JoinReply
-    | Overloaded
     | Ping
     | Pong
     | Chosen

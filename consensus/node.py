@@ -13,7 +13,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from artemis import formats
 from artemis.auth.actor import Actor
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
@@ -256,7 +255,7 @@ class ConsensusNode(RegistryNode):
         engine.on_query(self.queries.on_message)
 
     def _can_query(self, peer: str) -> bool:
-        return peer in self._engine.outbox.links_up and self._engine.digests.supports(peer, formats.QUERIES)
+        return peer in self._engine.outbox.links_up and peer not in self._engine.gate.refused
 
     @classmethod
     async def start(
@@ -352,7 +351,7 @@ class ConsensusNode(RegistryNode):
         self._engine.proposals.report_overload(self._engine.node_id, evidence)
 
     def peer_loads(self) -> dict[str, MemberLoad | None]:
-        """Return the load of each other member that serves; None for a version that does not report it."""
+        """Return the load of each other member that serves; None if it reports none."""
         return self._engine.digests.peer_loads()
 
     def set_upgrade_hold(self, hold: int | None) -> None:

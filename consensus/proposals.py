@@ -28,16 +28,18 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from artemis import formats, upgrade_hold
+from artemis import upgrade_hold
 from artemis.auth.actor import Actor
 from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.backpressure import LargeWriteQueue, WaitingWrite
 from artemis.consensus.deadline import Deadline
+from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock, Random
+from artemis.consensus.format_gate import FormatGate
 from artemis.consensus.lease_clock import IDLE_STEP_MS
-from artemis.consensus.messages import Forward, Missed, Overloaded
+from artemis.consensus.messages import Forward, Missed
 from artemis.consensus.pace import Pace
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits
@@ -46,7 +48,7 @@ from artemis.consensus.timer import Timer
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.evidence import Evidence
-from artemis.leases.overload import REPORT_MS, ReportMissed, ReportOverload
+from artemis.leases.overload import REPORT_MS, ReportMissed
 from artemis.outcomes import Outcome, Refused
 from artemis.part import Command
 
@@ -133,26 +135,14 @@ class PendingProposals:
 
         ``defer`` is called with the size of a large proposal, and returns True if it has queued the write instead.
 
-        Raises ``Unavailable`` if too many proposals are pending or a member does not support the command, and
-        ``InvalidInput`` if the command is too large.
+        Raises ``Unavailable`` if too many proposals are pending, and ``InvalidInput`` if the command is too large.
         """
-        registry = self._state.registry
-        if registry.log_format < command.required_format():
-            raise Unavailable(
-                "not all members are known to support this: one is unreachable or runs an older version",
-                definite=True,
-                reason_code="older-member",
-            )
         if len(self._pending) >= self._limits.pending_proposals or self._pending_bytes >= self._limits.pending_bytes:
             raise Unavailable("too many writes are waiting on this node", definite=True)
         seq = self._next_seq
         # The deadline travels with the proposal, so that a delayed copy is not applied after its caller gave up.
-        expires_at_ms = registry.clock_ms + timeout_ms + CLOCK_BEHIND_MS
-        known_address = address if registry.log_format >= formats.CLIENT_ADDRESS else None
-        known_actor = actor if registry.log_format >= formats.ACTORS else None
-        proposal = Proposal(
-            self.origin, self.incarnation, seq, request, expires_at_ms, command, known_address, known_actor
-        )
+        expires_at_ms = self._state.registry.clock_ms + timeout_ms + CLOCK_BEHIND_MS
+        proposal = Proposal(self.origin, self.incarnation, seq, request, expires_at_ms, command, address, actor)
         data = encode_proposal(proposal)
         if len(data) > self._limits.command_bytes_max:
             raise InvalidInput(
@@ -356,8 +346,8 @@ class Proposals:
     pace: Pace
     refuse_if_stopped: Callable[[], None]
     """Raises ``Unavailable`` if this node must not serve requests."""
-    upgrade_holds: Callable[[], dict[str, int]]
-    """Returns the log format of each member's upgrade hold."""
+    digests: StateDigests
+    gate: FormatGate
 
     def __post_init__(self) -> None:
         self.batcher = ProposalBatcher(self.limits)
@@ -390,7 +380,7 @@ class Proposals:
         """
         self.refuse_if_stopped()
         if self.state.registry.log_format < LOG_FORMAT:
-            upgrade_hold.require_format(command.required_format(), self.state.registry.log_format, self.upgrade_holds())
+            upgrade_hold.require_format(command.required_format(), self.state.registry.log_format, self.digests.holds())
         deadline = self.timer.deadline(timeout_ms, extension_ms_max)
 
         def add(defer: Callable[[int], bool] | None = None) -> None:
@@ -425,18 +415,12 @@ class Proposals:
         itself.
         """
         leader = self.core.leader_id
-        registry = self.state.registry
-        if leader is None or registry.log_format < ReportOverload.since_format:
-            return
-        # In log format 8, a report postpones the expiry of all leases. A single throttled client address must not cause
-        # that.
-        is_selective = registry.log_format >= ReportMissed.since_format
-        if not is_selective and evidence.cause == "throttled" and len(evidence.origins) < 2:
+        if leader is None or not self.gate.is_open:
             return
         if leader != self.core.node_id:
-            self.outbox.send(leader, Missed(evidence) if is_selective else Overloaded())
-        elif subjects := tuple(evidence.subjects(registry)):
-            command = ReportMissed(member, evidence.cause, subjects) if is_selective else ReportOverload(member)
+            self.outbox.send(leader, Missed(evidence))
+        elif subjects := tuple(evidence.subjects(self.state.registry)):
+            command = ReportMissed(member, evidence.cause, subjects)
             with suppress(Unavailable, InvalidInput):  # the member repeats its report
                 self.propose(command, None, REPORT_MS, lambda _outcome: None)
 
@@ -451,7 +435,10 @@ class Proposals:
         return size
 
     def _is_behind(self) -> bool:
-        """Whether this node lags so far that it would apply its own proposal too late to report the outcome."""
+        """Whether this node lags so far that it would apply its own proposal too late to report the outcome, or has
+        not reached a log format in which it may propose."""
+        if not self.gate.is_open:
+            return True
         return self.core.role != "leader" and self.core.age_us() > BEHIND_SECONDS * 1_000_000
 
     def _refuse_if_still_behind(self, now: float) -> None:
@@ -461,6 +448,7 @@ class Proposals:
         reason = NOT_SENT
         if self.core.elections.has_live_leader:
             reason = f"this node's state is more than {BEHIND_SECONDS} s old"
+        reason = next(self.gate.reasons(), reason)
         self.timer.set_by(self.pending.expire_unsent(now, reason))
 
     @property

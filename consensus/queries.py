@@ -73,7 +73,7 @@ class MemberQueries:
             if (reply := self._awaited.pop((peer, message.number), None)) is not None:
                 reply.set_result(message.payload)
         elif self.handler is None or Counter(self._serving.values())[peer] >= RUNNING_MAX:
-            self._reply(peer, QueryReply(message.number, None))
+            self._send(peer, QueryReply(message.number, None))
         else:
             task = asyncio.ensure_future(self._serve(self.handler, peer, message))
             self._serving[task] = peer
@@ -87,11 +87,7 @@ class MemberQueries:
         if payload is not None and len(payload) > PAYLOAD_BYTES_MAX:
             log.error("the reply to a query of %s has %d bytes, and is not sent", peer, len(payload))
             payload = None
-        self._reply(peer, QueryReply(query.number, payload))
-
-    def _reply(self, peer: str, reply: QueryReply) -> None:
-        if self._can_query(peer):  # an older version may have replaced the process that asked
-            self._send(peer, reply)
+        self._send(peer, QueryReply(query.number, payload))
 
     def close(self) -> None:
         """Stop serving queries."""

@@ -13,6 +13,7 @@ from artemis.consensus.bootstrap import REJOIN_ADVICE, Bootstrap
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Durability, Outbox
 from artemis.consensus.environment import Clock
+from artemis.consensus.format_gate import FormatGate
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.messages import Measurements
 from artemis.consensus.pace import Pace
@@ -91,6 +92,7 @@ class Readiness:
     timer: Timer
     durability: Durability
     digests: StateDigests
+    gate: FormatGate
     bootstrap: Bootstrap
     snapshots: SnapshotManager
     changes: MemberChanges
@@ -161,7 +163,6 @@ class Readiness:
             allowance_ms=int(self.pace.request_allowance() * 1000),
             distance_ms=int(self.pace.distance * 1000),
             cluster_id=self.bootstrap.identities.cluster_id.hex(),
-            format_cap=self.digests.format_cap,
         )
 
     def _describe(self) -> NodeStatus:
@@ -169,6 +170,7 @@ class Readiness:
         estimate = self.response_times.estimate()
         slowness = estimate.members[core.node_id]
         bootstrap_warnings = tuple(self._bootstrap_warnings())
+        refusals = self.gate.refusals() if self.gate.is_open else ()  # otherwise they are among the reasons
         return NodeStatus(
             **asdict(self._describe_serving()),
             role=core.role,
@@ -183,7 +185,7 @@ class Readiness:
             verified_index=digests.verified_index,
             differing=tuple(sorted(digests.differing)),
             lease_clock_age_ms=int((self.clock() - self.state.clock_moved_at) * 1000),
-            warnings=(*bootstrap_warnings, *self._foreign_member_warnings()),
+            warnings=(*bootstrap_warnings, *self._foreign_member_warnings(), *refusals),
             bootstrap_warnings=bootstrap_warnings,
             joined=self._joined,
             unreached=() if self._joined else self._unreached(),
@@ -192,7 +194,7 @@ class Readiness:
             short_of_cpu=slowness.slack_ms > 0,
             slow_links=tuple(_slow_links(estimate)),
             upgrade_holds=digests.holds(),
-            stored_format=max(self.state.registry.log_format, core.journal.segment_version),
+            stored_format=self.gate.stored_format,
         )
 
     def _describe_peer(self, peer: str, slowness: Measurements | None) -> PeerStatus:
@@ -254,6 +256,7 @@ class Readiness:
         ):
             if reason is not None:
                 yield reason
+        yield from self.gate.reasons()
         if not self._caught_up:
             yield "catching up: has not applied all committed entries yet"
         if core.leader_id is None or not core.elections.has_live_leader:

@@ -23,6 +23,7 @@ from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.deadline import Deadline
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
+from artemis.consensus.format_gate import FormatGate
 from artemis.consensus.messages import ReadIndexRequest, ReadProbe
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import Limits
@@ -296,6 +297,7 @@ class Reads:
     """Random number from which ``ReadBarriers`` numbers its rounds."""
     refuse_if_stopped: Callable[[], None]
     """Raises ``Unavailable`` if this node must not serve requests."""
+    gate: FormatGate
 
     def __post_init__(self) -> None:
         self.read_index = ReadIndexQueue(len(self.core.voters))
@@ -342,7 +344,8 @@ class Reads:
             self._probe()
         elif self.core.role == "follower":
             self._request_read_index()
-        self.barriers.release(self.core.applied_index)
+        if self.gate.is_open:
+            self.barriers.release(self.core.applied_index)
 
     def _probe(self) -> None:
         """Confirm leadership with a quorum, for the leader's own reads and those of its followers."""

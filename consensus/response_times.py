@@ -3,9 +3,6 @@
 Every member pings every other about once per second. Pings and pongs carry the sender's own measurements, so each
 member knows every disk and every link, including those between followers, which only the next election will use.
 Pongs also carry the sender's wall clock, so that members notice when their clocks differ.
-
-Versions up to 0.5.0 do not support pings. Their fsync times and event-loop stalls are taken from their ``StateDigest``
-messages, and their links count as fast.
 """
 
 from __future__ import annotations
@@ -16,8 +13,7 @@ from dataclasses import dataclass, field
 from math import ceil
 from statistics import median_low
 
-from artemis import formats
-from artemis.consensus.digests import SERVING_SECONDS, StateDigests
+from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import TYPICAL_SAMPLES, Durability, Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.messages import Measurements, Ping, Pong, Slowness, StateDigest
@@ -167,7 +163,7 @@ class ResponseTimes:
         )
 
     def slowness(self) -> Slowness:
-        """Return the part of ``own`` that version 0.5.0 reads from digests."""
+        """Return the part of ``own`` that is sent with digests."""
         own = self.own()
         return Slowness(own.sync_ms, own.slack_ms)
 
@@ -185,11 +181,10 @@ class ResponseTimes:
             return
         message = Ping(self.stamp_base + ceil((self.clock() - self._started_at) * 1e6), self.own())
         for name in self.digests.peers:
-            if self.digests.supports(name, formats.PINGS):
-                self.outbox.send(name, message)
+            self.outbox.send(name, message)
 
     def on_ping(self, name: str, ping: Ping) -> None:
-        self._record(name, ping.measurements, SILENT_SECONDS)
+        self._record(name, ping.measurements)
         if self.durability.healthy:
             self.outbox.send(name, Pong(ping.stamp, self.own(), self.wall_ms()))
 
@@ -198,7 +193,7 @@ class ResponseTimes:
         sent_at = self._started_at + (pong.stamp - self.stamp_base) / 1e6
         if not self._started_at <= sent_at <= now:
             return
-        peer = self._record(name, pong.measurements, SILENT_SECONDS)
+        peer = self._record(name, pong.measurements)
         # Pongs that arrive much closer together than their pings were sent were held up by the same pause or partition.
         # Replace the previous sample, so that the incident counts only once.
         if now - peer.pong_at < (sent_at - peer.measured_after) / 2:
@@ -209,22 +204,19 @@ class ResponseTimes:
         peer.wall_ms = pong.wall_ms
 
     def on_report(self, name: str, report: StateDigest) -> None:
-        """Take the measurements from the digest of a member that does not know pings, or has sent none yet."""
-        is_older = report.readable_format < formats.PINGS
-        if is_older or name not in self._peers:
+        """Take the measurements from the digest of a member that has not sent a ping or a pong yet."""
+        if name not in self._peers:
             slowness = report.slowness or Slowness()
             measurements = Measurements(
                 slowness.sync_ms, slowness.slack_ms, latest_sync_ms=slowness.sync_ms, typical_sync_ms=slowness.sync_ms
             )
-            peer = self._record(name, measurements, SERVING_SECONDS if is_older else SILENT_SECONDS)
-            if is_older:
-                peer.measured_after = self.clock()
+            self._record(name, measurements)
 
     def on_disconnected(self, name: str) -> None:
         """Forget a peer, which may return on another machine."""
         self._peers.pop(name, None)
 
-    def _record(self, name: str, measurements: Measurements, valid_seconds: float) -> _Peer:
+    def _record(self, name: str, measurements: Measurements) -> _Peer:
         peer = _Peer(measurements)
         # Without an outbound connection, no ``on_disconnected`` call would ever remove the entry.
         if name in self.outbox.links_up:
@@ -232,6 +224,6 @@ class ResponseTimes:
         now = self.clock()
         # The next message may be late by a stall of either side, or by the jitter of a slow link.
         stalls = measurements.slack_ms / 1000 + self.timer.stalls.slack(now)
-        peer.responsive_until = now + valid_seconds + stalls + median_low(peer.round_trips_ms) / 1000
+        peer.responsive_until = now + SILENT_SECONDS + stalls + median_low(peer.round_trips_ms) / 1000
         peer.measurements = measurements
         return peer

@@ -10,7 +10,7 @@ leader that lacks acknowledged writes, and it cannot detect that by itself. So t
   (``RejoinIndex``). Connections preserve order, so a returning member reads this before any vote request, pre-vote or
   entry from the same sender. ``Bootstrap`` stops the member if its log ends earlier.
 
-The indexes are persisted at most once per second, in a separate file that older versions ignore. They include this
+The indexes are persisted at most once per second, in a separate file. They include this
 member's own index: if a rolled-back member has helped elect a leader after all, a member that still holds the lost
 entries refuses to truncate them. ``DESIGN.md`` lists the rollbacks that cannot be detected.
 """
@@ -24,7 +24,6 @@ from typing import Final
 import google_crc32c
 import msgspec
 
-from artemis import formats
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock, Disk, DiskQueue
 from artemis.consensus.messages import RejoinIndex, StateDigest
@@ -118,8 +117,7 @@ class RollbackDetector:
         """Record from a digest that ``peer`` has applied and stored the log up to ``message.index``."""
         # Nodes that want to join can connect too, and one of them may hold the log of another cluster.
         member = self.core.configuration.find(peer)
-        is_admitted = peer in self.core.journal.founders or (member is not None and bool(member.journal_id))
-        if is_admitted and message.format >= formats.DURABLE_DIGESTS:
+        if peer in self.core.journal.founders or (member is not None and member.journal_id):
             self._record(peer, message.index)
 
     def on_connected(self, peer: str) -> None:

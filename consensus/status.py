@@ -8,8 +8,6 @@ from typing import Literal
 
 import msgspec
 
-from artemis.commands import LOG_FORMAT
-
 UNKNOWN_US = 2**53
 """Stands for an unknown staleness, in microseconds. Exactly representable as a JSON number."""
 
@@ -46,7 +44,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     serves: bool | None
     """Whether the peer's state is correct and current. None if the peer has not reported for several seconds."""
     sync_ms: int | None = None
-    """``NodeStatus.sync_ms`` in the peer's last report. None without a recent report, and 0 from versions up to 0.4.0.
+    """``NodeStatus.sync_ms`` in the peer's last report. None without a recent report.
     A peer whose disk hangs sends no reports."""
     slow_disk: bool = False
     short_of_cpu: bool = False
@@ -55,7 +53,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     refuses_clients: bool = False
     """True if the peer's last report says that it cannot serve clients."""
     clock_offset: ClockOffset | None = None
-    """None if the peer does not respond, or runs a version up to 0.6.0."""
+    """None if the peer does not respond."""
 
 
 class SlowLink(msgspec.Struct, frozen=True):
@@ -108,8 +106,6 @@ class ServingStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The part of ``apply_lag_ms`` that slow links explain."""
     cluster_id: str = ""
     """The cluster id in hexadecimal. Empty until the cluster has one."""
-    format_cap: int = LOG_FORMAT
-    """The newest log format that the cluster may use. The setting ``upgrade_hold`` lowers it."""
 
 
 class NodeStatus(ServingStatus, frozen=True):

@@ -23,7 +23,7 @@ from artemis.coordination.model import CoordinationQuota
 from artemis.key_versions import KeyVersionSettings
 from artemis.leases.protection import ProtectionSettings
 from artemis.management.model import LogBounds
-from artemis.upgrade_hold import RELEASE_FORMATS
+from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 
 SERVICE_ID_CHARACTERS_MAX = 1_024
 """Maximum length of a subscribed service id. Sessions store these ids, so their size must be bounded."""
@@ -59,8 +59,9 @@ EarlierVersion = Annotated[
     str,
     _format(
         "VERSION",
-        f"the version from which you upgrade ({', '.join(RELEASE_FORMATS)}), or empty",
-        "|".join(["", *map(re.escape, RELEASE_FORMATS)]),
+        f"{PREVIOUS_RELEASE}, or empty. If the cluster is held at an older release, first finalize its upgrade with"
+        f" version {PREVIOUS_RELEASE}",
+        f"|{re.escape(PREVIOUS_RELEASE)}",
     ),
 ]
 HostPort = Annotated[Address, _format("HOST:PORT", "host:port, port 1 to 65535 (IPv6: [host]:port)")]
@@ -452,4 +453,4 @@ class Config(Struct, frozen=True, kw_only=True):
     @property
     def held_format(self) -> int | None:
         """The log format of the release that ``upgrade_hold`` names, or None without a hold."""
-        return RELEASE_FORMATS.get(self.upgrade_hold)
+        return PREVIOUS_FORMAT if self.upgrade_hold else None

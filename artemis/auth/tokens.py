@@ -12,7 +12,6 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import astuple, replace
 
-from artemis import formats
 from artemis.auth.actor import Actor
 from artemis.outcomes import Configured, RefusalReason, Refused, Stored
 from artemis.part import Command, Ledger, Part, Plan, Precondition, Section, SectionReader, State
@@ -139,17 +138,6 @@ class PutToken(Command, frozen=True, tag=9):
     since_format = 4
     token: Token
 
-    def required_format(self) -> int:
-        if len(self.token.digests) > 1:
-            return formats.TWO_TOKEN_SECRETS
-        if self.token.right == "operate" and self.token.services:
-            return formats.SCOPED_OPERATE_TOKENS
-        if self.token.right == "none":
-            return formats.PREFIX_ONLY_TOKENS
-        if self.token.right == "export":
-            return formats.EXPORT_TOKENS
-        return self.since_format
-
 
 class PutPrefixToken(PutToken, frozen=True, tag=99):
     """Store a token that has prefixes, replacing any with the same id."""
@@ -164,12 +152,9 @@ class PutExtendedToken(PutToken, frozen=True, tag=170):
     since_format = 9
     token: ExtendedToken
 
-    def required_format(self) -> int:
-        return self.since_format
-
 
 def put_token(token: Token) -> PutToken:
-    """The oldest command that can store ``token``, so that it also works during a rolling upgrade."""
+    """The command for the class of ``token``."""
     if isinstance(token, ExtendedToken):
         return PutExtendedToken(token)
     if isinstance(token, PrefixToken):

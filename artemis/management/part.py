@@ -332,9 +332,6 @@ class Management(Part):
         self._forget(effects)
         self._publish(effects, state)
 
-    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
-        self._follow_format(state)
-
     def _follow_format(self, state: State) -> None:
         """Re-evaluate existing pull-outs if a new log format or new member regions have changed what they cover."""
         if not self._wide_targets and state.log_format >= formats.WIDE_TARGETS:

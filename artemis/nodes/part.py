@@ -605,8 +605,6 @@ class Nodes(Part):
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
         self.member_meta = {}
-        if not self._is_upgraded:
-            self._begin_migration(state)
 
     def on_first_entry(self, state: State) -> None:
         self.revision = state.revision  # so that X-Consul-Index does not decrease for clients after a restore

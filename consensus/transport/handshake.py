@@ -9,8 +9,8 @@
     dialer   -> PROOF      MAC("dialer", transcript)
     listener -> ACCEPTED   MAC("listener", transcript)        | REFUSED reason | REMOVED or FOREIGN, each with a MAC
 
-A dialer that supports credentials marks its nonce. The listener then appends its credentials to CHALLENGE, and the
-dialer sends its own before PROOF. Versions up to 0.2.0 ignore the mark. Each end rejects the other if it is foreign or
+The dialer marks its nonce, and a dialer without the mark (version 0.2.0 or older) is refused. The listener appends its
+credentials to CHALLENGE, and the dialer sends its own before PROOF. Each end rejects the other if it is foreign or
 removed (``credentials``). That check comes first, so nothing that a foreign node says can stop or displace a member.
 
 The transcript is everything sent before PROOF. Each proof therefore covers the cluster name, both ids, the direction
@@ -52,7 +52,7 @@ PROCESS_MARK = b"PROC"
 PROCESS_BYTES = 12
 """Length of the process id that starts each nonce. It begins with ``PROCESS_MARK`` and is constant per process."""
 CREDENTIALS_MARK = b"CRED"
-"""Follows the process id in the nonce of a dialer that supports credentials."""
+"""Follows the process id in the nonce of a dialer."""
 NAME_BYTES_MAX = 255
 SECRET_BYTES_MIN = 16
 """Minimum secret length. A shorter secret could be brute-forced offline from one recorded handshake."""
@@ -65,19 +65,19 @@ CREDENTIALS = struct.Struct(">16s?16s?I16sI??")
 """The fields of ``Credentials`` in their order. An empty id is sent as zeros."""
 HELLO_BYTES_MAX = HELLO_PREFIX.size + HELLO_BODY_BYTES_MAX
 
-CHALLENGE, ACCEPTED, REFUSED, REMOVED, IDENTIFIED_CHALLENGE, FOREIGN = range(6)
+ANONYMOUS_CHALLENGE, ACCEPTED, REFUSED, REMOVED, CHALLENGE, FOREIGN = range(6)
+"""The first byte of a listener's reply. Only versions without credentials send ``ANONYMOUS_CHALLENGE``."""
 REPLY_BYTES = {
-    CHALLENGE: 1 + NONCE_BYTES,
     ACCEPTED: 1 + PROOF_BYTES,
     REFUSED: 2,
     REMOVED: 1 + PROOF_BYTES,
     FOREIGN: 1 + PROOF_BYTES,
-    IDENTIFIED_CHALLENGE: 1 + NONCE_BYTES + CREDENTIALS.size,
+    CHALLENGE: 1 + NONCE_BYTES + CREDENTIALS.size,
 }
 MAC_LABELS = {ACCEPTED: b"listener", REMOVED: b"removed", FOREIGN: b"foreign"}
 """The label in the MAC of each authenticated reply."""
 
-LEGACY_HINT = "or one runs version 0.2.0 or older, which cannot read the log of the other"
+TOO_OLD = "the other runs version 0.2.0 or older: stop all members, and start them with this version"
 
 
 class RefusalReason(IntEnum):
@@ -131,7 +131,7 @@ class HandshakeRefused(Exception):
 
 
 def process_of(nonce: bytes) -> bytes | None:
-    """Return the id of the process that made ``nonce``, or None if it has none, as in version 0.1.0."""
+    """Return the id of the process that made ``nonce``, or None if it has none."""
     return nonce[:PROCESS_BYTES] if nonce.startswith(PROCESS_MARK) else None
 
 

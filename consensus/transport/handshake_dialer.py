@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from artemis.consensus.credentials import LEGACY, rejection
+from artemis.consensus.credentials import UNKNOWN, rejection
 from artemis.consensus.transport.handshake import (
+    ANONYMOUS_CHALLENGE,
     CHALLENGE,
     CREDENTIALS_MARK,
     FOREIGN,
     FORMAT_VERSION,
     HELLO_BODY,
     HELLO_PREFIX,
-    IDENTIFIED_CHALLENGE,
-    LEGACY_HINT,
     MAC_LABELS,
     MAGIC,
     NONCE_BYTES,
@@ -19,6 +18,7 @@ from artemis.consensus.transport.handshake import (
     REFUSED,
     REMOVED,
     REPLY_BYTES,
+    TOO_OLD,
     HandshakeRefused,
     RefusalReason,
     check_certificate,
@@ -48,13 +48,12 @@ class DialerHandshake:
         """The id of the listening process, if its nonce has one."""
         self.names: frozenset[str] | None = None
         """The names in the listener's certificate, if it has one. Set it before the first ``receive``."""
-        self.credentials = LEGACY
+        self.credentials = UNKNOWN
         """The listener's credentials."""
         self._identity = identity
         self._listener = listener
         self._secret = secret or identity.secret
-        if identity.credentials is not None:
-            nonce = nonce[:PROCESS_BYTES] + CREDENTIALS_MARK + nonce[PROCESS_BYTES + len(CREDENTIALS_MARK) :]
+        nonce = nonce[:PROCESS_BYTES] + CREDENTIALS_MARK + nonce[PROCESS_BYTES + len(CREDENTIALS_MARK) :]
         self._hello = _encode_hello(identity, listener, nonce)
         self._received = b""
         self._transcript = b""
@@ -70,7 +69,9 @@ class DialerHandshake:
         if not received:
             return b""
         kind = received[0]
-        expected = tuple(MAC_LABELS) if self._transcript else (CHALLENGE, IDENTIFIED_CHALLENGE)
+        if kind == ANONYMOUS_CHALLENGE and not self._transcript:
+            raise HandshakeRefused(RefusalReason.VERSION, TOO_OLD)
+        expected = tuple(MAC_LABELS) if self._transcript else (CHALLENGE,)
         if self.done or kind not in (*expected, REFUSED) or len(received) > REPLY_BYTES[kind]:
             raise HandshakeRefused(RefusalReason.MALFORMED, "not a handshake response")
         if len(received) < REPLY_BYTES[kind]:
@@ -99,22 +100,15 @@ class DialerHandshake:
     def _answer_challenge(self, challenge: bytes) -> bytes:
         check_certificate(self._listener, self.names)
         self.process = process_of(challenge[1:])
-        own = b""
-        if challenge[0] == IDENTIFIED_CHALLENGE and self._identity.credentials is not None:
-            self.credentials = unpack_credentials(challenge[1 + NONCE_BYTES :])
-            own = pack_credentials(self._identity.credentials(self._listener))
-        else:
-            # A listener of version 0.2.0 or older cannot tell that this node is from another cluster, and would replace
-            # the connection of its own member with this one.
-            self._check_listener()
+        self.credentials = unpack_credentials(challenge[1 + NONCE_BYTES :])
+        own = pack_credentials(self._identity.credentials(self._listener))
         self._transcript = self._hello + challenge + own
         return own + mac(self._secret, b"dialer", self._transcript)
 
     def _check_listener(self) -> None:
-        own = self._identity.credentials
-        rejected = None if own is None else rejection(own(self._listener), self.credentials)
+        rejected = rejection(self._identity.credentials(self._listener), self.credentials)
         if rejected == "foreign":
-            raise HandshakeRefused(RefusalReason.FOREIGN, LEGACY_HINT if self.credentials is LEGACY else "")
+            raise HandshakeRefused(RefusalReason.FOREIGN)
         if rejected == "removed":
             raise HandshakeRefused(
                 RefusalReason.LISTENER_ID, f"a removed incarnation of {self._listener!r} listens there"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from artemis.consensus.credentials import LEGACY
+from artemis.consensus.credentials import UNKNOWN
 from artemis.consensus.transport.handshake import (
     ACCEPTED,
     CHALLENGE,
@@ -16,13 +16,12 @@ from artemis.consensus.transport.handshake import (
     HELLO_BODY,
     HELLO_BODY_BYTES_MAX,
     HELLO_PREFIX,
-    IDENTIFIED_CHALLENGE,
-    LEGACY_HINT,
     MAC_LABELS,
     MAGIC,
     PROCESS_BYTES,
     PROOF_BYTES,
     REMOVED,
+    TOO_OLD,
     HandshakeRefused,
     PeerProcess,
     RefusalReason,
@@ -62,7 +61,7 @@ class ListenerHandshake:
         """The secret that the dialer has proved."""
         self.names: frozenset[str] | None = None
         """The names in the dialer's certificate, if it has one. Set it before the first ``receive``."""
-        self.credentials = LEGACY
+        self.credentials = UNKNOWN
         """The dialer's credentials after a successful handshake."""
         self._identity = identity
         self._nonce = nonce
@@ -70,7 +69,6 @@ class ListenerHandshake:
         self._received = b""
         self._transcript = b""
         self._hello = _Hello("", b"", b"")
-        self._identified = False
 
     @property
     def introduced(self) -> bool:
@@ -99,13 +97,9 @@ class ListenerHandshake:
         if len(received) < end:
             return b""
         self._hello = hello = _parse_hello(received[HELLO_PREFIX.size :], self._identity)
-        own = self._identity.credentials
-        if own is not None and hello.nonce[PROCESS_BYTES:].startswith(CREDENTIALS_MARK):
-            self._identified = True
-            challenge = bytes([IDENTIFIED_CHALLENGE]) + self._nonce + pack_credentials(own(hello.dialer))
-        else:
-            self._check_dialer()
-            challenge = bytes([CHALLENGE]) + self._nonce
+        if not hello.nonce[PROCESS_BYTES:].startswith(CREDENTIALS_MARK):
+            raise refusal(RefusalReason.VERSION, f"{hello.dialer!r} dialed; {TOO_OLD}")
+        challenge = bytes([CHALLENGE]) + self._nonce + pack_credentials(self._identity.credentials(hello.dialer))
         check_certificate(hello.dialer, self.names and self.names & self._identity.certified)
         self._transcript = received + challenge
         self._received = b""
@@ -119,10 +113,6 @@ class ListenerHandshake:
         """
         dialer, process = self._hello.dialer, process_of(self._hello.nonce)
         reason = self._identity.check(dialer, self._hello.digest, self.credentials)
-        if reason is RefusalReason.FOREIGN and not self._identified:
-            raise HandshakeRefused(
-                reason, f"{dialer!r} dialed; {LEGACY_HINT}", reply=refusal(RefusalReason.VERSION).reply
-            )
         if reason is RefusalReason.MEMBERS:
             raise refusal(reason, f"{dialer!r} dialed; this node's are {', '.join(self._identity.members)}")
         if reason in (RefusalReason.REMOVED, RefusalReason.FOREIGN):
@@ -135,7 +125,7 @@ class ListenerHandshake:
         return None
 
     def _receive_proof(self) -> bytes:
-        size = CREDENTIALS.size if self._identified else 0
+        size = CREDENTIALS.size
         # The dialer sends no frame before it gets ACCEPTED, so additional bytes are an error.
         if self.peer is not None or len(self._received) > size + PROOF_BYTES:
             raise HandshakeRefused(RefusalReason.MALFORMED, "bytes after the proof")
@@ -148,8 +138,7 @@ class ListenerHandshake:
                 break
         else:
             raise refusal(RefusalReason.PROOF)
-        if credentials:
-            self.credentials = unpack_credentials(credentials)
+        self.credentials = unpack_credentials(credentials)
         if (reason := self._check_dialer()) is not None:
             kind = REMOVED if reason is RefusalReason.REMOVED else FOREIGN
             reply = bytes([kind]) + mac(secret, MAC_LABELS[kind], transcript)

@@ -51,7 +51,7 @@ class LocalIdentity:
 
     def check(self, dialer: str, digest: bytes, theirs: Credentials) -> RefusalReason | None:
         """Return why ``dialer`` does not belong to this cluster, or None."""
-        rejected = None if self.credentials is None else rejection(self.credentials(dialer), theirs)
+        rejected = rejection(self.credentials(dialer), theirs)
         if rejected == "foreign":
             return RefusalReason.FOREIGN
         if not self.accepts(digest):

@@ -7,7 +7,7 @@ import socket
 import ssl
 from typing import Protocol, cast
 
-from artemis.consensus.credentials import LEGACY, Credentials
+from artemis.consensus.credentials import UNKNOWN, Credentials
 from artemis.consensus.tls.connection import explained
 from artemis.consensus.transport.frames import FRAME_BYTES_MAX, FrameWriter
 from artemis.consensus.transport.handshake import HandshakeRefused
@@ -74,7 +74,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
     @property
     def credentials(self) -> Credentials:
         """The credentials that the listener presented, while the connection is up."""
-        return self._handshake.credentials if self.up else LEGACY
+        return self._handshake.credentials if self.up else UNKNOWN
 
     # Called by the event loop.
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from artemis.consensus import environment, messages
-from artemis.consensus.credentials import LEGACY, Credentials
+from artemis.consensus.credentials import UNKNOWN, Credentials
 from artemis.consensus.members import PeerSet
 from artemis.consensus.tls.connection import TlsConnection
 from artemis.consensus.transport.acceptor import Acceptor
@@ -210,9 +210,9 @@ class TcpTransport:
                 self._connect(self._context, peer, address)
 
     def listener(self, peer: str) -> Credentials:
-        """Return the credentials of the node that accepted the connection to ``peer``, or ``LEGACY``."""
+        """Return the credentials of the node that accepted the connection to ``peer``, or ``UNKNOWN``."""
         dialer = self._dialers.get(peer)
-        return LEGACY if dialer is None or dialer.connection is None else dialer.connection.credentials
+        return UNKNOWN if dialer is None or dialer.connection is None else dialer.connection.credentials
 
     def connected_addresses(self) -> dict[str, str]:
         """Return the IP address of each peer whose outbound connection is up."""

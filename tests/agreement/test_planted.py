@@ -63,7 +63,7 @@ BUGS = {
         "PrometheusOnConsul",
     ),
     "the first registration leaves the index at 1": (
-        ("api.protocols.consul.queries:Queries._index_of", "revision + 1", "max(revision, 1)"),
+        ("api.protocols.consul.queries:_index_of", "revision + 1", "max(revision, 1)"),
         "ConsulQueries",
     ),
     "Eureka's delta ignores a canary": (

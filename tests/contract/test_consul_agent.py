@@ -11,6 +11,7 @@ import pytest
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import reading
 from jepsen_lite.waiting import until_async
+from tests.support import old_logs
 from tests.support.access import Site
 from tests.support.consul_agent import PROXY, SETTINGS, WEB, A, B, C, Host, addresses, listed
 from tests.support.http import Api, pull_out, snake_instance
@@ -382,19 +383,16 @@ def test_a_query_with_a_hash_waits_until_the_service_differs(api, a):
 # Upgrades
 
 
-def test_ttl_registrations_work_while_older_members_remain():
-    cluster = LoopbackCluster(log_format=5)
+def test_ttl_registrations_of_format_5_work_after_the_upgrade():
+    cluster = old_logs.upgraded("5-consul-leases")
     api = Api(cluster["n1"], SETTINGS)
     a = Host(api, A)
-    assert a.register(Check={"TTL": "15s"}).status_code == 200
+    checks = [(each["Node"], each["CheckID"], each["Status"]) for each in api.get("/v1/health/checks/web").json()]
+    assert checks == [(A, "service:web-1", "passing"), (B, "service:web-1", "critical")]
     for _ in range(2):
         assert a.put("check/pass/service:web-1").status_code == 200
         cluster.advance(14_000)
     assert addresses(api) == [A]
-    assert Host(api, B).register().status_code == 200
-    assert Host(api, B).put("check/fail/service:web-1").status_code == 200
-    checks = [(each["Node"], each["CheckID"], each["Status"]) for each in api.get("/v1/health/checks/web").json()]
-    assert checks == [(A, "service:web-1", "passing"), (B, "service:web-1", "critical")]
     assert a.put("service/deregister/web-1").status_code == 200
 
 

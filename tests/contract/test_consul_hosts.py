@@ -336,13 +336,6 @@ def test_declaring_requires_operate_without_a_limit_and_a_limited_token_cannot_e
     assert (row["Node"]["Node"], row["Node"]["Meta"]["rack"]) == (NAME, "r7")
 
 
-def test_a_host_cannot_be_declared_before_format_12():
-    a = Host(Api(LoopbackCluster("n1", log_format=11)["n1"], SETTINGS), A)
-    assert "0.9.0 on every member" in declare(a, 400)["message"]
-    a.register()
-    assert (nodes_of(a), a.api.get("/api/hosts").json()["hosts"]) == ({"web-1": A}, [])
-
-
 def test_a_restored_backup_keeps_the_declarations(a, cluster):
     declare(a)
     saved = b"".join(backup.encode(backup.Label("lab", "n1", "0.9.0", 1), cluster["n1"].registry.freeze()))

@@ -246,13 +246,6 @@ def test_a_retry_is_applied_once(cluster, consul):
     assert (first.status_code, first.headers["x-artemis-outcome"], second.json()) == (500, "unknown", True)
 
 
-def test_during_an_upgrade_keys_are_absent_and_writes_are_refused():
-    consul = Consul(Api(LoopbackCluster(log_format=6)["n1"], SETTINGS).app)
-    response = consul.get("kv/config/application/?recurse")
-    assert (response.status_code, response.headers["x-consul-index"]) == (404, "1")
-    assert consul.send("PUT", "txn", [kv("set", "a")]).status_code == 500
-
-
 # Permissions
 
 

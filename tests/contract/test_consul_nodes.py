@@ -3,24 +3,23 @@
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from artemis import backup, snapshot
 from artemis.api.config.settings import HttpSettings
 from artemis.catalog.commands import Register, Registration
+from artemis.commands import LOG_FORMAT
 from artemis.consensus.digests import MemoryScrub
-from artemis.health.commands import CheckResult, Report, SetChecks
-from artemis.health.definitions import CheckDefinition
+from artemis.health.commands import CheckResult, Report
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.nodes.model import SetMemberMeta
 from jepsen_lite.waiting import until_async
+from tests.support import old_logs
 from tests.support.access import Site, bearer
 from tests.support.consul_agent import (
     CRITICAL,
     DB,
     SETTINGS,
-    WEB,
     A,
     B,
     C,
@@ -159,12 +158,11 @@ def test_protection_holds_nodes_that_fall_silent_together(a, cluster):
 
 
 @pytest.mark.sample(3)
-@pytest.mark.parametrize("log_format", [6, 7])
 @pytest.mark.parametrize(
     ("path", "node"), [("health/service/db", "ext"), ("catalog/node/ext", "ext"), ("catalog/nodes", "empty")]
 )
-def test_a_query_returns_when_only_a_node_changes(log_format, path, node):
-    _, host = populated(log_format)
+def test_a_query_returns_when_only_a_node_changes(path, node):
+    _, host = populated()
 
     async def run():
         index = (await host.sending("GET", path)).headers["x-consul-index"]
@@ -184,10 +182,8 @@ def test_a_query_returns_when_only_a_node_changes(log_format, path, node):
 class Shared:
     """A node with the services ``shop`` and ``billing``, and a token for ``shop``."""
 
-    def __init__(self, log_format=7):
-        self.site = Site(http=HttpSettings(consul=True))
-        if log_format != 7:
-            self.site.node.cluster.log_format = self.site.node.registry.log_format = log_format
+    def __init__(self, old_log=None):
+        self.site = Site(http=HttpSettings(consul=True), cluster=old_log and old_logs.upgraded(old_log))
         self.admin, self.shop = self.site.token("admin"), self.site.token("register", "shop", "_consul-nodes")
 
     def put(self, token, path, body=None):
@@ -195,10 +191,6 @@ class Shared:
 
     def get(self, path):
         return self.site.ask(f"/v1/{path}", method="GET", **bearer(self.admin)).json()
-
-    def upgrade(self):
-        self.site.node.cluster.log_format = 7
-        self.site.node.cluster.advance(0)
 
     def seen(self, service):
         """The address and metadata of the node of each passing instance, which other protocols must agree on."""
@@ -282,29 +274,13 @@ def test_a_token_without_the_name_for_nodes_registers_only_on_unchanged_nodes():
 
 
 def test_a_check_from_format_6_keeps_its_scope_when_a_token_reports_to_it():
-    shared = Shared(log_format=6)
-    shared.put(shared.shop, "agent/service/register", {"Name": "shop"})
-    assert shared.put(shared.shop, "agent/check/register", {"Name": "disk", "TTL": "1m", "Status": "passing"}) == 200
-    shared.put(shared.admin, "agent/service/register", {"Name": "billing"})
-    assert shared.put(shared.shop, *SHOP_WRITES["address"][:2]) == 403, "format 6 cannot store a scope"
-    shared.site.node.cluster.log_format = 7
-    shared.site.node.cluster.advance(0)
+    shared = Shared("6-check-of-a-token")
     assert shared.put(shared.shop, "agent/check/fail/disk") == 200
     assert (shared.seen("shop"), shared.seen("billing")) == ([], [])
 
 
-def upgraded_with_check(*services):
-    """A cluster in which an admin gave the node ``A`` the critical check ``disk`` while the log had format 6."""
-    shared = Shared(log_format=6)
-    for service in services:
-        shared.put(shared.admin, "agent/service/register", {"Name": service})
-    shared.put(shared.admin, "agent/check/register", {"Name": "disk", "TTL": "1m"})
-    shared.upgrade()
-    return shared
-
-
 def test_a_check_from_format_6_keeps_its_scope_when_a_token_updates_it():
-    shared = upgraded_with_check("shop", "billing")
+    shared = Shared("6-check-of-an-admin")
     disk = {"Node": A, "CheckID": "disk"}
     for path, body, status in (
         ("agent/check/register", {"Name": "disk", "TTL": "1m"}, "critical"),
@@ -339,7 +315,7 @@ SHOP_DISK = {"Node": A, "CheckID": "disk", "ServiceID": "shop"}
     ],
 )
 def test_a_token_removes_a_check_from_format_6_only_if_it_covers_the_node(path, body, status, is_updated):
-    shared = upgraded_with_check("shop", "billing")
+    shared = Shared("6-check-of-an-admin")
     if is_updated:
         assert shared.put(shared.shop, "agent/check/register", {"Name": "disk", "TTL": "2m"}) == 200
     assert shared.put(shared.shop, path, body) == status
@@ -349,26 +325,15 @@ def test_a_token_removes_a_check_from_format_6_only_if_it_covers_the_node(path, 
     assert shared.site.node.registry.nodes.get(A) is None
 
 
-def upgraded_with(*services):
-    """A cluster in which the token for ``shop`` described the node ``ext`` while the log had format 6."""
-    shared, node = Shared(log_format=6), {"Node": "ext", "Address": C, "NodeMeta": {"by": "old"}}
-    assert shared.put(shared.shop, "catalog/register", node) == 200
-    for service in services:
-        assert shared.put(shared.admin, "catalog/register", {**node, "Service": {"Service": service}}) == 200
-    shared.site.node.cluster.log_format = 7
-    shared.site.node.cluster.advance(0)
-    return shared
-
-
 @pytest.mark.parametrize(("path", "expected"), [("register", [B]), ("deregister", [])])
 def test_a_token_still_changes_and_removes_the_node_that_it_wrote_in_format_6(path, expected):
-    shared = upgraded_with("shop")
+    shared = Shared("6-node-of-a-token")
     assert shared.put(shared.shop, f"catalog/{path}", {"Node": "ext", "Address": B}) == 200
     assert [each["Address"] for each in shared.get("catalog/nodes") if each["Node"] == "ext"] == expected
 
 
 def test_a_shared_node_from_format_6_keeps_its_description_for_other_services():
-    shared = upgraded_with("shop", "billing")
+    shared = Shared("6-shared-node")
     assert shared.put(shared.shop, "catalog/register", {"Node": "ext", "Address": B}) == 200
     assert shared.put(shared.shop, "catalog/deregister", {"Node": "ext"}) == 403
     assert (shared.seen("shop"), shared.seen("billing")) == ([(B, None)], [(C, "old")])
@@ -408,9 +373,9 @@ def views_of_the_member(shared):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("path", "log_format"), [("catalog/register", 6), ("catalog/register", 7), ("txn", 7)])
-def test_a_token_that_writes_the_node_of_a_member_moves_only_its_own_service(path, log_format):
-    shared = Shared(log_format)
+@pytest.mark.parametrize("path", ["catalog/register", "txn"])
+def test_a_token_that_writes_the_node_of_a_member_moves_only_its_own_service(path):
+    shared = Shared()
     token = shared.site.token("register", "shop", "consul", "_consul-nodes", token_id="wide")
     before = views_of_the_member(shared)
     bodies = {
@@ -421,17 +386,16 @@ def test_a_token_that_writes_the_node_of_a_member_moves_only_its_own_service(pat
         ],
     }
     assert shared.put(token, path, bodies[path]) == 200
-    shared.upgrade()
     assert views_of_the_member(shared) == before
     assert [row["Service"]["Address"] for row in shared.get("health/service/shop")] == [C]
     assert [record.instance.ip for record in shared.site.node.registry.service("shop")] == [C]
 
 
-@pytest.mark.parametrize(("log_format", "removal"), [(6, 403), (7, 200)])
-def test_a_member_keeps_the_description_that_an_admin_wrote(log_format, removal):
-    shared = Shared(log_format)
-    shared.put(shared.admin, "catalog/register", {"Node": "n1", "Address": B})
-    shared.upgrade()
+@pytest.mark.parametrize(("old_log", "removal"), [("6-node-of-a-member", 403), (None, 200)])
+def test_a_member_keeps_the_description_that_an_admin_wrote(old_log, removal):
+    shared = Shared(old_log)
+    if old_log is None:
+        shared.put(shared.admin, "catalog/register", {"Node": "n1", "Address": B})
     (before,) = views_of_the_member(shared)
     assert B in before
     assert shared.put(shared.shop, "catalog/register", {"Node": "n1", "Address": C}) == 200
@@ -505,23 +469,15 @@ def restored(cluster):
     return new
 
 
-@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("source", ["log", "snapshot", "backup"])
 def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source):
-    cluster, host = populated(log_format=6)
-    b = Host(host.api, B)
-    b.register(ID="web-3")
-    b.put("maintenance?enable=true&reason=kernel")
-    b.put("check/register", {"Name": "load", "TTL": "1m", "Status": "warning"})
-
-    async def register():
-        for number in range(150):
-            await host.sending("PUT", "catalog/register", {"Node": f"e{number}", "Address": C, "NodeMeta": {"n": "1"}})
+    cluster = old_logs.replayed("6-many-nodes")
+    host = Host(Api(cluster["n1"], SETTINGS), A)
 
     def nodes(host):
         return sorted((each["Node"], each["Address"], each["Meta"]) for each in host.get("catalog/nodes"))
 
-    asyncio.run(register())
     before = view_of(host), nodes(host)
     assert len(cluster["n1"].registry.whole_service("_consul-nodes")) == 153
     if source == "snapshot":
@@ -529,7 +485,7 @@ def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source
     if source == "backup":
         cluster = restored(cluster)
         host = Host(Api(cluster["n1"], SETTINGS), A)
-    counts, cluster.log_format = changes_per_entry(cluster), 7
+    counts, cluster.log_format = changes_per_entry(cluster), LOG_FORMAT
     cluster.advance(0)
     while cluster["n1"].registry.unfinished:
         assert source == "backup" or (view_of(host), nodes(host)) == before
@@ -550,32 +506,24 @@ def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source
 
 
 def test_the_memory_scrub_reads_the_nodes_of_format_6():
-    registry = populated(log_format=6)[0]["n1"].registry
+    registry = old_logs.replayed("6-many-nodes")["n1"].registry
     scrub = MemoryScrub(registry)
     assert (scrub.advance(registry.record_count), scrub.finished) == (None, True)
 
 
-def test_a_departure_in_format_6_is_remembered_after_the_upgrade():
-    cluster = LoopbackCluster(log_format=6)
-    api = Api(cluster["n1"], SETTINGS)
-    for address in (A, B):
-        Host(api, address).register()
-    Host(api, A).put("service/deregister/web-1")
-    for cluster.log_format in (6, 7):
-        cluster.advance(0)
+@pytest.mark.parametrize("source", ["log", "snapshot"])
+def test_a_departure_in_format_6_is_remembered_after_the_upgrade(source):
+    cluster = old_logs.replayed("6-departure")
+    if source == "snapshot":
         cluster["n1"].install_snapshot(cluster["n1"])
-        assert Host(api, A).put("service/deregister/web-1").status_code == 404
+    old_logs.upgrade(cluster)
+    cluster["n1"].install_snapshot(cluster["n1"])
+    assert Host(Api(cluster["n1"], SETTINGS), A).put("service/deregister/web-1").status_code == 404
 
 
 def test_a_service_that_version_0_3_converted_is_removed_when_it_dies():
-    cluster = LoopbackCluster(log_format=6)
+    cluster = old_logs.upgraded("6-converted-check")
     a = Host(Api(cluster["n1"], SETTINGS), A)
-    a.register()
-    (record,) = cluster["n1"].registry.service("web")
-    converted = replace(CheckDefinition(type="ttl", ttl_ms=15_000), name=f"service:{WEB['ID']}")
-    commit(cluster, SetChecks(record.key, record.revision, (converted,), record.native))
-    cluster.log_format = 7
-    cluster.advance(0)
     assert addresses(a.api) == [A]
     for ms in (16_000, SETTINGS.consul_remove_after_ms):
         cluster.advance(ms)

@@ -72,25 +72,22 @@ def failing(node, number):
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("log_format", [6, 7])
 @pytest.mark.parametrize("name", WRITES)
-def test_the_reported_outcome_is_true_whichever_proposal_fails(name, log_format):
-    cluster, host = populated(log_format)
+def test_a_write_is_one_proposal_and_changes_nothing_if_that_fails(name):
+    cluster, host = populated()
     before, proposals = view_of(host), failing(cluster["n1"], 0)
     assert put(host, *WRITES[name]).status_code == 200
     after = view_of(host)
-    assert after != before
-    assert len(proposals) == 1 or log_format == 6
-    for number in range(1, len(proposals) + 1):
-        cluster, host = populated(log_format)
-        unchanged = state_of(cluster)
-        failing(cluster["n1"], number)
-        response = put(host, *WRITES[name])
-        assert response.status_code == 503
-        assert response.headers["x-artemis-outcome"] == ("not-applied" if state_of(cluster) == unchanged else "unknown")
-        if number == 1:
-            assert put(host, *WRITES[name]).status_code == 200
-            assert view_of(host) == after
+    assert (after != before, len(proposals)) == (True, 1)
+
+    cluster, host = populated()
+    unchanged = state_of(cluster)
+    failing(cluster["n1"], 1)
+    response = put(host, *WRITES[name])
+    assert (response.status_code, response.headers["x-artemis-outcome"]) == (503, "not-applied")
+    assert state_of(cluster) == unchanged
+    assert put(host, *WRITES[name]).status_code == 200
+    assert view_of(host) == after
 
 
 @pytest.mark.sample(2)
@@ -258,15 +255,14 @@ def test_a_new_service_gets_the_address_that_its_node_has_when_it_is_stored():
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("log_format", [6, 7])
 @pytest.mark.parametrize("percent", [35, 100])
-def test_no_report_fails_for_the_quota(log_format, percent):
-    cluster = LoopbackCluster(log_format=log_format)
+def test_no_report_fails_for_the_quota(percent):
+    cluster = LoopbackCluster()
     node = cluster["n1"]
     host = Host(Api(node, SETTINGS), A)
     host.api.post("/api/registry/register", {"instances": [leased(f"old-{number}") for number in range(10)]})
     asyncio.run(node.propose(SetQuota(Quota(bytes=node.registry.size_bytes * 100 // percent)), timeout_ms=1_000))
-    for verb in ("pass", "pass", "fail") if log_format == 7 else ("pass", "pass"):
+    for verb in ("pass", "pass", "fail"):
         cluster.advance(10_000)
         assert {host.put(f"check/{verb}/service:old-{number}").status_code for number in range(10)} == {200}
         assert [each["Status"] for each in host.get("health/checks/old")] == [
@@ -285,32 +281,3 @@ def test_a_converted_service_that_dies_is_removed(write):
     assert len(host.get("catalog/service/old")) == 1
     cluster.advance(SETTINGS.consul_remove_after_ms)
     assert host.get("catalog/service/old") == []
-
-
-IN_VERSION_0_2 = {
-    "new service",
-    "renamed service",
-    "deregistration",
-    "report",
-    "report to a lease",
-    "maintenance",
-    "end of maintenance",
-}
-
-
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("name", WRITES)
-def test_in_format_5_a_write_works_as_in_version_0_2_or_is_refused_whole(name):
-    cluster = LoopbackCluster(log_format=5)
-    host = Host(Api(cluster["n1"], SETTINGS), A)
-    host.register()
-    host.register(ID="web-2")
-    host.put("service/maintenance/web-1?enable=true")
-    host.api.post("/api/registry/register", {"instances": [leased("old")]})
-    before, proposals = view_of(host), failing(cluster["n1"], 0)
-    response = put(host, *WRITES[name])
-    assert all(each.required_format() <= 5 for each in proposals)
-    if name in IN_VERSION_0_2:
-        assert (response.status_code, view_of(host) != before) == (200, True)
-    elif response.status_code != 200:
-        assert (response.headers["x-artemis-outcome"], proposals) == ("not-applied", [])

@@ -2,7 +2,6 @@
 
 import pytest
 
-from artemis import formats
 from artemis.api.service.events.conversion import instance_row, removal_row
 from tests.support.console import Console
 from tests.support.http import pull_out
@@ -45,11 +44,10 @@ def test_a_crash_is_an_unregistration_with_a_detail(crash, text):
     assert linked.api.get("/api/status/report").json()["findings"] == []
 
 
-@pytest.mark.parametrize(("crash", "log_format"), [(None, None), ("3", formats.CRASHES - 1)])
-def test_an_orderly_stop_and_an_older_format_only_unregister(crash, log_format):
-    linked = LinkedNode(log_format=log_format)
+def test_an_orderly_stop_only_unregisters():
+    linked = LinkedNode()
     linked.add(at("lab", "orders"))
-    assert unregister(linked.api, crash).status_code == 200
+    assert unregister(linked.api, None).status_code == 200
     registry = linked.node.registry
     assert (registry.instance_count, interrupted(linked.api)) == (0, set())
     assert instance_row(registry.history()[-1], 0).event.detail is None

@@ -9,6 +9,7 @@ from artemis import snapshot
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.api.service.slicing import INSTANCE_BYTES, weight
 from artemis.health.commands import CheckResult, Report
+from tests.support import old_logs
 from tests.support.eureka import ID, INSTANCE, ORDERS, listed, register
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -205,16 +206,15 @@ def test_an_instance_that_version_0_2_stored_keeps_working(api):
     assert [(each["url"], each["metadata"]) for each in looked_up(api)] == [("https://h1.test:8443/", {"a": "1"})]
 
 
-def test_nothing_is_lost_during_an_upgrade_from_version_0_2():
-    cluster = LoopbackCluster(log_format=5)
-    api, upgraded = Api(cluster["n1"]), Api(LoopbackCluster()["n1"])
-    for each in (api, upgraded):
-        assert register(each, **TLS_ONLY, asgName="orders-v1").status_code == 204
-    assert shown(api) | {"leaseInfo": None} == shown(upgraded) | {"leaseInfo": None}
-    put(api, f"{PATH}/status?value=OUT_OF_SERVICE")
+def test_a_registration_of_format_5_keeps_its_fields():
+    old, new = Api(old_logs.upgraded("5-eureka-instance")["n1"]), Api(LoopbackCluster()["n1"])
+    assert register(new, **TLS_ONLY, asgName="orders-v1").status_code == 204
+    assert shown(old) | {"leaseInfo": None} == shown(new) | {"leaseInfo": None}
+
+
+def test_an_override_of_format_5_can_be_removed():
+    api = Api(old_logs.upgraded("5-eureka-override")["n1"])
     assert (shown(api)["status"], looked_up(api)) == ("OUT_OF_SERVICE", [])
-    cluster.log_format = 6
-    cluster.advance(1)
     assert api.send("DELETE", f"{PATH}/status").status_code == 200
     assert (shown(api)["status"], len(looked_up(api))) == ("UP", 1)
 

@@ -257,9 +257,8 @@ def test_empty_comes_before_unavailable_and_unavailable_before_the_rules(operati
     assert broken.headers["x-artemis-outcome"] == "not-applied"
 
 
-@pytest.mark.parametrize(("log_format", "outcome"), [(6, "unknown"), (7, "not-applied")])
-def test_a_heartbeat_with_an_outdated_lease_renews_all_or_says_that_it_may_not(log_format: int, outcome: str) -> None:
-    cluster = LoopbackCluster("n1", "n2", log_format=log_format)
+def test_a_heartbeat_with_an_outdated_lease_renews_all_or_none() -> None:
+    cluster = LoopbackCluster("n1", "n2")
     cluster["n2"].follows = False
     api = Api(cluster["n1"])
     both = {"instances": [camel_instance(), camel_instance(instance_id="other")]}
@@ -273,8 +272,8 @@ def test_a_heartbeat_with_an_outdated_lease_renews_all_or_says_that_it_may_not(l
     cluster["n2"].on_applied(lose_the_leader)
     answer = Api(cluster["n2"]).post(HEARTBEAT, both)
     assert answer.json()["responseStatus"]["errorCode"] == "service-unavailable"
-    assert answer.headers["x-artemis-outcome"] == outcome
-    assert cluster["n1"].registry.part(Leases).stats.renewals == (outcome == "unknown")
+    assert answer.headers["x-artemis-outcome"] == "not-applied"
+    assert cluster["n1"].registry.part(Leases).stats.renewals == 0
 
 
 def test_keys_are_accepted_in_camel_case_and_failures_are_keys() -> None:

@@ -165,11 +165,3 @@ def test_the_mode_warn_only_logs_what_it_would_refuse(caplog):
     write = operate("pull-out", instance={"service_id": "b", "instance_id": "1"})
     assert is_acknowledged(api.post(write.path, write.body, authorization=f"Bearer {secret}"))
     assert "token t may not operate 'b': it is limited to services that start with 'a'" in caplog.text
-
-
-@pytest.mark.parametrize(("services", "status"), [(["orders"], 503), ([], 200)])
-def test_no_such_token_is_stored_while_a_member_would_ignore_its_prefixes(services, status):
-    member = LoopbackCluster(log_format=6)["n1"]
-    response = Api(member).post("/api/tokens/create", {"id": "t", "right": "operate", "services": services}, **ADMIN)
-    assert (response.status_code, len(member.registry.tokens)) == (status, int(status == 200))
-    assert status == 200 or "older version" in response.text

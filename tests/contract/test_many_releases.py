@@ -8,6 +8,7 @@ from artemis.api.service.traffic.former_groups import KEPT_MAX
 from artemis.management.edits import Begin, End, Manage, PutLink, PutMembers, PutTags
 from artemis.management.model import GroupKey
 from artemis.weights import CANARY
+from tests.support import old_logs
 from tests.support.life_cycles import ARTEMIS, JAVA, weigh
 from tests.support.linked_node import SETTINGS, LinkedNode, at
 from tests.support.work import bytecodes
@@ -167,6 +168,7 @@ def test_a_rule_that_is_already_too_large_can_be_changed_and_shrinks(log_format,
             edit for zone in ZONES for edit in weigh(GroupKey("orders", "lab", zone, group(number)), weight, CANARY)
         ]
         service.linked.commit(Manage(tuple(edits), ARTEMIS))
+    old_logs.upgrade(service.linked.cluster)
     service.number = count
     service.linked.add(*instances(count - 1), *instances(count))
     if first == "rollback":

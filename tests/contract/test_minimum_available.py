@@ -4,7 +4,6 @@ import json
 
 import httpx
 import pytest
-from msgspec.structs import replace
 
 from artemis.client import BelowMinimum, InvalidInput, Machine, Unavailable, traffic
 from tests.support.applying import Site
@@ -131,19 +130,6 @@ def test_a_token_learns_nothing_of_other_services(site):
     assert "would keep" not in site.run("pull-out billing i1 --reason patch --min-available 2", code=4)
     site.run("pull-out orders i1 --reason patch --min-available 2")
     assert list(site.lookup("orders")) == ["i2", "i3"]
-
-
-@pytest.mark.parametrize(("format_cap", "cause"), [(9, "upgrade_hold"), (10, "version 0.7.0 on every member")])
-def test_the_condition_is_refused_until_the_upgrade_is_final(site, monkeypatch, format_cap, cause):
-    site.use_log_format(9)
-    register(site)
-    monkeypatch.setattr(site.node, "serving_status", lambda: replace(site.node.status(), format_cap=format_cap))
-    for option in ("--dry-run", "--wait 1h"):
-        assert cause in site.run(f"{COMMAND} 1 {option}", code=2)
-    assert list(site.lookup("billing")) == ["i1", "i2"]
-    site.finish_upgrade()
-    site.run(f"{COMMAND} 1")
-    assert list(site.lookup("billing")) == ["i2"]
 
 
 def at(name, port=80, weight="1", ip="10.0.1.2", **fields):

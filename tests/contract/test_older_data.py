@@ -8,6 +8,7 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.console.pages import PAGES
+from tests.support import old_logs
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register, unregister
@@ -32,7 +33,7 @@ READS = [
 
 
 def node_with_data_of(log_format: int, how: str) -> Api:
-    """A node that has applied each kind of change in ``log_format``."""
+    """A node that has applied each kind of change in ``log_format``, and then the upgrade."""
     cluster = LoopbackCluster("n1", "n2", log_format=log_format)
     node = cluster["n1"]
     stays, moved, gone, silent = (
@@ -46,16 +47,14 @@ def node_with_data_of(log_format: int, how: str) -> Api:
     ):
         asyncio.run(node.propose(command, timeout_ms=1_000))
     cluster.advance(2_000)
-    if how != "not upgraded":
+    if how == "from a snapshot":
         node.install_snapshot(cluster["n2"])
-    if how == "upgraded":
-        cluster.log_format = LoopbackCluster().log_format
-        cluster.advance(1)
+    old_logs.upgrade(cluster)
     return Api(node, HttpSettings(region_id="lab", consul=True, allowed_hosts=("node.test",)))
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("how", ["not upgraded", "from a snapshot", "upgraded"])
+@pytest.mark.parametrize("how", ["from the log", "from a snapshot"])
 @pytest.mark.parametrize("log_format", [2, 5])
 def test_every_reader_of_changes_works(log_format: int, how: str) -> None:
     api = node_with_data_of(log_format, how)

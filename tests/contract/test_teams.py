@@ -387,21 +387,9 @@ def test_a_backup_holds_the_teams(site):
     assert backup.digest(found) == backup.digest(registry)
     site.run("team delete shop")
     assert backup.digest(found) != backup.digest(registry)
-    found.start_new_cluster(found.log_format, NOW_MS)
+    found.start_new_cluster(NOW_MS)
     site.cluster.restore(found, NOW_MS)
     assert FULL in register(site, "cart", "c").text
-
-
-def test_before_the_upgrade_is_finished_there_are_no_teams(site):
-    site.use_log_format(10)
-    write(Path("files"), teams=[{"name": "shop", "services": ["shop-"]}])
-    for line in (SHOP, "team delete shop", "apply -f files --dry-run"):
-        assert "version 0.8.0 on every member" in site.run(line, 2)
-    assert [row[0] for row in table(site, "team list")] == ["TEAM", "-"]
-    register(site, "cart", "a")
-    site.finish_upgrade()
-    site.run(f"{SHOP} --share 0%")
-    assert FULL in register(site, "cart", "b").text
 
 
 # Permissions

@@ -13,9 +13,7 @@ from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.identity.tokens import FORMER_SECRETS_MAX
 from artemis.auth.tokens import ExtendedToken, PutExtendedToken, UseTokens
-from tests.support.http import ADMIN, Api
 from tests.support.identity import Company
-from tests.support.loopback import LoopbackCluster
 from tests.support.replica import frozen_bytes
 
 HOUR_MS = 3_600_000
@@ -221,20 +219,6 @@ def test_a_snapshot_keeps_tokens_and_issuers(site):
     restored = snapshot.decode(frozen_bytes(site.node.registry))
     assert restored == site.node.registry
     assert restored.state_digest() == site.node.registry.state_digest()
-
-
-def test_during_an_upgrade_only_what_older_members_would_ignore_has_to_wait():
-    node = LoopbackCluster("n1", log_format=8)["n1"]
-    api = Api(node)
-
-    def required_format(verb, **fields):
-        api.send("POST", f"/api/tokens/{verb}", body={"id": "shop", **fields}, headers=ADMIN).raise_for_status()
-        return node.proposed[-1].required_format()
-
-    assert required_format("create", right="operate", services=["shop-"], locks=["shop/"]) == 7
-    assert [required_format("update", days=1), required_format("rotate")] == [9, 9]
-    assert required_format("create", right="operate", exact_services=["pay"]) == 9
-    assert required_format("create", right="read", read_services=["pay"]) == 9
 
 
 KEY_NAMES = st.text("ab/", min_size=1, max_size=4)

@@ -140,7 +140,7 @@ class Run:
     def restore(self):
         """Start a new cluster from a backup. Its first entry has no proposals."""
         for member in self.members:
-            member.registry.start_new_cluster(member.registry.log_format, NOW_MS + member.clock_ms)
+            member.registry.start_new_cluster(NOW_MS + member.clock_ms)
         self.apply()
 
     def apply(self, *commands):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from artemis import snapshot
 from artemis.catalog.commands import Quota, Register, Renew, SetQuota, Unregister
 from artemis.changes import ALL_SOURCES, IMPORTED, OWN, Compacted
-from artemis.commands import LOG_FORMAT, Proposal
+from artemis.commands import Proposal
 from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
@@ -156,7 +156,7 @@ class Run:
     def restore_backup(self):
         self.registry, self.peer, self.twin = (snapshot.decode(frozen_bytes(each)) for each in self.registries())
         for each in self.registries():
-            each.start_new_cluster(LOG_FORMAT, 0)
+            each.start_new_cluster(0)
         self.peer = snapshot.decode(frozen_bytes(self.peer))
         self.confirmed_ms.clear()
         self.seen["restore"] += bool(self.copies)

@@ -11,7 +11,7 @@ from artemis.api.service.discovery.routing import RoutingTable, State
 from artemis.api.service.reports import counts, service_health
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.catalog.commands import Register, Registration, Renew, Unregister
-from artemis.commands import LOG_FORMAT, Proposal
+from artemis.commands import Proposal
 from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
@@ -72,7 +72,7 @@ class Scenario(LinkedNode):
             self.node._registry = snapshot.decode(frozen_bytes(self.node.registry))
         if self.random.random() < 0.005:
             restored = snapshot.decode(frozen_bytes(self.node.registry))
-            restored.start_new_cluster(LOG_FORMAT, 0)
+            restored.start_new_cluster(0)
             self.cluster.restore(restored, NOW_MS + len(self.cluster.log) * 1_000_000)
 
     def recount(self, region):

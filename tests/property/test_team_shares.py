@@ -431,7 +431,7 @@ def test_the_counters_follow_primaries_and_the_restore_of_a_backup(seed):
         assert_counters(replica.registry)
         if number % 50 == 49:
             teams = replica.registry.teams.by_name
-            replica.registry.start_new_cluster(LOG_FORMAT, 0)
+            replica.registry.start_new_cluster(0)
             assert_counters(replica.registry)
             replica.registry = copy_of(replica).registry
             assert replica.registry.teams.by_name == teams

@@ -5,7 +5,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from artemis import losses, snapshot
+from artemis import backup, losses, snapshot
+from artemis.commands import LOG_FORMAT
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
@@ -17,7 +18,7 @@ from tests.support.replica import frozen_bytes, instance, unregister
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 MONTH_MS = 30 * DAY_MS
-TRANSITIONS = ["upgrade", "restore of 9", "restore at 9", "restore of 10"]
+TRANSITIONS = ["upgrade", "restore of 9", "restore of 10"]
 
 
 class Member(CheckedReplica):
@@ -56,9 +57,10 @@ class Member(CheckedReplica):
     def undergo(self, transition):
         if transition != "upgrade":
             self.restart()
-            self.registry.start_new_cluster(9 if transition == "restore at 9" else 10, NOW_MS)
+            saved = backup.Backup(backup.Label("lab", "n1", "0.6.0", NOW_MS), self.registry, b"")
+            backup.initial_state(saved)
             self.restart()
-        self.log_format = 10
+        self.log_format = LOG_FORMAT
         self.entry()
 
     def lost(self):

@@ -13,10 +13,10 @@ from artemis.consensus.messages import IntroductionReply
 from artemis.errors import Unavailable
 from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.directed import (
+    cluster_without_id,
     engine_of,
     followers_of,
     leader_of,
-    legacy_cluster,
     names_on,
     new_cluster,
     settle,
@@ -142,7 +142,7 @@ def test_the_state_may_come_before_the_names_of_the_founders(monkeypatch: pytest
     A member admitted at that point would record itself as the only founder. Its next start would then fail, because the
     stored members differ from the configured ones.
     """
-    cluster = legacy_cluster("state before names")
+    cluster = cluster_without_id("state before names")
     assert write(cluster, "n1", "a")
     held: list[tuple[Bootstrap, str, IntroductionReply]] = []
     heard = Bootstrap.on_introduction_reply
@@ -187,7 +187,7 @@ def test_a_rejoining_member_hears_of_all_before_it_has_a_vote() -> None:
 
     If it voted again in that term, two candidates could each collect a quorum, and the term would have two leaders.
     """
-    cluster = legacy_cluster("lost vote", members=5)
+    cluster = cluster_without_id("lost vote", members=5)
     assert write(cluster, "n1", "a")
     leader = leader_of(cluster)
     candidate, voter, *rest = followers_of(cluster)
@@ -222,7 +222,7 @@ def test_a_rejoining_member_hears_of_all_before_it_has_a_vote() -> None:
 
 def test_other_settings_do_not_change_the_members() -> None:
     """Else each of two halves of a cluster could see a majority."""
-    cluster = legacy_cluster("members")
+    cluster = cluster_without_id("members")
     for name in cluster.members:
         cluster.kill(name)
         cluster.machines[name].peers = ("n1", "n2", "n3", "n4", "n5")

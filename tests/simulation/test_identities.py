@@ -11,11 +11,11 @@ from artemis.consensus.credentials import Credentials
 from artemis.consensus.messages import Introduction
 from artemis.errors import InvalidInput
 from tests.simulation.harness.directed import (
+    cluster_without_id,
     converge,
     engine_of,
     followers_of,
     leader_of,
-    legacy_cluster,
     names_on,
     new_cluster,
     settle,
@@ -44,7 +44,7 @@ def isolate(cluster, *names):
 
 def disk_of_a_former_cluster(name, *, has_id=True):
     """The data of ``name`` in a cluster n1-n3 that wrote more than any cluster of these tests."""
-    former = settled_cluster("former") if has_id else legacy_cluster("former")
+    former = settled_cluster("former") if has_id else cluster_without_id("former")
     assert all(write(former, "n1", f"former-{number}") for number in range(40))
     former.world.run_for(3)
     former.kill(name)
@@ -69,7 +69,7 @@ def test_each_bootstrap_draws_an_id_that_all_members_keep():
 
 
 def test_an_existing_cluster_gets_its_id_once_all_members_can_read_it():
-    cluster = legacy_cluster("upgrade")
+    cluster = cluster_without_id("upgrade")
     assert write(cluster, "n1", "a")
     away = followers_of(cluster)[0]
     cluster.kill(away)
@@ -85,7 +85,7 @@ def test_an_existing_cluster_gets_its_id_once_all_members_can_read_it():
 
 
 def test_a_member_that_missed_the_id_is_recognised_by_its_journal():
-    cluster = legacy_cluster("missed")
+    cluster = cluster_without_id("missed")
     away = followers_of(cluster)[0]
     cluster.kill(away)
     cluster.settings.upgraded_at = 0.0
@@ -96,7 +96,7 @@ def test_a_member_that_missed_the_id_is_recognised_by_its_journal():
 
 
 def test_a_member_that_was_removed_before_the_id_is_still_told():
-    cluster = legacy_cluster("left before the id")
+    cluster = cluster_without_id("left before the id")
     leader, away = leader_of(cluster), followers_of(cluster)[0]
     cluster.kill(away)
     assert changed(cluster, leader, "remove", away) is None
@@ -277,11 +277,11 @@ def test_a_name_that_was_added_by_mistake_can_be_added_again():
 
 
 def test_a_cluster_without_an_id_says_when_a_name_can_be_used_again():
-    cluster = legacy_cluster("no reuse")
+    cluster = cluster_without_id("no reuse")
     leave(cluster, "n3")
     refused = changed(cluster, "n1", "add", "n3")
     assert isinstance(refused, InvalidInput)
-    assert "once all members run version 0.3.0" in refused.message
+    assert "once the leader has heard from all members" in refused.message
     cluster.settings.upgraded_at = 0.0
     cluster.world.run_for(1)
     add_again(cluster, "n3", via="n1")

@@ -12,11 +12,11 @@ from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from tests.simulation.harness.cluster import Cluster
 from tests.simulation.harness.directed import (
+    cluster_without_id,
     converge,
     engine_of,
     followers_of,
     leader_of,
-    legacy_cluster,
     names_on,
     settle,
     settled_cluster,
@@ -181,7 +181,7 @@ def test_a_removed_member_is_told_when_it_returns() -> None:
 
 def test_a_member_that_leaves_before_it_has_the_log_is_told() -> None:
     """After a restart it only knows the founders, and they are gone."""
-    cluster = legacy_cluster("short log", members=1)
+    cluster = cluster_without_id("short log", members=1)
     join(cluster, "n2")
     leave(cluster, "n1")
     assert changed(cluster, "n2", "add", "n3") is None

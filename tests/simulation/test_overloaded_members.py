@@ -77,24 +77,10 @@ def test_a_slow_member_evicts_nobody_and_the_hold_ends_with_the_overload(members
     assert cluster.world.run_until_true(lambda: not application.is_listed(), within=2 * TTL_S)
 
 
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(
-    ("log_format", "evidence", "causes"),
-    [
-        (7, Evidence("cpu", everything=True), []),
-        (8, Evidence("lag", (Renewal(key("s", "a")),)), ["unknown"]),
-        (8, Evidence("cpu", origins=(1,)), ["unknown"]),
-        (8, Evidence("throttled", origins=(1, 2)), ["unknown"]),
-        (8, Evidence("throttled", origins=(1,)), []),
-        (9, Evidence("lag", (Renewal(key("s", "a")),)), ["lag"]),
-        (9, Evidence("lag", (Renewal(key("s", "unknown")),)), []),
-    ],
-)
-def test_a_report_is_as_precise_as_the_log_format_allows(log_format, evidence, causes):
-    cluster = quick_cluster("upgrading")
+@pytest.mark.parametrize(("instance_id", "causes"), [("a", ["lag"]), ("unknown", [])])
+def test_a_report_is_stored_only_if_it_concerns_a_lease(instance_id, causes):
+    cluster = quick_cluster("reporting")
     engine = Application(cluster, followers_of(cluster)[0]).engine
-    engine.state.registry.log_format, log_format = log_format, engine.state.registry.log_format
-    engine.proposals.report_overload(engine.node_id, evidence)
-    engine.state.registry.log_format = log_format
+    engine.proposals.report_overload(engine.node_id, Evidence("lag", (Renewal(key("s", instance_id)),)))
     cluster.world.run_for(1)
     assert [each.cause for each in cluster.engine(leader_of(cluster)).state.registry.overloaded] == causes

@@ -8,11 +8,11 @@ from artemis.api.service.reports.health import upgrade_findings
 from artemis.commands import LOG_FORMAT
 from artemis.errors import Unavailable
 from artemis.losses import DismissLosses
-from artemis.upgrade_hold import RELEASE_FORMATS
+from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from tests.simulation.harness import damage
 from tests.simulation.harness.directed import converge, engine_of, followers_of, leader_of, new_cluster, settle, write
 
-HELD = RELEASE_FORMATS["0.6.0"]
+HELD = PREVIOUS_FORMAT
 
 
 def held_cluster(seed, holds):
@@ -69,9 +69,9 @@ def disturb(cluster, rng):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("size", [1, 3, 5])
-def test_the_format_is_that_of_the_oldest_hold_until_the_last_one_is_removed(size, seed):
+def test_the_format_is_kept_until_the_last_hold_is_removed(size, seed):
     rng = Random(f"{size} {seed}")
-    holds = [HELD, *(rng.choice([None, None, *RELEASE_FORMATS.values()]) for _ in range(size - 1))]
+    holds = [HELD, *(rng.choice([None, HELD]) for _ in range(size - 1))]
     rng.shuffle(holds)
     cluster = held_cluster(f"hold {size} {seed}", holds)
     written = []
@@ -103,13 +103,16 @@ def test_a_hold_outlasts_its_members_outage_and_can_move_to_another_member():
     assert stored_formats(cluster) == {HELD}
     for name in cluster.members:
         assert findings_of(cluster, name) == {
-            ("upgrade-held", None): "the upgrade is held, so you can roll back to version 0.6.0. To finalize it, remove"
-            " upgrade_hold from n2, and reload or restart"
+            (
+                "upgrade-held",
+                None,
+            ): f"the upgrade is held, so you can roll back to version {PREVIOUS_RELEASE}."
+            " To finalize it, remove upgrade_hold from n2, and reload or restart"
         }
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("holds", [[HELD, None, None], [None, HELD, HELD], [HELD] * 3, [7, 8, HELD]], ids=str)
+@pytest.mark.parametrize("holds", [[HELD, None, None], [None, HELD, HELD], [HELD] * 3], ids=str)
 def test_a_held_cluster_finds_a_member_whose_state_has_diverged(holds):
     cluster = held_cluster("diverged", holds)
     assert write(cluster, "n1", "a")
@@ -117,11 +120,14 @@ def test_a_held_cluster_finds_a_member_whose_state_has_diverged(holds):
     assert cluster.world.run_until_true(lambda: engine.digests.quarantined is not None, within=5)
 
 
-def test_a_write_that_needs_a_newer_format_names_the_hold_at_every_member():
-    cluster = held_cluster("refused", [8, HELD, None])
+def test_a_write_that_needs_a_newer_format_names_the_hold_at_every_member(monkeypatch):
+    monkeypatch.setattr(DismissLosses, "since_format", LOG_FORMAT)
+    cluster = held_cluster("refused", [HELD, None, None])
     outcomes = []
     for engine in cluster.engines():
-        with pytest.raises(Unavailable, match="requires log format 9, but upgrade_hold on n1 keeps format 8") as raised:
+        with pytest.raises(
+            Unavailable, match=f"format {LOG_FORMAT}, but upgrade_hold on n1 keeps format {HELD}"
+        ) as raised:
             engine.proposals.propose(DismissLosses(("a",)), None, 1_000, outcomes.append)
         assert raised.value.definite
     set_hold(cluster, "n1", None)
@@ -149,16 +155,7 @@ def test_a_late_hold_says_so_and_harms_nothing(restarts):
     for engine in cluster.engines():
         assert list(findings_of(cluster, engine.node_id)) == [("upgrade-hold-late", "n1")]
         assert engine.digests.verified_index > index
-        assert engine.readiness.status().format_cap == LOG_FORMAT
-
-
-def test_a_hold_that_is_late_for_its_release_keeps_the_way_back_to_a_later_one():
-    cluster = held_cluster("partly late", [HELD])
-    set_hold(cluster, "n1", RELEASE_FORMATS["0.5.0"])
-    rest(cluster)
-    findings = findings_of(cluster, "n1")
-    assert "log format 9, which version 0.5.0 cannot read" in findings["upgrade-hold-late", "n1"]
-    assert "roll back to version 0.6.0" in findings["upgrade-held", None]
+        assert engine.digests.announced_format == LOG_FORMAT
 
 
 def test_an_uncommitted_entry_in_the_new_format_makes_a_hold_late():
@@ -195,12 +192,3 @@ def test_a_member_that_has_missed_the_finalization_promises_no_rollback(is_empty
     cluster.start(absent)
     cluster.world.run_for(2)
     assert not findings_of(cluster, absent)
-
-
-def test_a_hold_that_is_newer_than_the_data_promises_no_rollback():
-    cluster = held_cluster("too new", [HELD, 8, None])
-    cluster.kill("n2")  # keeps format 8, like a member that still runs 0.5.0
-    cluster.world.run_for(5)
-    (message,) = findings_of(cluster, "n1").values()
-    assert "Name the version that you are leaving" in message
-    assert "you can roll back" not in message

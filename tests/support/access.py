@@ -46,9 +46,10 @@ class Site:
         own: Token | None = None,
         audit: AuditLog | None = None,
         http: HttpSettings | None = None,
+        cluster: LoopbackCluster | None = None,
         **settings: Any,
     ) -> None:
-        self.cluster = LoopbackCluster("n1")
+        self.cluster = cluster or LoopbackCluster("n1")
         self.node = self.cluster["n1"]
         self.now_ms = NOW_MS
         self.url = "http://node.test"

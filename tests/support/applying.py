@@ -35,12 +35,10 @@ class Site(LinkedNode):
         self.before_request = lambda request: None
 
     def use_log_format(self, log_format):
-        """Start again with an empty cluster that uses this format, as during a rolling upgrade."""
+        """Start again with an empty cluster that uses this format."""
         self.cluster = LoopbackCluster("n1", log_format=log_format)
         self.node = self.cluster["n1"]
         self.api = Api(self.node, SETTINGS)
-        self.post("keys/put", key="first", value="")  # a cluster without writes would wait for a newer format
-        self.post("keys/delete", key="first")
 
     def finish_upgrade(self):
         self.cluster.log_format = LOG_FORMAT

@@ -67,8 +67,8 @@ def leased(name, **fields):
     return snake_instance("old", name, metadata={"consul.agent": ""}, **fields)
 
 
-def populated(log_format=7):
-    cluster = LoopbackCluster("n1", "n2", log_format=log_format)
+def populated():
+    cluster = LoopbackCluster("n1", "n2")
     api = Api(cluster["n1"], SETTINGS)
     host = Host(api, A)
     for path, body in (

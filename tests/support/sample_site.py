@@ -48,8 +48,8 @@ class Run(NamedTuple):
 class Site:
     """A node that can go back to the state after ``SETUP``, and fail a proposal."""
 
-    def __init__(self, log_format):
-        self.cluster = LoopbackCluster("n1", "n2", log_format=log_format, region_id="local")
+    def __init__(self):
+        self.cluster = LoopbackCluster("n1", "n2", region_id="local")
         self.node = self.cluster["n1"]
         deployment = of_http_settings("n1", SETTINGS)
         deployment.links = Links()
@@ -57,7 +57,7 @@ class Site:
         self._empty, self._session_numbers = self._snapshot(), count(1)
         self._real_propose, self.node.propose = self.node.propose, self._propose
         self.cluster["n2"].follows = False
-        for write in (each for each in SETUP if each.since_format <= log_format):
+        for write in SETUP:
             run = self.send(write)
             assert run.reported == "applied", f"{write}: {run.response.text}"
             if write.path == "/api/regions/export":

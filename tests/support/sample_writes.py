@@ -19,8 +19,6 @@ class Write(NamedTuple):
     method: str
     path: str
     body: object = None
-    since_format: int = 6
-    """The oldest log format with which the tests send this request."""
     note: str = ""
     """A label that distinguishes this request from others to the same path."""
 
@@ -46,7 +44,7 @@ def consul(path, body=None, **others):
 
 
 def coordinate(path, note="", **body):
-    return post(path, body, since_format=7, note=note)
+    return post(path, body, note=note)
 
 
 def order(name, **fields):
@@ -103,8 +101,8 @@ LINK = {"routeRuleId": 1, "groupId": 1}
 
 SETUP = [
     # The first write of a key has revision 2.
-    *(coordinate("keys/put", key=key, value="AA==")._replace(since_format=9) for key in ("undone", "old", "old")),
-    post("registry/register", {"instances": [snake_instance("billing-job", "a", lease_ttl_ms=1_000)]}, since_format=9),
+    *(coordinate("keys/put", key=key, value="AA==") for key in ("undone", "old", "old")),
+    post("registry/register", {"instances": [snake_instance("billing-job", "a", lease_ttl_ms=1_000)]}),
     post("registry/register", {"instances": [order("a"), order("b", group_id="next"), order("c", checks=TTL_CHECK)]}),
     post("registry/register.json", {"instances": [java("a"), java("b")]}),
     operate("pull-out", machine={"ip": "10.9.9.9"}),
@@ -116,9 +114,9 @@ SETUP = [
     manage("group/insert-groups", groups=[group("spare")]),
     manage("group/insert-service-instances", serviceInstances=[java("logical")]),
     post("tokens/create", {"id": "ci", "right": "read"}),
-    post("issuers/add", issuer("corp"), since_format=9),
-    post("teams/set", {"name": "shop", "services": ["shop"], "share": "50%"}, since_format=11),
-    post("hosts/declare", {"name": "old-host", "address": "10.0.7.1"}, since_format=12),
+    post("issuers/add", issuer("corp")),
+    post("teams/set", {"name": "shop", "services": ["shop"], "share": "50%"}),
+    post("hosts/declare", {"name": "old-host", "address": "10.0.7.1"}),
     post("regions/export", {"name": "eu", "all": True}),
     post("regions/import", invitation("eu")),
     post("regions/import", invitation("asia")),
@@ -139,7 +137,7 @@ SETUP = [
 ]
 
 REGISTRY = [
-    post("lost-services/dismiss", {"service_ids": ["billing-job"]}, since_format=9),
+    post("lost-services/dismiss", {"service_ids": ["billing-job"]}),
     post("registry/register", {"instances": [order("a", port=81), order("new")]}),
     post("registry/register", {"instances": [order("new", checks=TTL_CHECK), order("plain")]}, note="with checks"),
     post("registry/heartbeat", {"instance_keys": [snake_key(order("a")), snake_key(order("b"))]}),
@@ -187,25 +185,25 @@ MANAGEMENT = [
     manage("canary/update-canary-ips", serviceId="orders", appId="1", canaryIps=["10.0.0.1"]),
 ]
 OF_HOSTS = [
-    post("hosts/declare", {"name": "db-host", "address": "10.0.7.2", "metadata": {"rack": "r7"}}, since_format=12),
-    post("hosts/undeclare", {"name": "old-host"}, since_format=12),
+    post("hosts/declare", {"name": "db-host", "address": "10.0.7.2", "metadata": {"rack": "r7"}}),
+    post("hosts/undeclare", {"name": "old-host"}),
 ]
 
 ADMINISTRATION = [
     post("tokens/create", {"id": "new", "right": "read"}),
     post("tokens/create", {"id": "ci", "right": "operate"}, note="again"),
-    post("tokens/update", {"id": "ci", "locks": ["ci/"]}, since_format=9),
-    post("tokens/rotate", {"id": "ci"}, since_format=9),
+    post("tokens/update", {"id": "ci", "locks": ["ci/"]}),
+    post("tokens/rotate", {"id": "ci"}),
     post("tokens/delete", {"id": "ci"}),
-    post("issuers/add", issuer("pods"), since_format=9),
-    post("issuers/remove", {"name": "corp"}, since_format=9),
-    post("teams/set", {"name": "orders", "exact_services": ["orders"], "keys": ["config/"]}, since_format=11),
-    post("teams/set", {"name": "shop", "share": "1%"}, since_format=11, note="share"),
-    post("teams/delete", {"name": "shop"}, since_format=11),
+    post("issuers/add", issuer("pods")),
+    post("issuers/remove", {"name": "corp"}),
+    post("teams/set", {"name": "orders", "exact_services": ["orders"], "keys": ["config/"]}),
+    post("teams/set", {"name": "shop", "share": "1%"}, note="share"),
+    post("teams/delete", {"name": "shop"}),
     *OF_HOSTS,
     post("regions/export", {"name": "us", "all": True}),
     post("regions/export", {"name": "eu", "services": ["orders"], "update": True}, note="update"),
-    post("regions/export", {"name": "eu", "rotate": True}, since_format=7, note="rotate"),
+    post("regions/export", {"name": "eu", "rotate": True}, note="rotate"),
     post("regions/import", {"region": "eu", "urls": [], "token": "t" * 20}, note="secret"),
     post("regions/unexport", {"name": "eu"}),
     post("regions/import", invitation("us")),
@@ -244,19 +242,18 @@ CONSUL = [
     consul("catalog/deregister", {"Node": "external"}),
     consul("catalog/deregister", {"Node": "external", "ServiceID": "a"}, note="a service"),
     consul("catalog/deregister", {"Node": "external", "CheckID": "disk"}, note="a check"),
-    consul("kv/new?flags=1", "value", since_format=7),
-    consul(f"kv/new?acquire={HOLDER}", "value", since_format=7),
-    Write("DELETE", "/v1/kv/config?recurse", since_format=7),
-    consul("session/create", {"Name": "job", "TTL": "15s", "ServiceChecks": [{"ID": "service:one"}]}, since_format=7),
-    consul(f"session/renew/{HOLDER}", since_format=7),
-    consul(f"session/destroy/{HOLDER}", since_format=7),
+    consul("kv/new?flags=1", "value"),
+    consul(f"kv/new?acquire={HOLDER}", "value"),
+    Write("DELETE", "/v1/kv/config?recurse"),
+    consul("session/create", {"Name": "job", "TTL": "15s", "ServiceChecks": [{"ID": "service:one"}]}),
+    consul(f"session/renew/{HOLDER}"),
+    consul(f"session/destroy/{HOLDER}"),
     consul(
         "txn",
         [
             {"KV": {"Verb": "set", "Key": "new", "Value": "AA=="}},
             {"Service": {"Verb": "set", "Node": "external", "Service": {"ID": "c", "Service": "db"}}},
         ],
-        since_format=7,
     ),
 ]
 COORDINATION = [
@@ -268,7 +265,6 @@ COORDINATION = [
                 {"region_id": "local", "service_id": "billing", "instance_id": "b", "remove": True},
             ]
         },
-        since_format=7,
     ),
     coordinate(
         "apply",
@@ -286,7 +282,7 @@ COORDINATION = [
     coordinate("sessions/close", id=HOLDER),
     coordinate("locks/acquire", name="other", session=WAITER),
     coordinate("locks/release", name="cron", session=HOLDER),
-    coordinate("locks/detach", name="bound", session=HOLDER)._replace(since_format=9),
+    coordinate("locks/detach", name="bound", session=HOLDER),
     coordinate("locks/revoke", name="cron"),
     coordinate("locks/revoke", "by force", name="cron", force=True),
     coordinate("primaries/enable", service_id="orders"),
@@ -294,9 +290,9 @@ COORDINATION = [
     coordinate("primaries/move", service_id="billing"),
     coordinate("keys/put", key="new", value="AA==", expected_revision=0),
     coordinate("keys/delete", prefix="config/"),
-    coordinate("keys/undo", revision=2)._replace(since_format=9),
-    coordinate("keys/restore", prefix="old", revision=2)._replace(since_format=10),
-    coordinate("keys/purge", key="old")._replace(since_format=9),
+    coordinate("keys/undo", revision=2),
+    coordinate("keys/restore", prefix="old", revision=2),
+    coordinate("keys/purge", key="old"),
     coordinate(
         "keys/transaction",
         conditions=[{"key": "new", "revision": 0}],

@@ -149,6 +149,7 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
     digest = backup.digest(found.registry)
     former_version = hold_for(found.registry.log_format)
     beginning = backup.initial_state(found, config.held_format)
+    migrated_digest = backup.digest(found.registry)  # a newer format may store the same data differently
     del found
     gc.collect()  # reading back builds a second registry, and the machine may have room for only one
     try:
@@ -164,7 +165,7 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
                 rng=random.SystemRandom(),
                 wall_ms=int(time.time() * 1000),
             )
-            if backup.digest(registry) != digest:
+            if backup.digest(registry) != migrated_digest:
                 raise CommandError(f"data_dir = {config.data_dir}: differs from {file} after it was written")
     except InvalidInput as exc:
         advice = "; --replace moves the existing data aside" if exc.field == "data_dir" else ""

@@ -18,7 +18,7 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.catalog.copies import mark_of
 from artemis.model import InstanceKey
 from artemis.region_ids import exported_key, imported_key
-from artemis.regions.commands import IMPORT_BYTES_MAX, Mark, MarkImported, RemoteMark
+from artemis.regions.commands import IMPORT_BYTES_MAX, Mark, RemoteMark
 
 READ_INTERVAL_S = 1.0
 """Minimum time between two reads of all marks. In a mass failure they change with every log entry."""
@@ -51,8 +51,6 @@ class MarkFollower:
 
         Raises ``LinkError``.
         """
-        if self._node.registry.log_format < MarkImported.since_format:
-            return
         if self._marks:  # a put replaces the record, and so drops its mark
             self._unchecked.update(self._marks.keys() & [key_of(change.instance) for change in head.changes])
         self.is_outdated = head.marks != self._digest

@@ -91,7 +91,7 @@ class Head(Versioned, omit_defaults=True):
     urls: Annotated[list[str], Meta(max_length=100)]
     changes: Annotated[list[ExportChange], Meta(max_length=PAGE_CHANGES_MAX)]
     marks: _Digest = ""
-    """The digest of the exporter's marks. Left out if it has none, as version 0.3.0 always does."""
+    """The digest of the exporter's marks. Left out if it has none."""
 
 
 class MarksPage(Struct):

@@ -31,7 +31,6 @@ from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.errors import QuotaExceeded, StateConflict
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.errors import ArtemisError, Unavailable
-from artemis.transactions import Transaction
 
 PATIENCE_MS = 7_000
 """How long a request waits for a leader, unless it names a timeout. It is Consul's ``rpc_hold_timeout``."""
@@ -104,8 +103,7 @@ class Coordination:
 
     async def retrying(self, deadline: Deadline, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry ``attempt`` until the deadline while it raises ``Unavailable`` without having taken effect, as when
-        there is no leader. Give up at once if the node is stopping, or is ready but the cluster's log format does not
-        support transactions yet."""
+        there is no leader. Give up at once if the node is stopping."""
         clock = asyncio.get_running_loop().time
         started_at = clock()
         left = deadline.remaining(self._deps.node)
@@ -113,10 +111,8 @@ class Coordination:
             try:
                 return await attempt()
             except Unavailable as exc:
-                is_upgrading = self._deps.layer.catalog.log_format < Transaction.since_format
-                is_final = self._deps.layer.wakeups.is_draining or (is_upgrading and self._deps.node.status().ready)
                 last_attempt_at = started_at + left.extended_ms(self._deps.node) / 1000 - 2 * RETRY_S
-                if not exc.definite or is_final or clock() >= last_attempt_at:
+                if not exc.definite or self._deps.layer.wakeups.is_draining or clock() >= last_attempt_at:
                     raise
             await asyncio.sleep(RETRY_S)
 

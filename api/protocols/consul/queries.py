@@ -40,8 +40,6 @@ from artemis.model import canonical
 
 WAIT_MS = 300_000
 STALE = ReadOptions("stale", 0, None, Deadline(1))
-INDEX_FORMAT = 7
-"""The first version of the Raft log format in which ``X-Consul-Index`` is the revision plus 1."""
 
 DIGEST_INSTANCES_MAX = 5_000
 """Above this many instances, a blocking query returns on every change instead of comparing digests of its body. Most
@@ -271,7 +269,7 @@ class Queries:
         return (
             status.known_leader
             and is_current(status)
-            and known <= self._index_of(self._catalog.revision)
+            and known <= _index_of(self._catalog.revision)
             and self._is_own_datacenter(request.parameters.get("dc"))
             and (service is None or may_read(request.grant.read_scope, service))
         )
@@ -286,7 +284,7 @@ class Queries:
         known: int,
     ) -> bool:
         """Whether the client has the current body. The result holds until the caller's next await."""
-        if known > self._index_of(self._catalog.revision):
+        if known > _index_of(self._catalog.revision):
             return False  # the index comes from another cluster
         is_up_to_date = self._consul_index(service, named) <= known
         if names is None:
@@ -294,7 +292,7 @@ class Queries:
         if not is_up_to_date and wait.wait_s > OUTDATED_WAIT_S_MAX:
             return False
         await names.refresh()
-        return not names.may_differ_since(self._revision_of(known), request.grant.read_scope)
+        return not names.may_differ_since(known - 1, request.grant.read_scope)
 
     def _result(
         self,
@@ -320,7 +318,7 @@ class Queries:
         """Adapt ``result`` to a body that shows ``revision``. With a higher index, the client would miss changes."""
         if revision is None or revision >= result.read.revision:
             return result
-        index = min(result.consul_index, self._index_of(revision))
+        index = min(result.consul_index, _index_of(revision))
         return result._replace(read=replace(result.read, revision=revision), consul_index=index)
 
     def _compared_bodies(
@@ -373,20 +371,15 @@ class Queries:
         else:
             revision = catalog.newest_revision(IMPORTED)
         topic = _node_topic(service, region)
-        return self._index_of(max(revision, 0 if topic is None else self._deps.layer.consul.nodes.revision(topic)))
+        return _index_of(max(revision, 0 if topic is None else self._deps.layer.consul.nodes.revision(topic)))
 
-    def _index_of(self, revision: int) -> int:
-        """Convert a revision to a Consul index, by adding 1.
 
-        Clients treat 0 as no index, so revision 0 needs index 1, and the first change needs a higher one.
+def _index_of(revision: int) -> int:
+    """Convert a revision to a Consul index.
 
-        Members of version 0.3.0 report the revision itself, so newer members do too until all are upgraded.
-        """
-        return revision + 1 if self._catalog.log_format >= INDEX_FORMAT else max(revision, 1)
-
-    def _revision_of(self, index: int) -> int:
-        """The lowest revision that ``_index_of`` converts to ``index``."""
-        return index - 1 if self._catalog.log_format >= INDEX_FORMAT or index == 1 else index
+    Clients treat 0 as no index, so revision 0 needs index 1, and the first change needs a higher one.
+    """
+    return revision + 1
 
 
 def _node_topic(service: str | None, region: str | None) -> NodeTopic | None:

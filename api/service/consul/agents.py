@@ -17,7 +17,6 @@ from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.host_nodes import HostNodes, NodeMatch
 from artemis.api.service.consul.reading import Entry, Reading
 from artemis.api.service.consul.store import RegistrationStore
-from artemis.api.service.consul.upgrade import leased_status, stores_nodes_as_instances
 from artemis.api.service.errors import NotFound, Rejected, StateConflict
 from artemis.api.service.native.consul import CheckRequest
 from artemis.api.service.registration.checks import truncated_note
@@ -31,7 +30,7 @@ from artemis.catalog import commands
 from artemis.catalog.commands import Register, Renew
 from artemis.errors import InvalidInput
 from artemis.evidence import Renewal
-from artemis.health.commands import RegisterChecked, ReportTtl, TtlResult, TtlVerdict
+from artemis.health.commands import ReportTtl, TtlResult, TtlVerdict
 from artemis.health.table import Check as RunningCheck
 from artemis.model import InstanceKey, Record, canonical
 from artemis.nodes.index import OF_AGENTS, OF_UNKNOWN_HOSTS
@@ -320,15 +319,16 @@ class AgentService:
             return
         # Convert leases only while half of the quota is free, so that conversions do not block new registrations.
         has_room = registry.size_bytes < registry.quota.bytes // 2
-        if converts and has_room and registry.log_format >= RegisterChecked.since_format:
+        if converts and has_room:
             draft.put(entry, self._adopted(draft, host, entry))
             draft.steps.append(ReportTtl((TtlResult(record.key, None, _VERDICTS[status], output),)))
             return
         instance, draft.is_renewal = record.instance, True
-        if canonical(instance.status) == leased_status(status):
+        leased_status = "up" if status == "passing" else status
+        if canonical(instance.status) == leased_status:
             draft.steps.append(Renew(keys=(record.key,)))
         else:
-            changed = commands.Registration(instance.replace(status=leased_status(status)), record.ttl_ms)
+            changed = commands.Registration(instance.replace(status=leased_status), record.ttl_ms)
             draft.steps.append(Register((changed,)))
 
     def _ttl_check(self, entry: Entry, check_id: str) -> RunningCheck | None:
@@ -364,16 +364,14 @@ class AgentService:
             for each in {canonical(each.name): each for each in nodes}.values():
                 if (draft.node(each.name).maintenance is None) != (reason is None):
                     draft.edit_node(EditNode(each.name, agent=each, sets_maintenance=True, maintenance=reason))
-            # Log format 6 implements node maintenance as one pull-out per service. In later formats the node's own
-            # verdict hides the services, so only pull-outs that the migration has not yet removed need ending.
-            is_older = stores_nodes_as_instances(registry)
-            if is_older or (reason is None and registry.management.operations):
+            # Log format 6 stored node maintenance as one pull-out per service. End those that its migration has left.
+            if reason is None and registry.management.operations:
                 index = registry.nodes.index
                 keys = list(dict.fromkeys([*index.find(("node", node.name)), *index.find(("agent", host.address))]))
                 changed = 0
                 async for some in slices(keys, MEDIUM_BATCH_SIZE):
-                    if is_older or changed < WORK_MAX // 2:
-                        changed += sum([draft.set_pull_out(key, NODE_MAINTENANCE, reason) for key in some])
+                    if changed < WORK_MAX // 2:
+                        changed += sum([draft.set_pull_out(key, NODE_MAINTENANCE, None) for key in some])
 
         return (await self._store.update(write, plan)).revision
 

@@ -18,7 +18,6 @@ from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.reading import Entry, instances_on
 from artemis.api.service.consul.store import RegistrationStore
 from artemis.api.service.consul.unowned import UNOWNED, is_unowned
-from artemis.api.service.consul.upgrade import stores_nodes_as_instances
 from artemis.api.service.endpoints import endpoint_of
 from artemis.api.service.errors import NotFound, PermissionDenied
 from artemis.api.service.native.consul import url_host_of
@@ -110,11 +109,6 @@ class CatalogService:
             # register a service here. Also skip it if an equal description already applies.
             applicable = entry.description_for(canonical(content.service.name) if content.service else scope[0])
             describes = covers(scope, NODES_SERVICE) and (applicable is None or applicable.node != content.node)
-        if describes and scope and stores_nodes_as_instances(self._node.registry) and (member := draft.member(name)):
-            # Skip the description: log format 6 stores no scope, so it would override the member's node for everyone.
-            draft.authorize(NODES_SERVICE)
-            existing = member
-            describes = False
         takes_over = bool(describes and scope and entry.has_unowned_description) and await draft.covers_node(name)
         step = EditNode(
             name,

@@ -10,7 +10,6 @@ from uuid import NAMESPACE_DNS, uuid5
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from artemis import formats
 from artemis.api.config.addresses import Url
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.consul.draft import Draft, Write
@@ -18,7 +17,7 @@ from artemis.api.service.consul.host_nodes import HostNodes
 from artemis.api.service.consul.store import RegistrationStore
 from artemis.api.service.context import CallContext
 from artemis.api.service.coordination import limits
-from artemis.api.service.errors import NotFound, Rejected, StateConflict
+from artemis.api.service.errors import NotFound, StateConflict
 from artemis.api.service.native.consul import url_host_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import is_blank, shown
@@ -142,19 +141,11 @@ class HostDeclarations:
     async def _write(
         self, call: CallContext, content: object, name: str, plan: Callable[[Draft], Awaitable[None]]
     ) -> None:
-        async def plan_in_format(draft: Draft) -> None:
+        async def audited_plan(draft: Draft) -> None:
             draft.about_node(name[:RESOURCE_CHARACTERS_MAX])
-            self._require_format()
             await plan(draft)
 
-        await self._store.update(Write(call, idempotency_key(call.request_id, content)), plan_in_format)
-
-    def _require_format(self) -> None:
-        if self._node.registry.log_format >= formats.DECLARED_HOSTS:
-            return
-        if self._node.serving_status().format_cap < formats.DECLARED_HOSTS:
-            raise Rejected("there are no declared hosts under upgrade_hold; remove it from all members first")
-        raise Rejected("declaring a host requires version 0.9.0 on every member", reason_code="older-member")
+        await self._store.update(Write(call, idempotency_key(call.request_id, content)), audited_plan)
 
     def _host_address(self, node: CatalogNode) -> str:
         """The canonical address of a node, if it can identify a host."""

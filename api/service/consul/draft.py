@@ -13,7 +13,6 @@ from msgspec.structs import asdict, replace
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
-from artemis.api.service.consul import upgrade
 from artemis.api.service.consul.nodes import member_entry, member_node
 from artemis.api.service.consul.reading import Entry, Reading, instances_on
 from artemis.api.service.consul.shared import SharedServices
@@ -27,7 +26,6 @@ from artemis.api.service.validation import Extras, InstanceRef, InstanceSpec, It
 from artemis.catalog.alarms import END_OF_ID, Scope, covers
 from artemis.catalog.commands import Unregister
 from artemis.deduplication import RequestId
-from artemis.errors import InvalidInput
 from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, SetChecks, TtlResult
 from artemis.health.definitions import CheckDefinition, address_fields
 from artemis.management.edits import Begin, End, Manage
@@ -41,6 +39,9 @@ from artemis.transactions import Transaction
 
 POLICY = WritePolicy(placement="zone-if-given", clamp_ttl=True, unchecked_permanent="register")
 """Consul clients send no region. They routinely register services without a check, so that needs only ``register``."""
+
+EDITS_PER_STEP = 250
+"""Most pull-outs that one step of a transaction begins or ends."""
 
 AUDITED_INSTANCES_MAX = 100
 """The audit line of one request names this many instances of the nodes that it removes. It counts all of them."""
@@ -192,16 +193,13 @@ class Draft(Reading):
             self._services.validator.require_writable(key.service_id, key.instance_id)
             # If a failing check removed an earlier instance with this key, its pull-outs remain. Reset them.
             self.set_pull_out(key, SERVICE_MAINTENANCE, registration.maintenance)
-            self.set_pull_out(key, NODE_MAINTENANCE, upgrade.node_maintenance(self._node.registry, registration.node))
+            self.set_pull_out(key, NODE_MAINTENANCE, None)
         self._note(key)
 
         checks = self._plan_checks(former, registration, requests, same_target=same_target)
         item = self._validated(instance, registration, [each.definition for each in checks])
-        if lease := upgrade.as_lease(self._node.registry, registration, item, [each.status for each in checks]):
-            self.steps.append(lease)
-        else:
-            self.steps.append(RegisterChecked((item,)))
-            self._begin_warnings(key, checks)
+        self.steps.append(RegisterChecked((item,)))
+        self._begin_warnings(key, checks)
         if former is not None and is_renamed:
             self.remove(former.record)
 
@@ -269,8 +267,6 @@ class Draft(Reading):
 
         The instance id is the Consul id. If another node uses that for the same service, it is ``ID@NODE``.
         """
-        if canonical(name) == NODES_SERVICE and upgrade.stores_nodes_as_instances(self._node.registry):
-            raise InvalidInput("Name", f"{shown(NODES_SERVICE)} is reserved until all members are upgraded")
         if (copy := self._copy_of(registration)) is not None:
             return copy.key, instance_of(registration, copy.instance.instance_id, copy.instance.region_id)
 
@@ -359,7 +355,8 @@ class Draft(Reading):
 
     def has_pull_out(self, key: InstanceKey, operation: str | None = None) -> bool:
         """Whether the instance has the pull-out named ``operation``, or any pull-out if that is None."""
-        return upgrade.has_pull_out(self._node.registry, key, operation)
+        found = self._node.registry.management.operations.get(instance_target(key))
+        return found is not None and any(operation in (None, each.name) for each in found.operations)
 
     def set_pull_out(self, key: InstanceKey, operation: str, reason: str | None) -> bool:
         """Begin the pull-out ``operation`` for a reason, or end it if that is None. False if nothing is to do."""
@@ -368,7 +365,7 @@ class Draft(Reading):
         target = instance_target(key)
         edit = End(target, operation) if reason is None else Begin(target, operation)
         last = self.steps[-1] if self.steps else None
-        if isinstance(last, Manage) and last.by.reason == reason and len(last.edits) < upgrade.BATCH_SIZE:
+        if isinstance(last, Manage) and last.by.reason == reason and len(last.edits) < EDITS_PER_STEP:
             self.steps[-1] = Manage((*last.edits, edit), last.by)
         else:
             self.steps.append(Manage((edit,), self._services.traffic.author(self.call, reason=reason)))
@@ -385,7 +382,7 @@ class Draft(Reading):
     def node_steps(self, step: EditNode) -> list[EditNode]:
         """The steps that ``edit_node`` adds for ``step``."""
         step = replace(step, scope=self.scope)
-        if not step.scope or upgrade.stores_nodes_as_instances(self._node.registry):
+        if not step.scope:
             return [step]
         entry = self.node(step.name)
         steps = split_edit(entry, step)

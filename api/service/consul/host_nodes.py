@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from artemis import formats
 from artemis.api.config.addresses import Url
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.draft import Draft
@@ -59,7 +58,7 @@ class HostNodes:
     def current(self, address: str, draft: Draft | None = None) -> CatalogNode:
         """The node of the host's new registrations. With ``draft``, the write requires that it still is."""
         declared = self.declared(address)
-        if draft is not None and self._node.registry.log_format >= formats.DECLARED_HOSTS:
+        if draft is not None:
             draft.conditions[HostIs(address, None if declared is None else canonical(declared.name))] = None
         return declared or self.default(address)
 

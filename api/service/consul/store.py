@@ -8,7 +8,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.service.consul import upgrade
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.reading import Reading
 from artemis.api.service.consul.shared import SharedServices
@@ -82,8 +81,6 @@ class RegistrationStore:
         if earlier_result(node, write.key) is not None:
             return Written(await wait_for_sweep(node, call.deadline, _node_sweep))
 
-        # A large plan yields to the event loop, so the state and even its format may change while it is made.
-        planned_format = node.registry.log_format
         draft = self.draft(write)
         call.describe = draft.audit_details
         await plan(draft)
@@ -92,11 +89,6 @@ class RegistrationStore:
             if node.registry.failed_condition(transaction) is not None:
                 raise Outdated
             return Written(node.registry.revision)
-        if upgrade.stores_nodes_as_instances(node.registry):
-            author = self._services.traffic.author(call)
-            transaction = await upgrade.in_older_format(transaction, node, self._services.registration, author)
-        if node.registry.log_format != planned_format:
-            raise Outdated
 
         outcome = await commit(node, call, transaction, Transacted, write.key)
         # Later log entries propagate a node's change to its instances. Wait for them, so the client reads its write.
@@ -110,8 +102,6 @@ class RegistrationStore:
         Returns the revision, or None if the check is gone.
         """
         registry = self._node.registry
-        if upgrade.stores_nodes_as_instances(registry):
-            return await upgrade.report(self._services.checks, call, check, verdict, note)
         if denial := self._services.authorizer.service_denial(call.principal, check.key.service_id):
             raise PermissionDenied(denial)
         # A report that changes the verdict is not delayed for batching.

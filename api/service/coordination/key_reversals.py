@@ -15,7 +15,7 @@ from artemis.api.service.coordination.key_versions import REASONS, KeyVersionSer
 from artemis.api.service.coordination.keys import KeyService, audit_fields
 from artemis.api.service.coordination.restore_context import reverted_writers, same_second
 from artemis.api.service.coordination.views import RevertedWriter, SameSecond, Undoable, UndoStep, undoable
-from artemis.api.service.errors import NotRetained, PermissionDenied, Rejected, UndoConflict
+from artemis.api.service.errors import NotRetained, PermissionDenied, UndoConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
@@ -23,7 +23,7 @@ from artemis.api.service.work import pause
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.errors import InvalidInput, Unavailable
+from artemis.errors import InvalidInput
 from artemis.key_versions import UNDO_KEYS_MAX, RestoreKeys, UndoKeys
 from artemis.keys.gaps import BEGINNING
 from artemis.keys.model import DeleteKey, DeletePrefix, PutKey
@@ -218,13 +218,6 @@ class KeyReversalService:
         if (request.revision is None) == (request.at_ms is None):
             raise InvalidInput("revision", "give either revision or at")
         registry = self._node.registry
-        if registry.log_format < RestoreKeys.since_format:
-            if self._node.serving_status().format_cap < RestoreKeys.since_format:
-                # Not ``Unavailable``, which clients retry: only an operator ends a hold.
-                raise Rejected(
-                    "keys can be restored once upgrade_hold is removed from all members; until then, use kv undo"
-                )
-            raise Unavailable("keys can be restored once all members run 0.7.0; until then, use kv undo", definite=True)
         if not registry.key_versions.is_enabled:
             raise NotRetained(f"{shown(request.prefix)} cannot be restored: {self._versions.retention()}")
         if request.revision is not None:

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from heapq import nsmallest
 from typing import NamedTuple
 
-from artemis import formats
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
@@ -23,7 +22,7 @@ from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.errors import InvalidInput, Unavailable
-from artemis.key_versions import PURGE_VERSIONS_MAX, UNDO_KEYS_MAX, KeyVersions, PurgeKey
+from artemis.key_versions import PURGE_VERSIONS_MAX, UNDO_KEYS_MAX, PurgeKey
 from artemis.keys.model import DeleteKey, DeletePrefix, KeyEntry
 from artemis.keys.past import PastKeys
 from artemis.keys.version_table import RETENTION_DAYS, VERSIONS_PER_KEY, Version
@@ -169,15 +168,9 @@ class KeyVersionService:
 
     def retention(self) -> str:
         """A clause that says which versions this cluster retains."""
-        registry = self._node.registry
-        if registry.log_format < KeyVersions.since_format:
-            if self._node.serving_status().format_cap < KeyVersions.since_format:
-                return "versions are retained once upgrade_hold is removed from all members"
-            return "versions are retained once all members run 0.6.0"
-        if not registry.key_versions.is_enabled:
+        if not self._node.registry.key_versions.is_enabled:
             return "versions are turned off (key_versions_bytes = 0)"
-        unit = "changes" if registry.log_format >= formats.VERSIONS_BY_CONTENT else "writes"
         return (
-            f"versions cover the last {VERSIONS_PER_KEY} {unit} of a key, for {RETENTION_DAYS} days, within "
+            f"versions cover the last {VERSIONS_PER_KEY} changes of a key, for {RETENTION_DAYS} days, within "
             "key_versions_bytes, and none from before they were enabled"
         )

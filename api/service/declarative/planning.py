@@ -316,7 +316,6 @@ class ObjectPlanner:
         return Comparison(step, difference(old, wanted))
 
     def _team(self, definition: Team) -> Comparison:
-        self._services.teams.require_format()
         team = definition.to_team()
         stored = self._registry.teams.by_name.get(team.name)
         if stored == team:

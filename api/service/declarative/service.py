@@ -33,7 +33,6 @@ from artemis.api.service.traffic.edit_limits import WRITTEN_BYTES_MAX, written_b
 from artemis.api.service.writes.commit import ATTEMPTS_MAX, Outdated, commit, optimistic, update
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
-from artemis.api.service.writes.upgrade import wait_for_log_format
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.keys.model import WriteKeys
@@ -49,7 +48,6 @@ from artemis.ownership import (
     Ownership,
     Role,
     SetEntry,
-    SetOwner,
     UpdateSet,
     version_of,
 )
@@ -75,8 +73,7 @@ class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     by: Annotated[str, Meta(max_length=200)] = ""
     reason: Annotated[str, Meta(max_length=1_000)] = ""
     variables: dict[str, Annotated[str, Meta(max_length=255)]] | UnsetType = UNSET
-    """The variables that the client has resolved, by paths such as ``keys[0].value``. Version 0.4.0 neither sends nor
-    accepts this field, so a client first waits for ``ApplyResult.records_variables``."""
+    """The variables that the client has resolved, by paths such as ``keys[0].value``."""
 
 
 class Problem(Struct, frozen=True):
@@ -94,8 +91,7 @@ class Change(Struct):
     path: str = ""
     applied: bool = False
     may_be_secret: bool = True
-    """True if the cluster cannot tell whether the old values came from variables. The default is for version 0.4.0,
-    which never can and omits the field."""
+    """True if the cluster cannot tell whether the old values came from variables."""
 
 
 class KeyDeletion(Struct):
@@ -118,8 +114,8 @@ class ApplyResult(Struct, kw_only=True):
     replayed: bool = False
     """Whether an earlier attempt with this request id was applied. ``changes`` then lists only the remaining
     changes."""
-    records_variables: bool = False
-    """Every member accepts ``ApplyRequest.variables``."""
+    records_variables: bool = True
+    """Always true. Without it, the command of version 0.9.0 sends no ``ApplyRequest.variables``."""
     key_deletion: KeyDeletion | UnsetType = UNSET
 
 
@@ -156,9 +152,8 @@ class _Plan:
         self._slicer = Slicer(HEAVY_BATCH_SIZE // 4)
         self._defined: dict[ObjectRef, str] = {}
         self._generation = self._ownership.generation
-        self._has_notes = registry.log_format >= UpdateSet.since_format
         self.operations: list[_Operation] = []
-        self.result = ApplyResult(records_variables=self._has_notes)
+        self.result = ApplyResult()
 
     async def compute(self) -> None:
         for section in SECTIONS:
@@ -205,7 +200,7 @@ class _Plan:
             raise Rejected(f"{label_of(ref)} belongs to the set {shown(owner)}; to move it to this one, use --adopt")
         operation = _Operation(ref, conditions, step, holders=self._holders(ref))
         if step is not None:
-            may_be_secret = not self._has_notes or stored_secrets(ref, self._registry).is_unknown
+            may_be_secret = stored_secrets(ref, self._registry).is_unknown
             action: Literal["create", "update"] = "update" if exists else "create"
             operation.change = Change(action, label_of(ref), comparison.fields, path, may_be_secret=may_be_secret)
         elif request.adopt and not is_own:
@@ -244,12 +239,9 @@ class _Plan:
         return dict(origin.variables).keys() <= dict(stored.variables).keys()
 
     def _begin_to_share(self, operation: _Operation, owner: str | None, path: str) -> None:
-        if self._has_notes:
-            operation.role = "share"
+        operation.role = "share"
         if owner is not None:
             text = f"{label_of(operation.ref)}: the set {shown(owner)} defines it too, and owns it"
-            if not self._has_notes:
-                text += "; until every member runs 0.5.0, that set can prune it"
             self.result.warnings.append(Problem(path, text))
 
     def _variables(
@@ -257,7 +249,7 @@ class _Plan:
     ) -> tuple[tuple[str, str], ...] | None:
         """The variables to record for an object. None if they are unknown, or if it has no field for one."""
         resolved = self._request.variables
-        if resolved is UNSET or not self._has_notes:
+        if resolved is UNSET:
             return None
         fields = [field for field, _ in secret_capable_fields(definition)]
         if not fields and ref not in self._ownership.origins:
@@ -433,7 +425,7 @@ class _Plan:
         conditions = [generation, *(one for each in operations for one in each.conditions)]
         steps = [*_merged([each.step for each in operations if each.step is not None])]
         ownership = UpdateSet(self._request.set, tuple(each.entry() for each in operations))
-        return optimistic((*steps, ownership if self._has_notes else ownership.as_set_owner()), conditions)
+        return optimistic((*steps, ownership), conditions)
 
 
 class ApplyService:
@@ -450,14 +442,9 @@ class ApplyService:
         if sum(len(getattr(request.objects, section)) for section in SECTIONS) > OBJECTS_MAX:
             raise InvalidInput("objects", f"a set may define {OBJECTS_MAX} objects")
         await read_barrier(node, call.deadline)
-        await wait_for_log_format(node, call.deadline)
         # Stop the deadline from running down, because planning a large set can take longer than the timeout. Each later
         # step gets all the time that is left now.
         call.deadline = call.deadline.remaining(node)
-        if node.registry.log_format < SetOwner.since_format:
-            raise Rejected(
-                "apply requires version 0.4.0 on every member; finish the upgrade first", reason_code="older-member"
-            )
         key = None if request.dry_run else idempotency_key(call.request_id, ("apply", msgspec.json.encode(request)))
         return await update(node, call, lambda: self._attempt(call, request, by, key, is_admin=is_admin))
 

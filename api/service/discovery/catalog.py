@@ -41,10 +41,6 @@ class CatalogReads:
     def revision(self) -> int:
         return self._node.registry.revision
 
-    @property
-    def log_format(self) -> int:
-        return self._node.registry.log_format
-
     def newest_revision(self, sources: Sources = LOCAL) -> int:
         """The revision of the last change of ``sources``. Other changes leave it as it is, so it suits a cache key."""
         return self._node.registry.newest_revision(sources)

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import asdict, replace
 
 from artemis.api.service.access.auth import Authorizer
@@ -107,7 +106,7 @@ class EurekaService:
             if record is not None and stored is not None and _supersedes(stored, dated):
                 return [self._register_again(call, record, stored, self._as_sent(record))]
             former = None if record is None or stored is None else status_of(record.instance)
-            override = (stored and stored.override) or (dated.override if self._stores_native else None)
+            override = (stored and stored.override) or dated.override
             status = _status_on_registration(dated.reported_status, override, former)
             merged = replace(dated, override=override, service_up_timestamp=self._up_since(stored, status))
             region_id = self._registration.region_id if record is None else record.instance.region_id
@@ -147,7 +146,7 @@ class EurekaService:
         # Record a missed renewal here too: a lagging node may not know the instance, and then fails at the read barrier
         # before it reaches ``RegistrationService.renew``.
         with self._registration.missed.recording(call, renewals):
-            return await update(self._node, call, attempt, any_format=True)
+            return await update(self._node, call, attempt)
 
     async def unregister(self, call: CallContext, subject: Subject) -> int:
         try:
@@ -212,7 +211,7 @@ class EurekaService:
 
         def plan(key: InstanceKey, found: Record | None) -> list[Command]:
             record = _required(key, found)
-            fields = stored_fields(record) if self._stores_native else None
+            fields = stored_fields(record)
             if fields is None:
                 return [self._pull_out(call, key, begin=drains)]
             steps: list[Command] = []
@@ -325,7 +324,7 @@ class EurekaService:
 
     def _storable(
         self, instance: Instance, fields: EurekaFields, *, replaces_entry: bool = False
-    ) -> tuple[Instance, NativeRegistration | None]:
+    ) -> tuple[Instance, NativeRegistration]:
         """The instance and the Eureka-specific data to store.
 
         ``replaces_entry``: ``fields`` came from the legacy metadata entry ``EUREKA_FIELDS``, which is then dropped.
@@ -333,15 +332,7 @@ class EurekaService:
         metadata = dict(instance.metadata or {})
         if replaces_entry:
             metadata.pop(EUREKA_FIELDS, None)
-        if not self._stores_native:
-            metadata[EUREKA_FIELDS] = msgspec.json.encode(fields).decode()
-        native = fields.to_native() if self._stores_native else None
-        return with_common_fields(instance.replace(metadata=metadata), fields), native
-
-    @property
-    def _stores_native(self) -> bool:
-        """False while a member still runs version 0.2.0."""
-        return self._node.registry.log_format >= RegisterChecked.since_format
+        return with_common_fields(instance.replace(metadata=metadata), fields), fields.to_native()
 
     def _up_since(self, fields: EurekaFields | None, status: Status) -> int:
         return (fields and fields.service_up_timestamp) or (self._clock.now_ms() if status == "UP" else 0)

@@ -104,9 +104,7 @@ class TokenService:
 
         async def plan() -> Transacted:
             self._require_issuer(token)
-            stored = token
-            if self._node.registry.log_format >= PutExtendedToken.since_format:
-                stored = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
+            stored = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
             return await commit(self._node, call, optimistic([put_token(stored.simplified())]), Transacted)
 
         return IssuedToken(secret, existed(await update(self._node, call, plan)))

@@ -1,7 +1,7 @@
 """The part of a Eureka registration that an ``Instance`` cannot hold, and the common fields that derive from it.
 
 It is stored as JSON in the record's native registration. Version 0.2.0 stored a subset with the same names in the
-metadata entry ``eureka.instance``. That entry is still read, and is written until all members have been upgraded.
+metadata entry ``eureka.instance``. That entry is still read.
 """
 
 from __future__ import annotations

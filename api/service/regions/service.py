@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from artemis import formats
 from artemis.api.config.addresses import Url
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import new_secret
@@ -33,7 +32,7 @@ from artemis.api.service.writes.commit import Outdated, commit, existed, optimis
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.auth.actor import Actor
 from artemis.auth.tokens import DeleteToken, PutToken, Token, TokenIs, put_token
-from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import canonical
 from artemis.outcomes import Transacted
 from artemis.region_ids import is_region_name
@@ -185,8 +184,6 @@ class RegionService:
                 raise NotFound(f"there is no export to {name} whose secret could be rotated")
             digests = former.digests[0] + digest_of(secret.encode())
             step = self._put(replace(former, digest=digests), rotated_by=_actor_of(call))
-            if self._node.registry.log_format < step.required_format():
-                raise Unavailable("a secret can be rotated only when all members run 0.4.0 or later", definite=True)
             await commit(self._node, call, optimistic([step], [_unchanged(former.id, former)]), Transacted)
             return former.services
 
@@ -326,13 +323,8 @@ class RegionService:
         return None
 
     def _put(self, token: Token, **attribution: object) -> PutToken:
-        """The command that stores an export token.
-
-        ``attribution`` (who changed it) is included only once the log format supports it.
-        """
-        if self._node.registry.log_format >= formats.EXPORT_ACTORS:
-            token = replace(token.extended(), **attribution).simplified()
-        return put_token(token)
+        """The command that stores an export token. ``attribution`` says who changed it."""
+        return put_token(replace(token.extended(), **attribution).simplified())
 
     def _export_token(self, name: str) -> Token | None:
         token = self._node.registry.tokens.get(EXPORT_PREFIX + name)

@@ -20,7 +20,6 @@ from artemis.api.service.registration.batching import Batch, Batcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit
 from artemis.catalog.commands import Condition, Renew, RenewGroups
-from artemis.errors import Unavailable
 from artemis.model import DEADLINE_MS_MAX, InstanceKey, Record
 from artemis.outcomes import Conflict, Renewed
 
@@ -89,9 +88,7 @@ class RenewalBatcher:
         if records is None:
             return await self._renew_by_key(keys, conditions, left)
 
-        # Without RenewGroups, a command renews the other leases of a heartbeat even if one is gone.
-        is_atomic = len(keys) == 1 or registry.log_format >= RenewGroups.since_format
-        leases = _leases_of(records) if may_repeat and is_atomic else None
+        leases = _leases_of(records) if may_repeat else None
         lease_ids = [record.lease_id for record in records]
         expires_at_ms = min([record.deadline_ms for record in records])
         patience = patience_s(idle_s, left.timeout_ms, expires_at_ms - registry.clock_ms)
@@ -104,12 +101,7 @@ class RenewalBatcher:
         # A lease id is gone. This node may only have been behind: an instance that has registered again at another
         # node has a new one. The key says whether the instance still exists.
         deadline = Deadline(left.timeout_ms, lambda: loop.time() - started, left.extension_ms_max)
-        try:
-            return await self._renew_by_key(keys, conditions, deadline)
-        except Unavailable as exc:
-            if is_atomic:
-                raise
-            raise Unavailable(exc.message, definite=False) from exc  # the other leases are renewed already
+        return await self._renew_by_key(keys, conditions, deadline)
 
     async def renew_session(self, lease_id: int, expires_at_ms: int, left: Deadline, idle_s: float = 0.0) -> bool:
         """Renew a session's lease, and return whether the session still exists.
@@ -127,8 +119,7 @@ class RenewalBatcher:
 
     def _shared_command(self, lease_ids: tuple[int, ...], sizes: list[int]) -> Renew | RenewGroups:
         """The command of a batch. ``sizes``: how many of the leases belong to each heartbeat."""
-        has_groups = len(sizes) < len(lease_ids)
-        if has_groups and self._node.registry.log_format >= RenewGroups.since_format:
+        if len(sizes) < len(lease_ids):
             return RenewGroups(lease_ids, tuple(sizes))
         return Renew(lease_ids)
 

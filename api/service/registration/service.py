@@ -38,7 +38,6 @@ from artemis.api.service.validation import (
 )
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.api.service.writes.upgrade import wait_for_log_format
 from artemis.catalog.commands import Condition, Register, Registration, Unregister, UnregisterCrashed
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
@@ -115,7 +114,6 @@ class RegistrationService:
         command: Register | RegisterChecked
         with self.missed.recording(call, lambda: self.missed.of_registration(map(_key_of, accepted))):
             if CheckedRegistration in map(type, registrations):
-                await wait_for_log_format(self._node, call.deadline)  # the format decides how they are stored
                 command = self.command(registrations, conditions)
             else:
                 command = Register(tuple(registrations), conditions)
@@ -213,9 +211,7 @@ class RegistrationService:
         key = await _idempotency_key(call.request_id, "unregister", items, expected_revision)
         command = Unregister(tuple(map(_key_of, accepted)), _conditions(accepted, expected_revision))
         if crash is not None:
-            await wait_for_log_format(self._node, call.deadline)
-            if self._node.registry.log_format >= UnregisterCrashed.since_format:
-                command = UnregisterCrashed(command.keys, command.conditions, crash)
+            command = UnregisterCrashed(command.keys, command.conditions, crash)
         outcome = await commit(self._node, call, command, Unregistered, key)
         failures += _conflicts(accepted, outcome.refused)
         return WriteResult(failures, outcome.revision, len(accepted) - len(outcome.refused))
@@ -276,17 +272,12 @@ class RegistrationService:
     def command(
         self, registrations: Sequence[Registration], conditions: tuple[Condition, ...]
     ) -> Register | RegisterChecked:
-        """The command for these registrations. A plain ``Register`` if that is enough, because older members read it.
-
-        Until all members are upgraded, a native registration is left out rather than refused. The Eureka or Consul API
-        then presents the instance like one stored by an earlier release, without the protocol-specific data.
-        """
+        """The command for these registrations. A plain ``Register`` if that is enough, because it is smaller."""
         items = [
             each if isinstance(each, CheckedRegistration) else CheckedRegistration(each.instance, each.ttl_ms)
             for each in registrations
         ]
-        stores_native = self._node.registry.log_format >= RegisterChecked.since_format
-        if any(item.checks or not item.ttl_ms or (item.native is not None and stores_native) for item in items):
+        if any(item.checks or not item.ttl_ms or item.native is not None for item in items):
             return RegisterChecked(tuple(items), conditions)
         return Register(tuple([Registration(item.instance, item.ttl_ms) for item in items]), conditions)
 

@@ -125,22 +125,13 @@ def upgrade_findings(status: NodeStatus) -> Iterator[HealthFinding]:
     for member, hold in sorted(holds.items()):
         if warning := too_late(hold, status.stored_format):
             yield HealthFinding("upgrade-hold-late", "warning", warning, member)
-    # If the data is already too new for the release that a hold names, the hold still prevents further upgrades of the
-    # format.
-    held_format = capped_format(min(holds.values(), default=None), status.stored_format)
     # A node that is cut off or catching up may not know that the others have finalized the upgrade.
-    if held_format == LOG_FORMAT or status.reasons:
+    if status.reasons or capped_format(min(holds.values(), default=None), status.stored_format) == LOG_FORMAT:
         return
-    if status.stored_format < held_format:
-        text = (
-            f"upgrade_hold names {release_of(held_format)}, but the data still has the format of an earlier version,"
-            " which cannot open it once all members are upgraded. Name the version that you are leaving"
-        )
-    else:
-        text = (
-            f"the upgrade is held, so you can roll back to {release_of(held_format)}. To finalize it, remove"
-            f" upgrade_hold from {', '.join(sorted(holds))}, and reload or restart"
-        )
+    text = (
+        f"the upgrade is held, so you can roll back to {release_of(status.stored_format)}. To finalize it, remove"
+        f" upgrade_hold from {', '.join(sorted(holds))}, and reload or restart"
+    )
     yield HealthFinding("upgrade-held", "warning", text)
 
 

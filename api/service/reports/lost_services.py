@@ -74,10 +74,9 @@ def service_findings(registry: Registry, now_ms: int, scope: ServiceScope | None
     listed = featured(losses)
     for loss in listed:
         service_id = loss.key.service_id
+        argument = service_id if _SAFE_IN_SHELL.fullmatch(service_id) else "SERVICE"
         text = f"service {shown(service_id)} {_DESCRIPTIONS[loss.because]}"
-        if registry.log_format >= DismissLosses.since_format:
-            argument = service_id if _SAFE_IN_SHELL.fullmatch(service_id) else "SERVICE"
-            text += f"; if that is expected, run 'artemis dismiss {argument}'"
+        text += f"; if that is expected, run 'artemis dismiss {argument}'"
         yield HealthFinding("service-lost", "error", text, service=service_id)
     if more := len(losses) - len(listed):
         text = f"{counted(more, 'more service')} lost all instances; 'artemis lost' lists them"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
-from artemis.api.service.errors import NotFound, Rejected
+from artemis.api.service.errors import NotFound
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.teams.usage import QuotaUsage, account_of, owner_of, share_warning, usage_of, used_ratios
@@ -19,7 +19,6 @@ from artemis.api.service.teams.visibility import TeamVisibility
 from artemis.api.service.text import share_text, shown
 from artemis.api.service.writes.commit import commit, existed, optimistic, update
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.api.service.writes.upgrade import wait_for_log_format
 from artemis.model import canonical
 from artemis.outcomes import QuotaName, Transacted
 from artemis.ownership import ObjectIs, ObjectRef, version_of
@@ -146,14 +145,6 @@ class TeamService:
 
     # Writing
 
-    def require_format(self) -> None:
-        """Raise ``Rejected`` unless the cluster's log format has teams. Call ``wait_for_log_format`` first."""
-        if self._node.registry.log_format >= EditTeams.since_format:
-            return
-        if self._node.serving_status().format_cap < EditTeams.since_format:
-            raise Rejected("teams are not available under upgrade_hold; remove it from all members first")
-        raise Rejected("teams require version 0.8.0 on every member", reason_code="older-member")
-
     async def set(self, call: CallContext, team: Team) -> TeamChange:
         """Store a team in place of the one with its name. If it has no names, change only the share of that team."""
         call.describe = lambda: {"team": team.name}
@@ -161,7 +152,6 @@ class TeamService:
         ref = ObjectRef("team", name=team.name)
 
         async def attempt() -> TeamChange:
-            self.require_format()
             registry, stored = self._node.registry, team
             former = registry.teams.by_name.get(team.name)
             if not team.name_count and team.name != NO_TEAM:
@@ -180,8 +170,6 @@ class TeamService:
         call.describe = lambda: {"team": name}
         key = idempotency_key(call.request_id, ("delete-team", name))
         async with self._editing:
-            await wait_for_log_format(self._node, call.deadline)
-            self.require_format()
             transaction = Transaction((), (EditTeams(deletions=(name,)),))
             return existed(await commit(self._node, call, transaction, Transacted, key))
 

@@ -9,28 +9,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from artemis.api.service.context import CallContext
 from artemis.api.service.endpoints import endpoint_of
-from artemis.api.service.errors import Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.traffic.availability import Availability
 from artemis.api.service.writes.refusals import error_for
-from artemis.api.service.writes.upgrade import wait_for_log_format
 from artemis.management.edits import ManageWithMinimum
 from artemis.management.minimum import MinimumCheck
 from artemis.weights import own_weight
 
 
-async def check_minimum(node: ReplicatedRegistry, call: CallContext, command: ManageWithMinimum) -> None:
+async def check_minimum(node: ReplicatedRegistry, command: ManageWithMinimum) -> None:
     """Raise the error that ``command`` would get in the applied state, such as ``BelowMinimum``."""
-    await wait_for_log_format(node, call.deadline)
     registry = node.registry
-    if registry.log_format < command.since_format:
-        if node.serving_status().format_cap < command.since_format:
-            raise Rejected("min_available: is not available under upgrade_hold; finalize the upgrade first")
-        raise Rejected("min_available: requires version 0.7.0 on every member", reason_code="older-member")
-
     check = MinimumCheck(registry.management, registry, command.target, command.min_available)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     for work in check.steps():

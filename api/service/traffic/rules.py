@@ -199,9 +199,7 @@ class RuleService:
         """
         self._traffic.authorize(call, service_id)
         await self._traffic.prepare(call, intent)
-        return await update(
-            self._node, call, lambda: attempt(self._traffic.routes_now(canonical(service_id))), any_format=True
-        )
+        return await update(self._node, call, lambda: attempt(self._traffic.routes_now(canonical(service_id))))
 
     async def weight_edits(
         self, service_id: str, name: str, weights: Weights, *, stage: bool = False, planned: Iterable[GroupKey] = ()

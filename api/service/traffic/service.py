@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from artemis import formats
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.read_limits import machines_in
 from artemis.api.service.clock import WallClock
@@ -136,12 +135,7 @@ class TrafficService:
         registry = self._node.registry
         if out:
             self._reject_failover_target(target.canonical)  # also in a dry run
-        if target.is_whole_zone and registry.log_format < formats.WIDE_TARGETS:
-            raise Rejected(
-                "zone: a zone of all services needs version 0.3.0 on every member; name a service",
-                reason_code="older-member",
-            )
-        if target.kind == "server" and registry.log_format >= formats.WIDE_TARGETS:
+        if target.kind == "server":
             # An earlier pull-out may be stored under another spelling of an IPv6 address.
             stored = ":" not in target.name or registry.management.operations_on(target.canonical)
             target = target if stored else replace(target, name=canonical_address(target.name))
@@ -176,7 +170,7 @@ class TrafficService:
             pull_out = _pull_out_command(target, intent.by, PULL_OUT, duration_ms)
             conditional = ManageWithMinimum(pull_out, target, min_available)
             if not is_retry:
-                await check_minimum(self._node, call, conditional)
+                await check_minimum(self._node, conditional)
         if intent.dry_run or intent.strict:
             expected = await effect()
             self.check_strict(call, intent, expected.warnings)
@@ -274,7 +268,7 @@ class TrafficService:
                 expected = [self.routes_now(each) for each in services_of(edits, management)] if reads_rows else None
                 return await self._apply(call, edits, by, request, expected)
 
-        return await update(self._node, call, attempt, any_format=True)
+        return await update(self._node, call, attempt)
 
     async def apply(
         self,

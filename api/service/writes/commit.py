@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
-from artemis.api.service.context import CallContext, read_barrier
+from artemis.api.service.context import CallContext, Deadline, read_barrier
 from artemis.api.service.errors import NotFound, PreconditionFailed, Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.refusals import error_for
-from artemis.api.service.writes.upgrade import step_by_step, wait_for_log_format
+from artemis.commands import LOG_FORMAT
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
-from artemis.outcomes import Aborted, Outcome, Stored, Transacted
-from artemis.part import LOG_FORMAT_0_1, Command, Precondition
+from artemis.outcomes import Aborted, Stored, Transacted
+from artemis.part import Command, Precondition
 from artemis.transactions import WORK_MAX, Transaction
 
 ATTEMPTS_MAX = 64
@@ -30,6 +30,16 @@ T = TypeVar("T")
 
 class Outdated(Exception):
     """What a plan has read is no longer true. Nothing was written."""
+
+
+async def wait_for_log_format(node: ReplicatedRegistry, deadline: Deadline) -> None:
+    """Return when ``registry.log_format`` is that of the cluster. Raises ``Unavailable`` (definite).
+
+    An empty state has the oldest format, and a node that is starting may not have applied the entry that names a newer
+    one. It would refuse commands of that format needlessly.
+    """
+    if node.registry.log_format < LOG_FORMAT and not node.serving_status().ready:
+        await read_barrier(node, deadline)
 
 
 async def commit(
@@ -44,33 +54,33 @@ async def commit(
     ``key`` makes a retry return the outcome of the first attempt. Raises ``Outdated`` if a condition of an
     ``optimistic`` transaction fails, and ``ArtemisError`` for any other outcome that has no ``expected`` type.
     """
-    if isinstance(command, Transaction) and command.optimistic:
-        outcome = await _commit_optimistic(node, call, command, key)
-    else:
-        # Wait until this node knows the cluster's log format, in two cases. A command of a newer format would be
-        # refused needlessly. And a node without log entries assumes the oldest format, which cannot store the actor
-        # (the caller's identity), although a caller can already authenticate with the node's own admin token.
-        loses_actor = node.registry.log_format == LOG_FORMAT_0_1 and call.actor_of(command) is not None
-        if loses_actor or node.registry.log_format < command.required_format():
-            await wait_for_log_format(node, call.deadline)
-        outcome = await _propose(node, call, command, key)
+    await wait_for_log_format(node, call.deadline)
+    is_optimistic = isinstance(command, Transaction) and command.optimistic
+    if isinstance(command, Transaction) and is_optimistic and command.work() > WORK_MAX:
+        raise Rejected(f"the request is too large: one write may test and change {WORK_MAX} items")
+    left = call.deadline.remaining(node)
+    outcome = await node.propose(
+        command,
+        request=key,
+        timeout_ms=left.timeout_ms,
+        extension_ms_max=left.extension_ms_max,
+        address=call.address,
+        actor=call.actor_of(command),
+    )
+    if is_optimistic and isinstance(outcome, Aborted):
+        raise Outdated
     if isinstance(outcome, expected):
         return outcome
     raise error_for(outcome, command, node.registry)
 
 
-async def update(
-    node: ReplicatedRegistry, call: CallContext, plan: Callable[[], Awaitable[T]], *, any_format: bool = False
-) -> T:
+async def update(node: ReplicatedRegistry, call: CallContext, plan: Callable[[], Awaitable[T]]) -> T:
     """Run ``plan``, which reads the state and commits, and return its result. Retry while it raises ``Outdated``.
 
     ``NotFound`` and ``PreconditionFailed`` come from the local state, which may be stale. So if the first attempt
     raises one of them, it is repeated after a read barrier.
-
-    ``any_format``: the write is stored in the same way in every log format, so it need not wait to learn the cluster's.
     """
-    if not any_format:
-        await wait_for_log_format(node, call.deadline)
+    await wait_for_log_format(node, call.deadline)
     is_current = False
     for _ in range(ATTEMPTS_MAX):
         try:
@@ -95,33 +105,3 @@ def existed(outcome: Transacted) -> bool:
     (stored,) = outcome.outcomes
     assert isinstance(stored, Stored)
     return stored.existed
-
-
-async def _commit_optimistic(
-    node: ReplicatedRegistry, call: CallContext, transaction: Transaction, key: RequestId | None
-) -> Outcome:
-    await wait_for_log_format(node, call.deadline)
-    outcome: Outcome
-    if node.registry.log_format < Transaction.since_format:
-        outcome = await step_by_step(node, call, transaction, key)
-    elif transaction.work() > WORK_MAX:
-        raise Rejected(f"the request is too large: one write may test and change {WORK_MAX} items")
-    else:
-        outcome = await _propose(node, call, transaction, key)
-    if isinstance(outcome, Aborted):
-        raise Outdated
-    return outcome
-
-
-def _propose(
-    node: ReplicatedRegistry, call: CallContext, command: Command, key: RequestId | None
-) -> Awaitable[Outcome]:
-    left = call.deadline.remaining(node)
-    return node.propose(
-        command,
-        request=key,
-        timeout_ms=left.timeout_ms,
-        extension_ms_max=left.extension_ms_max,
-        address=call.address,
-        actor=call.actor_of(command),
-    )

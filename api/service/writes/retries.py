@@ -39,11 +39,11 @@ def earlier_result(node: ReplicatedRegistry, key: RequestId | None) -> int | Non
     outcome = node.registry.outcome_of(key)
     if isinstance(outcome, Refused):
         raise error_for(outcome, Transaction((), ()), node.registry)
-    if outcome is None or isinstance(outcome, Aborted) or has_conflict(outcome):
+    if outcome is None or isinstance(outcome, Aborted) or _has_conflict(outcome):
         return None
     return outcome.revision
 
 
-def has_conflict(outcome: Outcome) -> bool:
+def _has_conflict(outcome: Outcome) -> bool:
     """Whether a registration, renewal or removal has skipped an instance because its condition failed."""
     return bool(getattr(outcome, "refused", ()))

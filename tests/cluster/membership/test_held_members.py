@@ -3,14 +3,14 @@
 import pytest
 
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import RELEASE_FORMATS
+from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.support.operator import Operator
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-VERSION = list(RELEASE_FORMATS)[-1]
+VERSION = PREVIOUS_RELEASE
 WARNING = f"can then no longer roll back to version {VERSION}"
 
 
@@ -23,7 +23,7 @@ def operator(tmp_path, capsys):
     with cluster:
         operator = Operator(cluster, capsys)
         until(lambda: operator.report("n1")["upgrade_hold_members"], equals=["n2", "n3"])
-        until(lambda: operator.report("n1")["log_format"], equals=RELEASE_FORMATS[VERSION])
+        until(lambda: operator.report("n1")["log_format"], equals=PREVIOUS_FORMAT)
         yield operator
 
 

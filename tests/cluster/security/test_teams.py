@@ -132,10 +132,3 @@ def test_runaway_teams_do_not_disturb_a_deploy(tmp_path):
                 assert all(each["used"] <= each["limit"] for each in row["usage"])
                 if row["name"] in RUNAWAYS:
                     assert used["instances"] + used["keys"] == written.count(row["name"]) + (row["name"] == "instances")
-
-
-def test_under_an_upgrade_hold_a_team_is_refused_with_the_name_of_the_setting(tmp_path, capsys):
-    with checked(Cluster(tmp_path, size=1, arguments=["--upgrade-hold=0.7.0"])) as cluster:
-        assert run(cluster, "team set shop --service shop-") == 2
-        assert "upgrade_hold" in capsys.readouterr().err
-        assert run(cluster, "team list") == 0

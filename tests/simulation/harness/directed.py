@@ -32,8 +32,8 @@ def settled_cluster(seed: str, members: int = 3, limits: Limits | None = None) -
     return cluster
 
 
-def legacy_cluster(seed: str, members: int = 3) -> Cluster:
-    """A settled cluster that gets no id, as during a rolling upgrade, until ``settings.upgraded_at`` is lowered."""
+def cluster_without_id(seed: str, members: int = 3) -> Cluster:
+    """A settled cluster that gets no id until ``settings.upgraded_at`` is lowered."""
     cluster = Cluster(World(seed), Settings(members=members, upgraded_at=float("inf")))
     cluster.start_all()
     settle(cluster)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from artemis.consensus import messages
-from artemis.consensus.credentials import LEGACY, Credentials, rejection
+from artemis.consensus.credentials import UNKNOWN, Credentials, rejection
 from artemis.consensus.environment import TransportEvents
 from artemis.consensus.members import PeerSet
 from artemis.consensus.transport.handshake import RefusalReason
@@ -355,11 +355,11 @@ class SimTransport:
             self._redial(peer, 0)
 
     def credentials(self, peer: str) -> Credentials:
-        return LEGACY if self.identity.credentials is None else self.identity.credentials(peer)
+        return UNKNOWN if self.identity.credentials is None else self.identity.credentials(peer)
 
     def listener(self, peer: str) -> Credentials:
         connection = self._out.get(peer)
-        return connection.listener if connection is not None and connection.up else LEGACY
+        return connection.listener if connection is not None and connection.up else UNKNOWN
 
     def connected_addresses(self) -> dict[str, str]:
         return {peer: connection.address for peer, connection in self._out.items() if connection.up}

@@ -52,7 +52,7 @@ class Settings:
 
     members: int = 3
     upgraded_at: float = 0.0
-    """Virtual time before which no cluster id is assigned, as if a member still ran version 0.2.0."""
+    """Virtual time before which no cluster id is assigned, as if the leader had not heard from a member yet."""
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
     network: NetworkSettings = field(default_factory=NetworkSettings)

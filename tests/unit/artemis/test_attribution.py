@@ -53,7 +53,7 @@ def test_actors_survive_snapshots_and_backups():
     registry = filled(ANN)
     assert snapshot.decode(frozen_bytes(registry)).history() == registry.history()
     restored = backup.decode(b"".join(backup.encode(backup.Label("lab", "n1", "0.6.0", 1), registry.freeze()))).registry
-    restored.start_new_cluster(formats.ACTORS, 1)
+    restored.start_new_cluster(1)
     assert restored.tombstones.by_key[instance().key].actor == restored.management.log.rows()[0].by.actor == ANN
 
 

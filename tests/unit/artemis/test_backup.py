@@ -26,6 +26,7 @@ from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.registry import Registry
+from artemis.upgrade_hold import PREVIOUS_FORMAT as HELD
 from tests.simulation.harness.disk import SimDisk
 from tests.support import snapshots
 from tests.support.backups import LABEL, busy, saved
@@ -319,7 +320,7 @@ def test_a_restore_warns_that_deleted_tokens_come_back(has_token, tmp_path, caps
 
 @pytest.mark.parametrize(
     ("before", "hold", "restored"),
-    [(9, 9, 9), (8, 9, 9), (9, 8, 9), (9, None, LOG_FORMAT), (LOG_FORMAT, 9, LOG_FORMAT)],
+    [(HELD, HELD, HELD), (8, HELD, HELD), (HELD, None, LOG_FORMAT), (LOG_FORMAT, HELD, LOG_FORMAT)],
 )
 def test_a_hold_caps_the_format_of_a_restore(before, hold, restored):
     data = b"".join(backup.encode(LABEL, snapshots.busy(log_format=before).registry.freeze()))

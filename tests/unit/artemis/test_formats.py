@@ -164,39 +164,16 @@ def test_a_released_log_gives_the_digest_and_snapshot_that_its_release_gave(numb
     assert frozen_bytes(registry) == golden["snapshot", number, "state"]
 
 
-def test_the_released_versions_ignore_the_addresses_and_the_load_in_a_report() -> None:
-    class Released(msgspec.Struct, array_like=True, tag=20):
-        index: int
-        digest: int
-        format: int
-
-    data = messages.encode(
-        messages.StateDigest(1, 2, 7, {"n2": "10.0.0.2"}, example(messages.MemberLoad), None, ("n3",))
-    )
-    assert msgspec.msgpack.decode(data, type=Released) == Released(1, 2, 7)
-    assert messages.decode(msgspec.msgpack.encode(Released(1, 2, 6))) == messages.StateDigest(1, 2, 6, {})
-
-
-@pytest.mark.parametrize(("kind", "added"), [(messages.StateDigest, "hold"), (messages.Pong, "wall_ms")])
-def test_version_0_6_0_exchanges_messages_without_their_newer_field(kind, added):
-    fields = [(each.name, each.type) for each in msgspec.structs.fields(kind) if each.name != added]
-    released = msgspec.defstruct("Released", fields, array_like=True, tag=kind.__struct_config__.tag)
-    as_released = msgspec.msgpack.decode(messages.encode(example(kind)), type=released)
-    expected = msgspec.structs.replace(example(kind), **{added: None})
-    assert messages.decode(msgspec.msgpack.encode(as_released)) == expected
-
-
-def test_the_released_versions_ignore_linger_ms() -> None:
-    """The field was added without a new number of the link format, so both directions must work."""
-
+def test_a_forward_of_the_previous_release_has_a_further_field() -> None:
     class Released(msgspec.Struct, array_like=True, tag=12):
         term: int
         incarnation: int
         proposals: tuple[tuple[int, bytes], ...]
+        linger_ms: int = 0
 
-    data = messages.encode(messages.Forward(1, 2, ((3, b"x"),), linger_ms=75))
+    data = messages.encode(messages.Forward(1, 2, ((3, b"x"),)))
     assert msgspec.msgpack.decode(data, type=Released) == Released(1, 2, ((3, b"x"),))
-    assert messages.decode(msgspec.msgpack.encode(Released(1, 2, ()))) == messages.Forward(1, 2, (), linger_ms=0)
+    assert messages.decode(msgspec.msgpack.encode(Released(1, 2, ()))) == messages.Forward(1, 2, ())
 
 
 def test_backups_of_all_formats_are_restored() -> None:

@@ -142,7 +142,7 @@ def test_an_old_backup_does_not_page_again():
     replica.register(LAST)
     replica.propose(crash(LAST))
     assert interrupted(replica, NOW_MS + DAY_MS) == {"orders": "crashed"}, "a wrong wall clock hides nothing"
-    replica.registry.start_new_cluster(replica.log_format, NOW_MS)
+    replica.registry.start_new_cluster(NOW_MS)
     replica.entry()
     assert interrupted(replica, NOW_MS + 60_000) == {"orders": "crashed"}
     assert interrupted(replica, NOW_MS + DAY_MS) == {}

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import msgspec
 import pytest
 
-from artemis.auth.actor import Actor
 from artemis.catalog.commands import Unregister
 from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
@@ -192,13 +190,3 @@ def test_a_proposal_past_its_deadline_is_not_sent_to_the_next_leader() -> None:
     assert mine.take_unsent((2, "n3", 2, 0), 20.0) == []
     assert isinstance(results[0], Unavailable)
     assert not results[0].definite
-
-
-@pytest.mark.parametrize(("log_format", "field_count"), [(2, 6), (8, 7), (9, 8)])
-def test_a_proposal_has_only_the_fields_that_all_members_read(log_format: int, field_count: int) -> None:
-    registry = Registry()
-    registry.log_format = log_format
-    pending = PendingProposals("n1", 5, AppliedState(registry, 0.0), Limits())
-    pending.add(COMMAND, None, 1000, Deadline(10.0), lambda _: None, "127.0.0.1", actor=Actor("shop"))
-    ((_, data),) = pending.take_unsent((1, "n2", 0, 0), 0.0)
-    assert len(msgspec.msgpack.decode(data)) == field_count

@@ -123,6 +123,7 @@ LAYERS = {
         "bootstrap snapshotting reads proposals reachability succession",
         "pace",
         "response_times",
+        "format_gate",
         "digests rollback_detection identities backpressure",
         "applied_state raft",
         "durability",

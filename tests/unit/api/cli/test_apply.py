@@ -12,7 +12,6 @@ import pytest
 from artemis import ownership, snapshot
 from artemis.api.service.declarative import export, service
 from artemis.catalog.commands import Quota, SetQuota
-from artemis.commands import LOG_FORMAT
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.transactions import Transaction
 from tests.support.applying import SETTINGS, Site, instance, rule, write
@@ -422,7 +421,7 @@ def test_a_restored_backup_knows_its_sets(site):
     site.run("apply -f team")
     restored = snapshot.decode(b"".join(snapshot.encode(site.node.registry.freeze())))
     assert restored.state_digest() == site.node.registry.state_digest()
-    restored.start_new_cluster(LOG_FORMAT, NOW_MS)
+    restored.start_new_cluster(NOW_MS)
     site.cluster.restore(restored, NOW_MS)
     site.assert_matches("-f team --prune")
     write(TEAM, set="team", **KEPT)

@@ -162,7 +162,7 @@ def assert_replacing_shows_no_secret(site):
 def restore(site):
     restored = snapshot.decode(b"".join(snapshot.encode(site.node.registry.freeze())))
     assert restored.state_digest() == site.node.registry.state_digest()
-    restored.start_new_cluster(LOG_FORMAT, NOW_MS)
+    restored.start_new_cluster(NOW_MS)
     site.cluster.restore(restored, NOW_MS)
 
 

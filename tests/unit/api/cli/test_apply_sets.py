@@ -9,7 +9,6 @@ import pytest
 
 from artemis import ownership, snapshot
 from artemis.api.service.declarative import planning, service
-from artemis.commands import LOG_FORMAT
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.transactions import Transaction
 from tests.support.applying import Site, instance, rule, write
@@ -86,18 +85,8 @@ def test_a_restored_backup_knows_what_sets_share(site):
     apply(site, "b", **KEY)
     restored = snapshot.decode(b"".join(snapshot.encode(site.node.registry.freeze())))
     assert restored.state_digest() == site.node.registry.state_digest()
-    restored.start_new_cluster(LOG_FORMAT, NOW_MS)
+    restored.start_new_cluster(NOW_MS)
     site.cluster.restore(restored, NOW_MS)
-    apply(site, "a", "--prune-all")
-    assert site.keys() == {"db/limit": b"50"}
-
-
-def test_until_the_upgrade_is_finished_sharing_is_only_a_warning(site):
-    site.use_log_format(7)
-    apply(site, "a", **KEY)
-    assert "until every member runs 0.5.0" in apply(site, "b", **KEY)
-    site.finish_upgrade()
-    apply(site, "b", **KEY)
     apply(site, "a", "--prune-all")
     assert site.keys() == {"db/limit": b"50"}
 
@@ -149,9 +138,7 @@ def test_a_set_that_begins_to_share_an_object_overtakes_its_prune(site):
     assert site.keys() == {"db/limit": b"50"}
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("log_format", [7, LOG_FORMAT])
-def test_a_busy_set_does_not_make_another_plan_again(site, monkeypatch, log_format):
+def test_a_busy_set_does_not_make_another_plan_again(site, monkeypatch):
     def apply_other_set():
         owned = ownership.SetOwner("busy", (ownership.ObjectRef("key", name="busy"),))
         site.commit(Transaction((), (WriteKeys((PutKey("busy", b""),)), owned)))
@@ -161,7 +148,6 @@ def test_a_busy_set_does_not_make_another_plan_again(site, monkeypatch, log_form
         apply_other_set()
         return await compare(planner, definition, *arguments)
 
-    site.use_log_format(log_format)
     compare = planning.ObjectPlanner.compare
     compared = []
     monkeypatch.setattr(planning.ObjectPlanner, "compare", compare_meanwhile)

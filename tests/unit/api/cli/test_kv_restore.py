@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from artemis import key_versions
 from artemis.api.cli.commands import kv
@@ -338,16 +337,6 @@ def test_a_preview_names_the_writers_of_what_it_reverts_and_no_others(site):
     assert "and 3 other writers" in site.run(f"kv restore pay/ --to {before} --dry-run")
 
 
-@pytest.mark.parametrize("flag", ["", "--dry-run"])
-def test_a_hold_is_reported_without_retries(site, monkeypatch, flag):
-    site.use_log_format(9)
-    monkeypatch.setattr(site.node, "serving_status", lambda: replace(site.node.status(), format_cap=9))
-    requests = []
-    site.before_request = requests.append
-    assert "once upgrade_hold is removed" in site.run(f"kv restore k/ --to 1 {flag}", 2)
-    assert len(requests) == 1
-
-
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
@@ -362,12 +351,10 @@ def test_a_bad_target_is_named(site, arguments, cause):
     assert cause in site.run(f"kv restore {arguments}", 2)
 
 
-def test_a_restore_waits_for_the_end_of_an_upgrade_and_then_uses_the_earlier_versions(site):
+def test_a_restore_uses_the_versions_of_an_earlier_format(site):
     site.use_log_format(9)
     before = put(site, "k/a")
     put(site, "k/a", "k/b", value=b"wrong")
-    for flag in "", "--dry-run":
-        assert "once all members run 0.7.0" in site.run(f"kv restore k/ --to {before} {flag}", 3)
     site.finish_upgrade()
     site.run(f"kv restore k/ --to {before}")
     assert site.keys() == {"k/a": b"good"}

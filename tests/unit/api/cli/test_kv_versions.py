@@ -158,8 +158,6 @@ def test_versions_begin_when_an_upgrade_ends(site):
     put(site, "a", "b")
     assert "cannot be undone" in site.run("kv delete a")
     revision = site.node.registry.revision
-    assert "once all members run 0.6.0" in site.run(f"kv undo {revision}", 1)
-    assert "No versions are retained" in site.run("kv history")
     site.finish_upgrade()
     assert f"replaced up to revision {revision}" in site.run("kv history")
     assert "is not retained" in site.run(f"kv get a --revision {revision - 1}", 1)

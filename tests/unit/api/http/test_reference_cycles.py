@@ -10,7 +10,6 @@ import pytest
 from artemis.api.console.pages import PAGES
 from artemis.api.console.site import FORMS
 from artemis.api.http.routing import ApiRoute, ProtectedRoute, walk
-from artemis.commands import LOG_FORMAT
 from tests.releases import reads
 from tests.support.cycles import cyclic_garbage
 from tests.support.sample_site import HEADERS, Site
@@ -38,7 +37,7 @@ ONLY_REFUSED = [
 ]
 """Requests that need not succeed: they never do, or only in a real node process."""
 
-site = cache(lambda: Site(LOG_FORMAT))
+site = cache(Site)
 
 
 def samples():

@@ -11,7 +11,6 @@ from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.service.declarative import service as declarative
-from artemis.commands import LOG_FORMAT
 from tests.support.sample_site import HEADERS, Site
 from tests.support.sample_writes import WRITES
 from tests.support.transports import ToldTransport
@@ -62,7 +61,7 @@ async def send(site, write, *, split, is_stalled):
 @pytest.mark.parametrize("split", ["before the request", "after the head", "at the end"])
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_stall_counts_against_the_timeout_and_a_slow_upload_does_not(write, split):
-    site = site_of(LOG_FORMAT).reset()
+    site = site_of().reset()
     assert b"x-artemis-outcome: not-applied" in run(send(site, write, split=split, is_stalled=True))
     assert site.state() == site.before
     assert b"x-artemis-outcome" not in run(send(site, write, split=split, is_stalled=False))
@@ -77,7 +76,7 @@ def test_the_planning_of_an_apply_does_not_count_against_its_timeout(monkeypatch
         await compute(plan)
 
     monkeypatch.setattr(declarative._Plan, "compute", compute_slowly)
-    site = site_of(LOG_FORMAT).reset()
+    site = site_of().reset()
     write = next(each for each in WRITES if each.path == "/api/apply")
     assert b"x-artemis-outcome" not in run(send(site, write, split="after the head", is_stalled=False))
     assert site.state() != site.before

@@ -110,13 +110,6 @@ async def test_a_permanent_instance_without_a_check_requires_operate(node):
         await layer.checks.report(call(principal=reader), KEY, None, "passing")
 
 
-async def test_until_all_members_are_upgraded_a_native_registration_is_left_out():
-    node = LoopbackCluster("n1", log_format=5)["n1"]
-    step = layer_of(node).registration.registration_step(call(), INSTANCE, 9_000, POLICY, NATIVE)
-    await node.propose(step, timeout_ms=1_000)
-    assert node.registry.find(KEY).native is None
-
-
 async def test_a_request_id_covers_the_checks(layer):
     await layer.registration.register(call(request_id="r"), [spec()], POLICY)
     with pytest.raises(RequestIdReused):

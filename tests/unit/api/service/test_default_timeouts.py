@@ -6,7 +6,6 @@ from functools import cache
 import pytest
 
 from artemis.api.service.context import Deadline
-from artemis.commands import LOG_FORMAT
 from artemis.errors import Unavailable
 from tests.support import sample_site
 from tests.support.loopback import LoopbackCluster
@@ -41,7 +40,7 @@ def test_the_allowance_is_read_at_each_check_and_is_limited():
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_only_a_write_that_names_no_timeout_may_be_extended(write, monkeypatch):
-    site = site_of(LOG_FORMAT)
+    site = site_of()
     extensions = record_extensions(monkeypatch, site.node)
     site.reset().send(write)
     assert min(extensions) > 0
@@ -62,7 +61,7 @@ def test_only_a_write_that_names_no_timeout_may_be_extended(write, monkeypatch):
     ],
 )
 def test_a_linearizable_read_may_be_extended(path, monkeypatch):
-    site = site_of(LOG_FORMAT).reset()
+    site = site_of().reset()
     extensions = record_extensions(monkeypatch, site.node)
     site.api.send("GET", path, headers=sample_site.HEADERS)
     assert min(extensions) > 0

@@ -4,8 +4,6 @@ import json
 
 import pytest
 
-from artemis import formats
-from artemis.auth.tokens import Token
 from artemis.commands import decode_entry
 from tests.support.access import bearer
 from tests.support.applying import Site
@@ -57,16 +55,3 @@ def test_an_export_keeps_its_authors_through_every_change(site):
     run_as(site, "dan", EXPORT)
     assert authors(site) == ["dan", "-", "-"]
     assert all(map(decode_entry, site.cluster.log))
-
-
-def test_an_export_stays_a_plain_token_until_the_upgrade_is_complete(site):
-    site.use_log_format(formats.EXPORT_ACTORS - 1)
-    for line in (EXPORT, "region export us --all --update", "region export us --rotate"):
-        invitation = run_as(site, "ann", line)
-        assert type(site.node.registry.tokens.get("export-us")) is Token
-    assert follows(site, invitation)
-    assert type(site.node.registry.tokens.get("export-us")) is Token
-
-    site.finish_upgrade()
-    rotate_fully(site, "bob", invitation)
-    assert authors(site) == ["-", "-", "bob"]

@@ -10,7 +10,6 @@ from functools import cache
 import pytest
 
 from artemis.api.http.routing import walk
-from artemis.commands import LOG_FORMAT
 from artemis.outcomes import Aborted
 from tests.support.sample_site import Site
 from tests.support.sample_writes import WRITES
@@ -40,7 +39,7 @@ def changed_parts(run, expected):
 def test_every_write_route_has_a_sample():
     sent = [(write.method, write.path.partition("?")[0]) for write in WRITES]
     missing = set()
-    for path, route in walk(site_of(LOG_FORMAT).api.app.routes):
+    for path, route in walk(site_of().api.app.routes):
         if route.operation is not None and route.operation.writes and route.operation.name not in WITHOUT_SAMPLE:
             usual = path.removeprefix("/artemis").replace("/eureka/v2/", "/eureka/").removesuffix("/")
             pattern = re.compile(re.sub(r"\{\w+\}", "[^/]+", usual))
@@ -53,7 +52,7 @@ def test_every_write_route_has_a_sample():
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_write_is_one_command_and_reports_what_became_of_it(write):
-    site = site_of(LOG_FORMAT)
+    site = site_of()
     done = site.reset().send(write)
     assert (done.reported, len(done.outcomes)) == ("applied", 1), done.response.text
     assert changed_parts(done, site.before), "the sample must change something"
@@ -66,7 +65,7 @@ def test_a_write_is_one_command_and_reports_what_became_of_it(write):
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
-    site = site_of(LOG_FORMAT)
+    site = site_of()
     first = site.reset().send(write, "unanswered", request_id="r1")
     retry = site.send(write, request_id="r1")
     # Only the hash of the lost secret is stored, so a retry has to rotate again. Earlier secrets keep their overlap.
@@ -77,27 +76,10 @@ def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_node_that_lags_writes_the_same(write):
-    site = site_of(LOG_FORMAT)
+    site = site_of()
     done, late = site.reset().send(write), site.reset(lagging=True).send(write)
     assert late.reported == "applied", late.response.text
     # The history has the client's address only if its TTL report did not share a command with others.
     assert changed_parts(late, done.state) in ([], ["changes"])
     assert late.response.content == done.response.content
     assert len([each for each in late.outcomes if not isinstance(each, Aborted)]) == 1
-
-
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("write", [each for each in WRITES if each.since_format <= 6], ids=str)
-def test_the_outcome_is_true_during_an_upgrade(write):
-    site = site_of(6)
-    done = site.reset().send(write)
-    assert done.reported == "applied", done.response.text
-    assert changed_parts(done, site.before), "the sample must change something"
-    for at in range(len(done.outcomes)):
-        for fault, reported in FAULTS.items():
-            run = site.reset().send(write, fault, at)
-            if run.reported != "unknown":
-                expected = done.state if run.reported == "applied" else site.before
-                assert (fault, at, changed_parts(run, expected)) == (fault, at, [])
-            if len(done.outcomes) == 1:
-                assert (fault, run.reported) == (fault, reported)

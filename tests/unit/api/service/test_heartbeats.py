@@ -100,10 +100,9 @@ async def test_a_heartbeat_that_a_stall_made_too_old_is_not_sent(monkeypatch: py
     assert node.proposed == []
 
 
-@pytest.mark.parametrize("log_format", [7, 8])
 @pytest.mark.parametrize("instances", [1, 2])
-async def test_a_session_is_renewed_beside_any_heartbeat(log_format, instances):
-    cluster = LoopbackCluster(log_format=log_format)
+async def test_a_session_is_renewed_beside_any_heartbeat(instances):
+    cluster = LoopbackCluster()
     node = cluster["n1"]
     keys = await registered(node, instances)
     await node.propose(OpenSession("s", 10_000, "", None), timeout_ms=BUDGET_MS)

@@ -9,7 +9,7 @@ from artemis import losses, snapshot
 from artemis.api.service.reports.lost_services import service_findings
 from artemis.catalog import tombstones
 from artemis.health.commands import CheckedRegistration, RegisterChecked
-from artemis.losses import RETENTION_MS, DismissLosses
+from artemis.losses import DismissLosses
 from tests.support.checks import TTL, CheckedReplica
 from tests.support.replica import Replica, frozen_bytes, instance, unregister
 
@@ -27,12 +27,10 @@ def expire(replica, service):
     replica.step(replica.clock_ms + 20_000)
 
 
-@pytest.mark.parametrize("log_format", [8, 9])
-def test_a_service_is_lost_only_if_its_last_instance_expired(log_format):
-    replica = Replica(log_format=log_format)
+def test_a_service_is_lost_only_if_its_last_instance_expired():
+    replica = Replica()
     expire(replica, "orders")
     assert lost(replica) == ["orders"]
-    assert lost(replica, RETENTION_MS) == []
     replica.register(instance(service_id="orders"), ttl_ms=600_000)
     assert lost(replica) == []
     expire(replica, "orders")
@@ -41,16 +39,14 @@ def test_a_service_is_lost_only_if_its_last_instance_expired(log_format):
     assert lost(replica) == []
 
 
-@pytest.mark.parametrize("log_format", [8, 9])
-def test_a_service_is_lost_while_the_ttl_checks_of_all_its_instances_are_expired(log_format):
-    replica, first, second = CheckedReplica(log_format=log_format), instance(instance_id="a"), instance(instance_id="b")
+def test_a_service_is_lost_while_the_ttl_checks_of_all_its_instances_are_expired():
+    replica, first, second = CheckedReplica(), instance(instance_id="a"), instance(instance_id="b")
     replica.add(first, replace(TTL, initial="passing"))
     replica.add(second, replace(TTL, initial="passing", ttl_ms=30_000))
     replica.step(20_000)
     assert (replica.listed(), lost(replica)) == (["b"], [])
     replica.step(40_000)
     assert (replica.listed(), lost(replica)) == ([], ["orders"])
-    assert lost(replica, RETENTION_MS) == []
     replica.report(first)
     assert lost(replica) == []
     replica.propose(unregister(first, second))

@@ -1,14 +1,10 @@
 """Rotating the secret of a link changes nothing else, and never interrupts the link."""
 
-from functools import partial
-
 import pytest
 from msgspec.structs import replace
 
-from artemis.api.config.settings import HttpSettings
-from tests.support.http import ADMIN, Api, snake_instance
+from tests.support.http import snake_instance
 from tests.support.linked_regions import World
-from tests.support.loopback import LoopbackCluster
 
 PINNED = {"urls": ["https://n2.eu.test:8080"], "pinned": True, "instances_max": 77}
 
@@ -96,15 +92,3 @@ def test_the_end_of_a_rotation_does_not_undo_a_concurrent_narrowing(world):
     eu.post("/api/regions/export", {"name": "us", "services": ["orders"], "update": True})
     eu.get("/api/export?cursor=x", headers={"authorization": f"Bearer {new}"}, node_id="n2")
     assert eu.node.registry.tokens.get("export-us").services == ("orders",)
-
-
-@pytest.mark.slow
-def test_a_rotation_waits_for_the_upgrade_of_all_members():
-    node = LoopbackCluster("n1", log_format=6, region_id="eu")["n1"]
-    api = Api(node, HttpSettings(region_id="eu"))
-    export = partial(api.send, "POST", "/api/regions/export", headers=ADMIN)
-    assert export(body={"name": "us", "all": True, "urls": ["https://eu.test"]}).status_code == 200
-    token = node.registry.tokens.get("export-us")
-    response = export(body={"name": "us", "rotate": True})
-    assert "only when all members run 0.4.0" in response.text
-    assert (response.headers["x-artemis-outcome"], node.registry.tokens.get("export-us")) == ("not-applied", token)

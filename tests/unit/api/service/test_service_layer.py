@@ -135,9 +135,8 @@ async def test_an_update_is_planned_again_after_another_write_came_in_between():
     assert (node.registry.find(KEY).instance.port, outcome.revision) == (11, node.registry.revision)
 
 
-@pytest.mark.parametrize("log_format", [5, 6, 7, 8])
-async def test_a_write_of_a_token_says_whether_it_existed_in_every_log_format(log_format):
-    tokens = layer_of(LoopbackCluster(log_format=log_format)["n1"]).tokens
+async def test_a_write_of_a_token_says_whether_it_existed():
+    tokens = layer_of(LoopbackCluster()["n1"]).tokens
     assert [(await tokens.create(call(), "shop", {"right": "read"})).existed for _ in range(2)] == [False, True]
     assert [await tokens.delete(call(), "shop") for _ in range(2)] == [True, False]
 

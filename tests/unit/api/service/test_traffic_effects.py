@@ -174,11 +174,8 @@ def test_a_misspelled_bring_back_names_the_nearest_pull_out() -> None:
     assert lab.change("bring-back", machine={"ip": "10.30.0.1"})["warnings"][0]["text"].endswith("machine '10.30.0.7'?")
 
 
-def test_a_zone_of_all_services_needs_an_explicit_request_and_an_upgraded_cluster() -> None:
+def test_a_zone_of_all_services_needs_an_explicit_request() -> None:
     assert Lab().refusal("pull-out", zone={"zone_id": "a"}).startswith("zone: must have either service_id, or all_")
-    assert "every member" in Lab(member("a"), log_format=5).refusal(
-        "pull-out", **COVERING_V2["zone 'b' of all services"]
-    )
 
 
 def test_warnings_are_bounded() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from artemis import backup, snapshot
-from artemis.auth.tokens import PutToken, Token
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.changes import IMPORTED, OWN, Compacted
 from artemis.consensus.digests import MemoryScrub
@@ -216,7 +215,3 @@ def test_the_memory_scrub_covers_imported_and_failover_records(us) -> None:
     assert scrubbed() is None
     us.registry.service("orders@eu").records[0].encoded += b"x"
     assert "records changed in memory" in scrubbed()
-
-
-def test_an_export_token_waits_for_log_format_6() -> None:
-    assert [PutToken(Token("t", b"", right)).required_format() for right in ("admin", "export")] == [4, 6]

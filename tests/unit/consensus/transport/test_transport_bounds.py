@@ -10,7 +10,7 @@ import pytest
 from artemis.consensus import messages
 from artemis.consensus.transport import outbound
 from artemis.consensus.transport.frames import FRAME_BYTES_MAX, FrameWriter
-from artemis.consensus.transport.handshake import NONCE_BYTES
+from artemis.consensus.transport.handshake import CREDENTIALS, NONCE_BYTES
 from artemis.consensus.transport.handshake_dialer import DialerHandshake
 from artemis.consensus.transport.handshake_listener import ListenerHandshake
 from artemis.consensus.transport.local_identity import LocalIdentity
@@ -168,7 +168,7 @@ def test_a_connection_that_said_who_it_is_outlasts_silent_ones(run: Run) -> None
             dialer = DialerHandshake(who, "n1", fresh_nonce())
             reader, writer = await asyncio.open_connection(*nodes.members["n1"])
             writer.write(dialer.hello())
-            challenge = await reader.readexactly(1 + NONCE_BYTES)
+            challenge = await reader.readexactly(1 + NONCE_BYTES + CREDENTIALS.size)
             silent = [await asyncio.open_connection(*nodes.members["n1"]) for _ in range(3)]
             for each in silent[:2]:
                 assert await closed_by_peer(*each) == b""
