@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("bash", "
 
 
 def steps_of_the_manual():
-    page = (ROOT / "docs/reference/upgrade-notes.md").read_text("utf-8")
-    section = page.partition("## Writes lost by `artemis recover`")[2].partition("\n## ")[0]
+    page = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    section = page.partition("# Writes lost by `artemis recover`")[2].partition("\n#")[0]
     http_port, raft_port = free_ports(2)
     script = "\n".join(re.findall(r"(?m)^ {8}(.*)", section))
     return script.replace("18080", str(http_port)).replace("19080", str(raft_port))
