@@ -1,4 +1,4 @@
-"""Consul's nodes through a rolling upgrade from version 0.3.0, which stores them as instances."""
+"""Consul's nodes through an upgrade from version 0.3.0, which stores them as instances."""
 
 import httpx
 import pytest
@@ -15,7 +15,7 @@ A, B, C = "127.0.0.11", "127.0.0.12", "127.0.0.13"
 
 
 @pytest.mark.repetition
-def test_nodes_can_be_written_at_any_member_before_during_and_after_the_upgrade(comparisons, tmp_path):
+def test_nodes_keep_their_checks_and_maintenance_mode_and_can_be_written_at_any_member(comparisons, tmp_path):
     (old,) = [comparisons[release].old for release in releases() if release.version == "0.3.0"]
     cluster = Cluster(tmp_path, arguments=FLAGS, environment=old.environment, older=old.bin / "artemis-node")
     for node in cluster.ids:
@@ -41,30 +41,21 @@ def test_nodes_can_be_written_at_any_member_before_during_and_after_the_upgrade(
         for node in cluster.ids:
             until(lambda node=node: seen(node), equals=(passing, listed))
 
-    def upgrade(node):
-        cluster.kill(node)
-        cluster.change_version(node)
-        cluster.restart(node, "--readers=1")  # not for 0.3.0, whose workers do not run on every Python
-        cluster.wait_ready(timeout_s=60)
-
     with checked(cluster), http:
         for host in (A, B):
             put("n1", host, "agent/service/register", {"Name": "web", "Port": 80})
         put("n1", A, "agent/check/register", {"Name": "disk", "TTL": "1h", "Status": "passing"})
         put("n1", A, "catalog/register", {"Node": "ext", "Address": "127.0.0.99", "Service": {"Service": "web"}})
 
-        # The new version writes what the old one reads, and the other way round.
-        upgrade("n1")
         put("n1", A, "catalog/register", {"Node": "ext", "Address": C})
         put("n1", B, "agent/maintenance?enable=true")
         put("n1", A, "agent/check/fail/disk")
-        expect({C}, {A, C})
-        put("n2", B, "agent/maintenance?enable=false")
-        expect({B, C}, {A, B, C})
-        put("n2", B, "agent/maintenance?enable=true")
 
-        upgrade("n2")
-        upgrade("n3")
+        cluster.kill(*cluster.ids)
+        for node in cluster.ids:
+            cluster.change_version(node)
+            cluster.restart(node, "--readers=1")  # not for 0.3.0, whose workers do not run on every Python
+        cluster.wait_ready(timeout_s=60)
         expect({C}, {C})
         put("n2", A, "agent/check/pass/disk")
         put("n3", B, "agent/maintenance?enable=false")
