@@ -6,10 +6,6 @@ import signal
 import sys
 from types import FrameType
 
-from artemis.client.sync import close_at_exit
-
-__all__ = ["close_at_exit", "exit_on_sigterm"]
-
 
 def exit_on_sigterm() -> None:
     """Turn SIGTERM into ``sys.exit``, so that ``with`` blocks unwind and open clients are closed.

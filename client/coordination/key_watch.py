@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -179,10 +178,3 @@ def apply_changes(entries: dict[str, KeyEntry], changes: Iterable[KeyChange], st
             entries.pop(change.key[strip:], None)
         else:
             entries[change.key[strip:]] = change.entry
-
-
-def __getattr__(name: str) -> object:
-    """Provide ``KeyView`` under its import path of version 0.4.0. The import is lazy to avoid a cycle."""
-    if name == "KeyView":
-        return importlib.import_module("artemis.client.coordination.key_view").KeyView
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -15,7 +15,7 @@ from typing import Generic, Literal, TypeVar
 from artemis.client.discovery.outliers import Address, FailureTracker, address_of
 from artemis.client.results import RoutedGroup
 from artemis.errors import InvalidInput
-from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
+from artemis.model import Instance, InstanceKey, canonical, is_available
 from artemis.region_ids import suffix_of
 from artemis.weights import Rule, TrafficSplit, WeightedGroup, group_name, integer_weights, own_weight
 
@@ -34,10 +34,6 @@ def check_strategy(strategy: object) -> None:
     """Raise ``InvalidInput`` unless ``strategy`` is one of ``STRATEGIES``."""
     if strategy not in STRATEGIES:
         raise InvalidInput("strategy", f"must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
-
-
-def _was_tried(instance: Instance, tried: Collection[Address]) -> bool:
-    return address_of(instance) in tried or key_of(instance) in tried
 
 
 class WeightedRoundRobin(Generic[T]):
@@ -121,7 +117,7 @@ class Balancer:
         all_eligible = not failures.has_ejected and not tried
 
         def is_eligible(instance: Instance) -> bool:
-            return all_eligible or (not _was_tried(instance, tried) and not failures.avoids(instance, now))
+            return all_eligible or (address_of(instance) not in tried and not failures.avoids(instance, now))
 
         zone = canonical(zone_id)
         scopes: tuple[str, ...] = ("",)  # "" stands for all zones
@@ -139,7 +135,7 @@ class Balancer:
                         return instance
             if found := _least_recently_failed(filter(is_eligible, rotation.items), failures):
                 return found
-        left = (instance for instance in self._rotation(any_status, "").items if not _was_tried(instance, tried))
+        left = (instance for instance in self._rotation(any_status, "").items if address_of(instance) not in tried)
         return _least_recently_failed(left, failures)
 
     def next_instance(self, any_status: bool) -> Instance | None:

@@ -118,7 +118,7 @@ class ServiceView:
         tried: Collection[Address],
         rule: str | None = CANARY,
     ) -> Instance | None:
-        """Choose an instance like ``pick``, but none whose key or address is in ``tried``. None if none is left."""
+        """Choose an instance like ``pick``, but none whose address is in ``tried``. None if none is left."""
         self._follower.before_read()
         service = self._service
         if strategy == "round-robin" and not (prefer_zone or tried or service.rules or service.failures.has_ejected):

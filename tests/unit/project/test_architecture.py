@@ -77,7 +77,6 @@ USERS_OF_THE_CLIENT = (f"{API}/cli/", f"{API}/bridge/", f"{API}/kubernetes/", f"
 
 ABOVE_ALL = {
     "client/testing.py": "a registry and its client in one process; needs the extra testing",
-    "client/kubernetes/launcher.py": "the entry point in scripts that earlier releases installed",
 }
 """Files that may import everything, and why."""
 USERS_OF_THE_TEST_REGISTRY = {"client/adapters/process_registry.py", "client/pytest_plugin.py"}
@@ -174,13 +173,11 @@ LAYERS = {
     ),
     CLIENT: (
         "pytest_plugin",
-        "asgi gunicorn kubernetes",
-        "balancer policy registrations views",
+        "asgi gunicorn",
         "__init__",
         "adapters.memory_clients",
         "adapters.process_registry",
         "aiohttp exits requests testing transports",
-        "serving",
         "adapters",
         "aio sync",
         "operations",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import pkgutil
 import subprocess
 import sys
 import tomllib
@@ -65,11 +64,6 @@ def test_the_commands_import_with_the_extra_cli():
 @pytest.mark.slow
 def test_the_sync_imports_with_the_extra_kubernetes():
     assert import_with_only("kubernetes", "artemis.api.kubernetes.cli").stderr == ""
-
-
-def test_the_script_of_the_sync_that_earlier_releases_installed_finds_its_entry_point():
-    earlier = pkgutil.resolve_name("artemis.client.kubernetes.launcher:main")
-    assert earlier is pkgutil.resolve_name("artemis.api.kubernetes.launcher:main")
 
 
 @pytest.mark.slow

@@ -10,13 +10,6 @@ import pytest
 
 from tests.support.syntax_trees import PRODUCT, name_of, nodes, parsed, sources
 
-PERMITTED = {
-    ("artemis.client.coordination.key_watch", "artemis.client.coordination.key_view"): (
-        "KeyView keeps its import path of version 0.4.0"
-    ),
-}
-"""Imports that may close a cycle, as importer and imported module, and why."""
-
 
 def module_of(path: Path) -> str:
     name = name_of(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
@@ -36,12 +29,9 @@ def imported(tree: ast.AST, modules: Collection[str]) -> Iterator[str]:
             yield from (argument.value for argument in node.args[:1] if isinstance(argument, ast.Constant))
 
 
-def cycles(trees: dict[str, ast.AST], ignored: Collection[tuple[str, str]] = ()) -> list[list[str]]:
+def cycles(trees: dict[str, ast.AST]) -> list[list[str]]:
     """Return import cycles that have no import in common. In each, a module imports the next one."""
     graph = {name: sorted(set(imported(tree, trees)) - {name}) for name, tree in trees.items()}
-    for importer, module in ignored:
-        assert module in graph[importer], "permitted, but no longer there"
-        graph[importer].remove(module)
     found = []
     while True:
         try:
@@ -55,7 +45,7 @@ def cycles(trees: dict[str, ast.AST], ignored: Collection[tuple[str, str]] = ())
 
 
 def test_the_product_has_no_import_cycles() -> None:
-    found = cycles({module_of(path): parsed(path) for path in sources(*PRODUCT)}, PERMITTED)
+    found = cycles({module_of(path): parsed(path) for path in sources(*PRODUCT)})
     assert not found, "\n".join(map(" -> ".join, found))
 
 
