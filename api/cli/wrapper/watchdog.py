@@ -11,9 +11,6 @@ It exchanges lines of JSON with ``guard.GuardedProgram`` on a socket, after an e
 
 When the socket closes, it terminates the tree at once, and kills it at the last deadline.
 
-Wrappers of 0.5.0 reach ``serve`` through ``../watchdog.py``. They take any other message for a failure, and their
-``LAUNCH`` lacks the fields that are read with ``get``.
-
 The *wrapper* is the ``artemis run`` or ``artemis lock`` process, and the *job* is the wrapper's process group.
 """
 
@@ -341,7 +338,7 @@ class Watchdog:
         return time.clock_gettime(self._launch["clock"])
 
     def _start(self) -> None:
-        group = self._launch.get("group")
+        group = self._launch["group"]
         try:
             if group is not None:
                 self._sentinel = Sentinel(group, self._channel)
@@ -375,7 +372,7 @@ class Watchdog:
         """Give the program the terminal and the signal handling that the wrapper has chosen. Runs in the child."""
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # the last resort if both wrapper and watchdog are killed
         with suppress(OSError):
-            if self._launch.get("foreground") and os.tcgetpgrp(0) == self._job:
+            if self._launch["foreground"] and os.tcgetpgrp(0) == self._job:
                 os.tcsetpgrp(0, os.getpgrp())
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         for number in self._launch["ignored"]:
