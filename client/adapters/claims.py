@@ -32,7 +32,7 @@ class ProcessClaim:
 
     On Linux, each holder binds one of the subject's abstract sockets. Like a port, they are visible in the whole
     network namespace, whatever the user and the temporary directory. Other systems have only a shared lock on a
-    temporary file. Linux takes that lock too, because processes of version 0.5.0 check only the file.
+    temporary file. Linux takes that lock too, for the holders that get no socket.
     """
 
     def __init__(self, subject: object, *, file_subject: object = None) -> None:

@@ -412,11 +412,7 @@ class _Master:
             if registration is not None:
                 # The instance stays listed if another process has recently renewed it, and so may still serve.
                 registration.unregister()
-            # Skip the removal if the old master is running but holds no claim: it uses client version 0.5.0, and may
-            # still serve.
-            has_predecessor = self._arbiter.master_pid != 0 and self._arbiter.master_pid == os.getppid()
-            if self._takeover.has_other_holder() or not has_predecessor:
-                run_sync(remove_if_last(request, instance, self._claim))
+            run_sync(remove_if_last(request, instance, self._claim))
         except ArtemisError as exc:
             logger.warning("%r could not be unregistered, and will expire: %s", instance.instance_id, exc)
 

@@ -39,11 +39,9 @@ from artemis.client.discovery.outliers import (
     UNFINISHED_SCORE,
     Address,
     AddressHealth,
-    FailureTracker,
     address_of,
     address_of_url,
 )
-from artemis.client.discovery.usage import ServiceUsage
 from artemis.client.discovery.views import ServiceView
 from artemis.client.errors import ClientClosed, NoInstance
 from artemis.client.sync import ArtemisClient
@@ -139,13 +137,6 @@ class ServiceRouter:
 
     def begin_first(self, service_id: str, scheme: str, service: ServiceView) -> ServiceCall:
         """Begin a call with the result of ``follow``. Raises ``NoInstance`` or ``ClientClosed``."""
-        if not hasattr(service, "failures"):
-            # The view comes from a client of version 0.5.0, which has no outlier detection. That happens after a
-            # package upgrade and SIGHUP: a new Gunicorn worker imports this module, but inherits the old client from
-            # its master. With these stand-ins, calls work and are retried, but eject no address.
-            vars(service).update(failures=FailureTracker(), clock=monotonic, peers_of=lambda address, rule: ())
-        if not hasattr(service, "usage"):  # likewise, a client before version 0.9.0, which evicts no service
-            vars(service).update(usage=ServiceUsage(), release=lambda: None)
         if len(self._views) >= PARSED_MAX:
             self.forget_views()
         self._views[service_id] = service

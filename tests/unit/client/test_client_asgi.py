@@ -272,7 +272,7 @@ def test_a_process_that_registers_during_a_removal_stays_listed() -> None:
 
 
 def test_a_worker_with_only_the_lock_file_keeps_a_shared_instance_listed(tmp_path, monkeypatch) -> None:
-    """As one of version 0.5.0 does, or any on another system than Linux."""
+    """As on systems other than Linux, or when all sockets of the claim are taken."""
 
     async def serve_and_stop(memory, observer):
         async with memory.async_client() as client:

@@ -19,7 +19,6 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from operator import attrgetter
-from types import SimpleNamespace
 
 import aiohttp
 import httpx
@@ -245,16 +244,6 @@ def test_a_session_works_again_when_its_client_is_reopened(caller, instance):
         caller.get()
     caller.run(caller.client.__aenter__() if caller.is_async else caller.client.__enter__())
     assert caller.get().text == "a"
-
-
-@only("requests")
-def test_calls_work_with_the_views_of_version_0_5_0(caller, instance, monkeypatch):
-    instance("dead").stop()
-    instance("a").respond = lambda request: (503, {}, b"a")
-    view = caller.client.follow("orders")
-    old_view = SimpleNamespace(**{name: getattr(view, name) for name in ("service_id", "pick_untried", "recheck")})
-    monkeypatch.setattr(caller.client, "follow", lambda service_id: old_view)
-    assert {caller.post().text for _ in range(8)} == {"a"}
 
 
 # Traffic rules

@@ -44,7 +44,6 @@ PERMITTED = {
     "client/adapters/gunicorn_worker.py": ({PATCH}, "delays a worker's exit, reports readiness, wraps the application"),
     "client/adapters/httpx_library.py": ({CLASS_SWAP, PARTIAL_OBJECT}, "cheap request copies for httpx and httpx2"),
     "client/adapters/server_internals.py": ({FRAMES}, "ASGI does not say which server runs the application"),
-    "client/adapters/service_calls.py": ({PATCH}, "completes the views of a 0.5.0 client in a Gunicorn master"),
     "client/adapters/uvicorn_server.py": ({FRAMES, PATCH, PRIVATE}, "uvicorn has no hook before it closes its port"),
     "client/aiohttp.py": ({CLASS_SWAP}, "rewrites Location in aiohttp's read-only response headers"),
     "client/connection/pool.py": ({LOGGER}, "httpx would log every heartbeat in the application's log"),
