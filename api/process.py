@@ -61,7 +61,7 @@ from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.protocols.xds.messages import Port
 from artemis.api.protocols.xds.process import XdsProcess
-from artemis.api.reload import Reloader, cluster_settings, member_info, record_legacy_access
+from artemis.api.reload import Reloader, cluster_settings, member_info
 from artemis.api.server import logs, stderr, systemd
 from artemis.api.server.interpreter import GrowthCollector, tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, ListeningSocket, Parts, StartError, serve
@@ -124,10 +124,6 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     _make_room_for_log(config)
     if warning := port_mapping_warning(config):
         logger.warning("%s", warning)
-    try:
-        record_legacy_access(live)
-    except OSError as exc:
-        raise _start_error(config, exc) from exc
     for warning in live.warnings:
         logger.warning("%s", warning)
     for weakness in weaknesses(config):

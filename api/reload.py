@@ -8,7 +8,6 @@ import math
 import time
 from collections.abc import Awaitable, Collection, Iterator
 
-from artemis.api.config import legacy
 from artemis.api.config.rules import read_private, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings, ReloadResult
@@ -88,10 +87,6 @@ class Reloader:
             if self._node.rotation_laggards():  # a reload revokes the previous secret at once
                 self._node.reconnect(self._live.secrets)
             await self._update_workers()
-            try:
-                await asyncio.to_thread(record_legacy_access, self._live)
-            except OSError as exc:
-                logger.error("data_dir cannot be written: %s", exc)
         if result.changed:
             logger.info("applied changed settings: %s", ", ".join(result.changed))
         if result.waiting:
@@ -218,14 +213,6 @@ async def _log_failure(reload: Awaitable[object]) -> None:
         logger.error("the settings are unchanged: %s", outcome)
     elif isinstance(outcome, BaseException):
         logger.error("the reload failed", exc_info=outcome)
-
-
-def record_legacy_access(live: LiveSettings) -> None:
-    """Warn if the ``access`` setting has its legacy default because version 0.1.0 created the data directory. Record
-    that for the next start. Raises ``OSError``."""
-    if live.uses_legacy_access:
-        logger.warning(legacy.ACCESS_WARNING)
-    legacy.record(live.config.data_dir, in_use=live.uses_legacy_access)
 
 
 def member_info(config: Config) -> Member:

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from artemis.api.config import legacy
 from artemis.api.config.addresses import Url
 from artemis.api.config.machine import this_machine
 from artemis.api.config.permissions import read_failure
@@ -57,8 +56,6 @@ def complete(given: Mapping[str, ExplicitValue]) -> Config:
     chosen.setdefault("peers", {node_id: chosen["listen"]})
     _derive_limits(chosen)
     config = build_struct(Config, chosen)
-    if "access" not in given and legacy.qualifies(config):
-        config = build_struct(Config, chosen | {"access": "warn"})
     check(config, given)
     return config
 
@@ -71,11 +68,6 @@ def _derive_limits(chosen: dict[str, Any]) -> None:
     connections_max = chosen.setdefault("connections_max", connections_max)
     chosen.setdefault("sockets_max", connections_max * 4 // 5)
     chosen.setdefault("held_bytes_max", machine.held_bytes_max(connections_max, readers=readers, tls=tls))
-
-
-def uses_legacy_access(config: Config, given: Mapping[str, ExplicitValue]) -> bool:
-    """Whether ``access`` is unset and defaults to ``warn``, because the data directory comes from version 0.1.0."""
-    return "access" not in given and config.http.access.mode == "warn"
 
 
 def warnings_of(given: Mapping[str, ExplicitValue]) -> list[str]:
@@ -154,7 +146,7 @@ def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
 def _without_overridden_default(content: str) -> str:
     """Blank ``DEFAULT_AUDIT_LINE`` if the file sets ``audit_file`` again.
 
-    Before 0.6.0, ``artemis tls init`` did not write that setting, so scripts append it. TOML refuses a repeated key.
+    Scripts append that setting to the files of ``artemis tls init``, and TOML refuses a repeated key.
     """
     rest = "\n".join("" if line == DEFAULT_AUDIT_LINE else line for line in content.split("\n"))
     return rest if re.search(r"(?m)^[ \t]*audit_file[ \t]*=", rest) else content
@@ -258,10 +250,6 @@ class LiveSettings:
         self._given = read()
         self.config = complete(self._given)
         self.secrets = read_secrets(self.config)
-
-    @property
-    def uses_legacy_access(self) -> bool:
-        return uses_legacy_access(self.config, self._given)
 
     @property
     def warnings(self) -> list[str]:

@@ -44,9 +44,8 @@ def check(file: Path | None, config_file: Path | None) -> None:
     Example: artemis config check /etc/artemis/member.toml
     """
     require_extra("server", "config check")
-    from artemis.api.config.legacy import ACCESS_WARNING
     from artemis.api.config.rules import port_mapping_warning, read_secrets, secret_warnings, weaknesses
-    from artemis.api.config.sources import uses_legacy_access, warnings_of
+    from artemis.api.config.sources import warnings_of
     from artemis.api.config.table import ConfigError
     from artemis.api.config.tls import load_certificates, read_check_cas
 
@@ -63,8 +62,6 @@ def check(file: Path | None, config_file: Path | None) -> None:
     open_to += warnings_of(given)
     if warning := port_mapping_warning(found):
         open_to.append(warning)
-    if uses_legacy_access(found, given):
-        open_to.append(ACCESS_WARNING)
     lines = [
         f"{found.node_id} would be {size}.",
         f"It would serve clients at {found.advertise}, and keep its data in {found.data_dir}.",

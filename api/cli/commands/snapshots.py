@@ -100,14 +100,8 @@ def restore(file: str, replace: bool, settings: tuple[str, ...]) -> None:
     Example: artemis snapshot restore artemis.backup --config /etc/artemis/member.toml
     """
     require_extra("server", "snapshot restore")
-    from artemis.api.config import legacy
-
     config = load_node_config(settings)
     summary = restore_data_dir(file, config, replace=replace)
-    try:
-        legacy.exclude(config.data_dir)
-    except OSError as exc:
-        raise CommandError(f"data_dir = {config.data_dir}: {exc.strerror}", EXIT_USAGE) from exc
     others = ", ".join(name for name in config.peers if name != config.node_id)
     lines = [f"restored {config.data_dir}: revision {summary['revision']}, digest {summary['digest']}"]
     if others:

@@ -1,90 +1,25 @@
-"""Settings that version 0.1.0 accepted are still accepted, with the same meaning."""
+"""Unusual spellings of settings that existing files may have, and data directories that existing nodes may have."""
 
 import json
 
 import pytest
 
-from artemis import backup
 from artemis.api.cli import tools
-from artemis.api.config.sources import LiveSettings, load, read
+from artemis.api.config.sources import load
 from artemis.api.config.table import ConfigError, flatten
-from artemis.api.reload import record_legacy_access
-from artemis.registry import Registry
-
-MEMBER_TOML = """
-node_id = "n1"
-listen = "10.0.0.1:8080"
-advertise = "http://10.0.0.1:8080"
-raft_listen = "10.0.0.1:9080"
-cluster_name = "artemis"
-region = "eu-1"
-zone = "eu-1a"
-log_format = "json"
-
-[peers]
-n1 = "10.0.0.1:9080"
-n2 = "10.0.0.2:9080"
-n3 = "10.0.0.3:9080"
-"""
-"""configs/member.toml of 0.1.0, without its two paths."""
-JOURNAL = "journal-000000000001.log"
 
 
-class Member:
-    def __init__(self, directory, *data_files):
-        self.data, self.file, secret = directory / "data", directory / "member.toml", directory / "secret"
-        secret.touch(0o600)
-        secret.write_text("x" * 32)
-        self.data.mkdir()
-        for name in data_files:
-            (self.data / name).touch()
-        self._paths = f'data_dir = "{self.data}"\nsecret_file = "{secret}"\n'
-        self.configure("")
-
-    def configure(self, lines):
-        self.file.write_text(lines + self._paths + MEMBER_TOML)
-
-    def start(self):
-        live = LiveSettings(lambda: read({}, {}, str(self.file)))
-        record_legacy_access(live)
-        (self.data / "admin-token").touch()
-        return live
-
-
-def test_old_settings_and_old_data_mean_warn_at_every_start_and_reload(tmp_path, caplog, capsys):
-    member = Member(tmp_path, JOURNAL)
-    for start in (1, 2):
-        live = member.start()
-        assert live.reload().changed == []
-        assert live.config.http.access.mode == "warn"
-        assert caplog.text.count('runs as with access = "warn"') == start
-    assert tools.main(["config", "check", str(member.file)]) == 0
-    assert 'runs as with access = "warn"' in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("data_files", [(), ("lock",), (JOURNAL, "admin-token")])
-def test_a_new_cluster_keeps_the_strict_default(tmp_path, data_files):
-    with pytest.raises(ConfigError, match="requires access"):
-        Member(tmp_path, *data_files).start()
-
-
-def test_a_restored_cluster_is_a_new_one(tmp_path):
-    member, file = Member(tmp_path), tmp_path / "artemis.backup"
-    file.write_bytes(b"".join(backup.encode(backup.Label("artemis", "n1", "0.3.0", 0), Registry().freeze())))
-    assert tools.main(["snapshot", "restore", str(file), "--config", str(member.file), "--access=enforce"]) == 0
-    with pytest.raises(ConfigError, match="requires access"):
-        member.start()
-
-
-def test_once_access_was_set_losing_it_is_an_error(tmp_path):
-    member = Member(tmp_path, JOURNAL)
-    member.start()
-    member.configure('access = "enforce"\n')
-    live = member.start()
-    member.configure("")
-    for attempt in (live.reload, member.start):
-        with pytest.raises(ConfigError, match="requires access"):
-            attempt()
+@pytest.mark.parametrize("data_files", [(), ("admin-token", "legacy-access")])
+def test_no_data_directory_lets_a_node_listen_beyond_loopback_without_access(tmp_path, data_files):
+    """Data of 0.1.0 has no admin-token, and releases up to 0.9.0 marked such data with the file legacy-access."""
+    secret = tmp_path / "secret"
+    secret.touch(0o600)
+    for name in ("journal-000000000001.log", *data_files):
+        (tmp_path / name).touch()
+    flags = {"listen": "10.0.0.1:8080", "data_dir": str(tmp_path), "secret_file": str(secret)}
+    with pytest.raises(ConfigError, match="requires access = warn or enforce"):
+        load(flags, {})
+    assert load({**flags, "access": "warn"}, {}).http.access.mode == "warn"
 
 
 @pytest.mark.parametrize("source", ["flag", "environment", "file"])
