@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from artemis.api.cli.convert.draft import Draft
 
 _PATH = click.Path(path_type=Path)
-_FORMATS = {".properties": "Java .properties", ".toml": "Rust TOML"}
 
 
 @click.command("convert-config", cls=CliCommand, short_help="Convert the settings of the Java or Rust server.")
@@ -82,7 +81,7 @@ def convert_config(
         raise ConvertError(f"{exc.filename}: {exc.strerror}") from exc
     except ValueError as exc:
         raise ConvertError(f"{source}: {exc}") from exc
-    show(draft.report(str(target), _FORMATS[source.suffix.lower()]), [_summary(draft, target, text)])
+    show(draft.report(), [_summary(draft, target, text)])
 
 
 def _summary(draft: Draft, target: Path, text: str) -> str:

@@ -49,48 +49,19 @@ class Draft:
         """The input keys without a counterpart, each with the reason."""
         self.remarks: list[str] = []
         """Things for the operator to check before the first start."""
-        self._input_keys: dict[str, list[str]] = {}
 
     def set(self, setting: str, value: object, origin: str, keys: Iterable[str] = ()) -> None:
-        """Add a setting. ``keys`` are the input keys it is derived from, unless ``origin`` is that key.
-
-        Raises ``ConvertError`` if the value is invalid.
-        """
+        """Add a setting. Raises ``ConvertError`` if the value is invalid."""
         text = format_value(value)
         try:
             parsed = settings()[setting].read(text, is_text=True)
         except ValueError as exc:
             raise ConvertError(f"{self.source}: {origin} makes {setting} = {quote(text)}: {exc}") from exc
         self.settings[setting] = ConvertedSetting(parsed, origin)
-        self._input_keys[setting] = [key for key in (origin, *keys) if key in self.inputs]
 
-    def report(self, target: str, input_format: str) -> object:
+    def report(self) -> object:
         """Return the output of ``--json``. The values of skipped keys are omitted, because they may be passwords."""
-        # Scripts may read either the first four fields (version 0.2.0) or the others (version 0.1.0).
-        values = {
-            key: format_value(line.value) if key == "secret_file" else line.value for key, line in self.settings.items()
-        }
-        report = {
-            "source": self.source,
-            "settings": self.settings,
-            "left": self.skipped,
-            "remarks": self.remarks,
-            "input": self.source,
-            "output": target,
-            "format": input_format,
-            "carried": [
-                {"key": key, "was": str(self.inputs[key]), "setting": setting, "value": values[setting]}
-                for setting, keys in self._input_keys.items()
-                for key in keys
-            ],
-            "not_carried": [{"key": key, "reason": reason} for key, reason in self.skipped.items()],
-            "decided": [
-                {"setting": setting, "value": values[setting], "reason": self.settings[setting].origin}
-                for setting, keys in self._input_keys.items()
-                if not keys
-            ],
-            "warnings": self.remarks,
-        }
+        report = {"source": self.source, "settings": self.settings, "left": self.skipped, "remarks": self.remarks}
         return json.loads(json.dumps(report, default=_to_json))
 
     def guess_url(self, port: int | str) -> Url:
@@ -113,7 +84,7 @@ class Draft:
                 name: f"{address.rpartition(':')[0]}:{address.port + raft_port_offset}"
                 for name, address in members.items()
             }
-            self.set("peers", raft, origin, [peers_key])
+            self.set("peers", raft, origin)
             self.set("node_id", _member_id(own.address), "an id that follows from the address")
             self.set(
                 "raft_listen", self.settings["listen"].value.with_port(own.address.port + raft_port_offset), origin

@@ -43,7 +43,6 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
                 keys[f"{section}.{name}"] = value
         else:
             keys[f"{section}."] = content
-    draft.inputs.update(keys)
     for key, setting in (("server.region", "region"), ("server.zone", "zone")):
         if key in keys:
             draft.set(setting, keys.pop(key), key)

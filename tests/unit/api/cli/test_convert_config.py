@@ -297,16 +297,11 @@ def test_booleans_are_read_as_java_reads_them(convert, text, value):
     assert (not config.http.rate_limits) is value
 
 
-def test_json_has_the_fields_of_every_release(convert):
+def test_json_has_each_setting_with_its_origin(convert):
     made = convert(APPLICATION, "--json", "--secret-file=/a,b", also=SHIPPED_JAVA)
     report = json.loads(made.out)
     assert report["settings"]["region"] == {"value": "lab", "origin": "region.id"}
-    assert (report["output"], report["format"]) == (str(made.path), "Java .properties")
-    assert (report["input"], report["warnings"]) == (report["source"], report["remarks"])
-    assert {"key": "app.port", "was": "8080", "setting": "listen", "value": "127.0.0.1:8080"} in report["carried"]
-    assert sum(each["setting"] == "any_zone" for each in report["carried"]) == 2
-    assert {"setting": "secret_file", "value": "/a,b", "reason": "--secret-file"} in report["decided"]
-    assert {each["key"]: each["reason"] for each in report["not_carried"]} == report["left"]
+    assert list(report) == ["source", "settings", "left", "remarks"]
     assert tomllib.loads(made.path.read_text())["secret_file"] == "/a,b"
 
 
