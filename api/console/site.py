@@ -272,7 +272,6 @@ class Console:
         if name == "log-out":
             response = RedirectResponse(HOME, HTTPStatus.SEE_OTHER, HEADERS)
             response.set_cookie(COOKIE, "", max_age=0, path=None)
-            response.delete_cookie(COOKIE, ROOT)  # as set by version 0.2.0
             return response
         if name not in ACTIONS:
             raise ConsoleError(HTTPStatus.NOT_FOUND, f"{request.url.path} does not accept forms.")

@@ -171,7 +171,7 @@ def _warnings(
         text = "Only some readers are shown, the slowest pollers first. Name a service to see others."
         yield ReadersWarning("truncated", text)
     if missing:
-        text = f"The readers of {', '.join(missing)} are missing: no response, or a version before 0.7.0."
+        text = f"The readers of {', '.join(missing)} are missing: no response."
         yield ReadersWarning("no-response", text)
     for node_id, table in sorted(by_member.items()):
         if table.lacks_worker:
