@@ -26,7 +26,7 @@ from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.authenticator import Authenticator
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.access.jwts import KeyPending
-from artemis.api.service.access.principal import PYTHON_BEFORE_0_7, ClientCredentials, Principal
+from artemis.api.service.access.principal import ClientCredentials, Principal
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -36,7 +36,7 @@ PRINCIPAL: Final = "artemis.principal"
 """ASGI scope key of the ``Principal``. Absent if no permission was checked, e.g. because access control is off."""
 _TOKEN_PARAMETER = re.compile(rb"(?:^|&)token=([^&]+)")
 _NEXT_TOKEN: Final = b"x-artemis-next-token"
-_CREDENTIAL_HEADERS: Final = frozenset((*TOKEN_HEADERS, _NEXT_TOKEN, b"x-artemis-timeout-ms"))
+_CREDENTIAL_HEADERS: Final = frozenset((*TOKEN_HEADERS, _NEXT_TOKEN))
 _CHALLENGE: Final = {"www-authenticate": 'Bearer realm="artemis"'}
 _UNKNOWN_OUTCOME: Final = {"x-artemis-outcome": "unknown"}
 
@@ -130,8 +130,8 @@ def credentials_of(scope: Mapping[str, Any]) -> ClientCredentials:
     for name, value in scope["headers"]:
         if name not in _CREDENTIAL_HEADERS:
             continue
-        if name not in TOKEN_HEADERS:
-            next_token = value if name == _NEXT_TOKEN else next_token or PYTHON_BEFORE_0_7
+        if name == _NEXT_TOKEN:
+            next_token = value
             continue
         try:
             found = _secret_in(value) if name == b"authorization" else value

@@ -198,21 +198,6 @@ def test_a_short_request_is_refused_while_the_provider_hangs_and_the_new_key_pas
     play(story)
 
 
-def test_an_older_python_client_gets_the_401_on_which_it_returns_to_a_valid_previous_jwt(site, monkeypatch):
-    monkeypatch.setattr(refresh, "DEMAND_INTERVAL_S", 1_000)
-    assert [site.status(site.jwt(key)) for key in ("forged", "forged", "k1")] == [401, 401, 200]
-    old = {"x-artemis-timeout-ms": "1000"}
-
-    def status(text, **options):
-        return site.call(text, "services", **options).status_code
-
-    assert status(site.jwt("k2"), **old) == 401
-    assert status(site.jwt("k2"), **old, **{"x-artemis-next-token": "awaited"}) == status(site.jwt("k2")) == 503
-    assert status(site.jwt("k2", sub="bob"), **old) == status(site.jwt("k2"), **old, address="10.0.0.1") == 503
-    site.now_ms += 600_000
-    assert status(site.jwt("k2"), **old) == 503
-
-
 def test_beyond_the_rate_limit_a_new_key_waits_and_a_missing_one_stays_refused(site, provider, monkeypatch):
     monkeypatch.setattr(refresh, "DEMAND_INTERVAL_S", 1_000)
     assert [site.status(site.jwt("forged")) for _ in range(3)] == [401] * 3

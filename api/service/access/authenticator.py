@@ -38,7 +38,6 @@ from artemis.api.service.access.jwts import (
 from artemis.api.service.access.outdated_credentials import OutdatedCredentials
 from artemis.api.service.access.principal import (
     NO_PERMISSION,
-    PYTHON_BEFORE_0_7,
     RANKS,
     ClientCredentials,
     Policy,
@@ -326,11 +325,7 @@ class Authenticator:
         except Unauthenticated as exc:
             self.require_ready()
             if isinstance(exc, UnknownSigner) and not self.unknown_keys.is_absent(exc):
-                # Python clients before 0.7 fall back to their previous JWT only on a 401. If that JWT is still valid, a
-                # 401 lets them keep working while the key is fetched.
-                is_old_client = credentials.next_token == PYTHON_BEFORE_0_7
-                if not (is_old_client and self._jwts.has_valid_predecessor(text, address, now_ms)):
-                    raise KeyPending from None
+                raise KeyPending from None
             if isinstance(exc, JwtExpired) and self._has_library:
                 verify = partial(self._jwts.subject_of_expired, text, address)
                 self.outdated.note_expired_jwt(digest_of(text), exc.expired_at_ms, address, now_ms, verify)

@@ -39,9 +39,6 @@ CLOCK_SKEW_MS: Final = 60_000
 """How far the clock of a provider may be ahead. There is no tolerance for ``exp``: clients renew before it."""
 VERIFIED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Room for 35,000 JWTs of 1 kB in each process."""
-LATEST_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Size of the index of each client's latest JWT: room for 9,000 clients. The ``VerifiedJwt`` objects in it count
-towards ``VERIFIED_BYTES_MAX``."""
 REJECTED_BYTES_MAX: Final = 1024 * 1024
 KEYS_TRIED_MAX: Final = 8
 """Most keys that are tried for a JWT without a key id."""
@@ -144,8 +141,6 @@ class JwtVerifier:
     def __init__(self) -> None:
         self.verified = BoundedCache[bytes, VerifiedJwt](VERIFIED_BYTES_MAX, _entry_bytes)
         """Verification results by JWT text. An entry may have expired, or its signing key may have been removed."""
-        self._latest = BoundedCache[tuple[str, str, str], VerifiedJwt](LATEST_BYTES_MAX, _latest_bytes)
-        """By issuer URL, subject and address, the JWT that was verified last."""
         self.use({})
         self._failures = Counter[str]()
         """Failed signature checks in the current second, by address."""
@@ -196,14 +191,7 @@ class JwtVerifier:
         found = self._check_signature(text, claims, url, address)
         self._drop_expired(now_ms)
         self.verified.put(text, found)
-        self._latest.put((url, found.subject.id, address), found)
         return found
-
-    def has_valid_predecessor(self, text: bytes, address: str, now_ms: int) -> bool:
-        """Whether ``address`` has earlier sent a still valid JWT with the subject of the unverified JWT ``text``."""
-        claims = claims_of(text)
-        found = self._latest.get((str(claims["iss"]), str(claims.get("sub")), address))
-        return found is not None and now_ms < found.expires_at_ms and found.trust == self._trust(found.url, found.key)
 
     def subject_of_expired(self, text: bytes, address: str) -> Subject | None:
         """The subject of a JWT for which ``verify`` has raised ``JwtExpired``. None if the JWT cannot be verified."""
@@ -288,10 +276,6 @@ class JwtVerifier:
 
 def _entry_bytes(text: bytes, _result: object) -> int:
     return len(text) + 2 * ENTRY_OVERHEAD_BYTES
-
-
-def _latest_bytes(key: tuple[str, str, str], _jwt: VerifiedJwt) -> int:
-    return len(key[1]) + ENTRY_OVERHEAD_BYTES
 
 
 def _decode_segment(text: bytes, position: int) -> Claims:

@@ -20,7 +20,6 @@ from artemis.auth.tokens import PERMISSIONS, PrefixPermission, Token
 RANKS: Final[Mapping[str, int]] = {permission: rank for rank, permission in enumerate(PERMISSIONS)}
 NO_PERMISSION: Final = -1
 ACTOR_TOKENS_MAX: Final = 8
-PYTHON_BEFORE_0_7: Final = b"unknown"
 
 
 class ClientCredentials(Struct, frozen=True, gc=False):
@@ -37,8 +36,7 @@ class ClientCredentials(Struct, frozen=True, gc=False):
     next_token: bytes | None = None
     """The header ``x-artemis-next-token``, in which the Python client says whether its token file has a newer token.
 
-    The values are ``ready`` (it has), ``awaited`` (it has not) and ``none`` (there is no file). A request with a
-    timeout header but without this one is assumed to come from an older Python client, and gets ``PYTHON_BEFORE_0_7``.
+    The values are ``ready`` (it has), ``awaited`` (it has not) and ``none`` (there is no file).
     """
 
     def __repr__(self) -> str:
