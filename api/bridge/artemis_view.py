@@ -16,7 +16,7 @@ from artemis.api.mirror.backoff import Backoff
 from artemis.api.mirror.reconciler import Owned, Reconciler
 from artemis.api.mirror.registry import Registry, Row, instance_of
 from artemis.api.mirror.status import Problem
-from artemis.client import ArtemisError, Instance, Refused, WatchChanges, WatchEvent, WatchInterrupted, WatchState
+from artemis.client import ArtemisError, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
 from artemis.model import InstanceKey, NativeRegistration, canonical, identity
 
 RELOAD_S = 60.0
@@ -158,11 +158,8 @@ class ArtemisView:
                 self._hidden_at = time.monotonic() + max(self._settings.interval_s, pause_s)
             elif services:
                 await self._read(services)
-        except ArtemisError as exc:
+        except ArtemisError:
             self._reload_at, self._is_read = float("-inf"), False
-            if isinstance(exc, Refused) and exc.code == "http-404":
-                message = "the bridge requires version 0.4.0 on all nodes; upgrade them, or correct --server"
-                raise Refused(exc.code, message) from exc
             raise
         self._is_read = self._reload_at > float("-inf")
 

@@ -2,8 +2,7 @@
 
 A replica that cannot renew the lock stops working, by its own clock, before another replica can get the lock. That does
 not cover a process that is paused in the middle of a write, so writes to Artemis also carry the lock's fencing token,
-which the cluster verifies. If its access token or the cluster's version rules out locks, a replica works *alone*,
-without the lock.
+which the cluster verifies. If its access token rules out locks, a replica works *alone*, without the lock.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any, NamedTuple
 
 from artemis.api.mirror.backoff import Backoff
 from artemis.api.mirror.status import BaseStatus, Problem, Role
-from artemis.client import ArtemisError, AsyncArtemisClient, ClusterUnavailable, InvalidInput, LockLost, Refused
+from artemis.client import ArtemisError, AsyncArtemisClient, InvalidInput, LockLost, Refused
 from artemis.client.coordination.locks import AsyncLock
 
 TTL_S_MIN, TTL_S_MAX = 2.0, 10.0
@@ -35,12 +34,9 @@ class Fence(NamedTuple):
 
 
 def is_lock_unsupported(error: ArtemisError) -> bool:
-    """Whether the token or the cluster's version rules out locks. A full quota or an outage is only temporary."""
+    """Whether the token, a proxy or the lock's name rules out locks. A full quota or an outage is temporary."""
     if isinstance(error, Refused):
         return error.code in _NO_LOCKS
-    if isinstance(error, ClusterUnavailable):
-        # A node before 0.4.0 has no routes for locks, and a newer node refuses locks while it has such a peer.
-        return any(attempt.status == 404 or attempt.reason_code == "older-member" for attempt in error.attempts)
     return isinstance(error, InvalidInput)
 
 

@@ -42,7 +42,7 @@ class Result(NamedTuple):
     """What became of one ``Write``."""
 
     epoch: int | None = None
-    """The new lease epoch. None if the cluster is too old to tell."""
+    """The new lease epoch. None after an error, and in a dry run."""
     error: str | None = None
     is_conflict: bool = False
 
@@ -135,28 +135,13 @@ class Registry:
             if exc.code == "http-413":
                 half = len(batch) // 2
                 return await self._write_rows(batch[:half]) | await self._write_rows(batch[half:])
-            if exc.code != "http-404" or fence is not None or "native" in batch[0]:
-                raise
-            return await self._write_to_older_node(batch)
+            raise
         if content["fenced"]:
             raise LockLost("another replica has taken over; nothing was written")
         return {
             _key_of(row): Result(result["epoch"], result.get("error"), result["is_conflict"])
             for row, result in zip(batch, content["results"], strict=True)
         }
-
-    async def _write_to_older_node(self, batch: Sequence[Row]) -> dict[InstanceKey, Result]:
-        """Write through the ordinary registration API, because versions before 0.4.0 lack ``/api/mirror/write``."""
-        if batch[0].get("remove"):
-            keys = [{name: value for name, value in row.items() if name != "remove"} for row in batch]
-            reply = await self.client.request("/api/registry/unregister", body={"instance_keys": keys})
-        else:
-            reply = await self.client.request("/api/registry/register", body={"instances": batch})
-        results = dict.fromkeys(map(_key_of, batch), Result())
-        for row in reply.content.get("failed_instances") or reply.content.get("failed_instance_keys") or ():
-            error = row.get("error_message") or "refused"
-            results[_key_of(row)] = Result(error=error, is_conflict=row.get("error_code") == "condition-failed")
-        return results
 
 
 class DryRunRegistry(Registry):

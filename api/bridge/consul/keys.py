@@ -64,7 +64,7 @@ class _Receipt(Struct):
     prefix: str
     consul_index: int
     servers: frozenset[str] = frozenset()
-    """Consul's servers as in ``Origin.servers``, which identify the cluster. Version 0.4.0 did not write them."""
+    """Consul's servers as in ``Origin.servers``, which identify the cluster. A stored receipt may lack them."""
 
 
 class _Receipts(NamedTuple):
@@ -336,7 +336,7 @@ class KeyCopier:
         the former of one team."""
         if plan.owners is None:
             teams = []
-            with suppress(Refused):  # nodes before version 0.8.0 have no teams
+            with suppress(Refused):  # the token may not be permitted to list teams
                 async for row in self._registry.rows("teams"):
                     teams.append(Team(row["name"], keys=tuple(row["keys"])))
             plan.owners = Owners(teams, "key")

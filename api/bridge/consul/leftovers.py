@@ -93,7 +93,7 @@ async def find_leftovers(
 
 
 async def declared_hosts(client: AsyncArtemisClient) -> Declared:
-    """The declared hosts. Empty if the node is older, or refuses the token."""
+    """The declared hosts. Empty if the node is unavailable, or refuses the token."""
     found: dict[tuple[str, str], Mapping[str, str]] = {}
     query: dict[str, str] = {}
     with suppress(ArtemisError):

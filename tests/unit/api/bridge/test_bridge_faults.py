@@ -14,7 +14,6 @@ from artemis.api.bridge.adapter import SourceError
 from artemis.api.bridge.http import Http
 from artemis.api.cli import tools
 from artemis.api.mirror import connections as mirror_connections
-from artemis.client import AsyncArtemisClient
 from artemis.client.testing import registry
 from jepsen_lite.waiting import until_async
 from tests.support.bridge import bridged
@@ -168,13 +167,6 @@ def test_check_says_what_still_registers_and_exits_with_0_when_nothing_does(comm
     assert "Switch it off" in command(*arguments, "--check")[1]
     command.old.go_down()
     assert command(*arguments, "--check")[0] == 3
-
-
-def test_a_node_without_the_routes_of_the_bridge_is_named_as_too_old(command, monkeypatch):
-    client = AsyncArtemisClient(["http://new"], transport=httpx.MockTransport(lambda _: httpx.Response(404)))
-    monkeypatch.setattr(mirror_connections, "AsyncArtemisClient", lambda *_, **__: client)
-    code, output = command("eureka", "http://old/eureka", "--dry-run")
-    assert (code, "requires version 0.4.0" in output) == (1, True)
 
 
 def test_credentials_are_sent_and_never_shown(command, tmp_path):

@@ -10,11 +10,11 @@ import pytest
 
 from artemis.api.mirror import leadership as leadership_module
 from artemis.api.mirror.backoff import RETRY_AFTER_MAX_S, Backoff, retry_after_s
-from artemis.api.mirror.leadership import Leadership, is_lock_unsupported
+from artemis.api.mirror.leadership import Leadership
 from artemis.api.mirror.reconciler import TAKEN, Owned, Reconciler
 from artemis.api.mirror.registry import Registry, Write, instance_of
 from artemis.api.mirror.status import BaseStatus
-from artemis.client import AsyncArtemisClient, ClusterUnavailable, Instance, LockLost, RetryPolicy, testing
+from artemis.client import AsyncArtemisClient, Instance, LockLost, RetryPolicy, testing
 from artemis.model import NativeRegistration
 from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from jepsen_lite.waiting import until_async
@@ -124,18 +124,6 @@ async def test_the_heartbeat_of_a_moved_java_client_does_not_renew_its_copy(memo
     assert await registry.renew([Write(web("a"), results[web("a").key].epoch)]) == set()
 
 
-@in_memory
-async def test_an_older_node_is_written_through_the_routes_of_applications(memory, client):
-    async with Altered(memory, 404, "/mirror/").client() as older:
-        reconciler = Reconciler(Registry(older), new_status(), "in", 60)
-        await Registry(client).register([Write(web("taken"), None)], 60_000)
-        await reconciler.write(keyed(mine("a"), mine("b"), mine("taken")))
-        await reconciler.write(keyed(mine("b", port=1), mine("taken")))
-        await reconciler.renew()
-    assert {name: row["port"] for name, row in (await rows(client)).items()} == {"b": 1, "taken": 0}
-    assert list(reconciler.owned) == [web("b").key]
-
-
 class Replica:
     def __init__(self, client):
         self.status, self.is_working = new_status(), False
@@ -184,11 +172,10 @@ async def test_a_standby_takes_over_and_the_replaced_process_cannot_write(memory
     await first.stop()
 
 
-@pytest.mark.parametrize("status", [403, 404])
 @in_memory
-async def test_a_replica_without_locks_works_alone_until_it_can_wait(memory, client, status, monkeypatch):
+async def test_a_replica_without_locks_works_alone_until_it_can_wait(memory, client, monkeypatch):
     monkeypatch.setattr(leadership_module, "ALONE_RETRY_S", 0.02)
-    transport = Altered(memory, status, "/sessions/")
+    transport = Altered(memory, 403, "/sessions/")
     async with transport.client() as limited, client.lock("test"):
         replica = Replica(limited)
         await until_async(lambda: replica.is_working)
@@ -248,15 +235,3 @@ def test_backoff_grows_to_its_bound_and_honours_retry_after():
 def test_retry_after_is_limited_and_a_date_counts_from_the_local_clock():
     assert retry_after_s("3600") == RETRY_AFTER_MAX_S
     assert 20 < retry_after_s(formatdate(time.time() + 50, usegmt=True)) <= 50
-
-
-@pytest.mark.parametrize(("status", "is_unsupported"), [(404, True), (503, False)])
-@pytest.mark.anyio
-async def test_a_node_without_locks_is_recognized_by_its_status(status, is_unsupported):
-    transport = httpx.MockTransport(lambda _: httpx.Response(status, json={}))
-    async with AsyncArtemisClient(
-        ["http://127.0.0.1"], transport=transport, policy=RetryPolicy(budget_s=0.2)
-    ) as client:
-        with pytest.raises(ClusterUnavailable) as raised:
-            await client.lock("bridge").acquire()
-    assert is_lock_unsupported(raised.value) == is_unsupported
