@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from artemis.client.legacy_messages import without_state_age
+from artemis.client.error_messages import without_state_age
 from artemis.errors import ArtemisError, ReasonCode, Unavailable
 
 

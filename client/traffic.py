@@ -61,13 +61,10 @@ class CoveredService(msgspec.Struct, frozen=True, rename="camel"):
     """All registered instances of the service."""
     in_traffic: int
     """Instances that lookups return afterwards, whatever their status."""
-    changed: int | None = None
-    """Instances that leave lookups, or that become available.
-
-    An older node reports neither this nor ``available_before`` and ``available``, which are then None.
-    """
-    available_before: int | None = None
-    available: int | None = None
+    changed: int = 0
+    """Instances that leave lookups, or that become available."""
+    available_before: int = 0
+    available: int = 0
     """Available instances afterwards."""
 
 

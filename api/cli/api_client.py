@@ -334,12 +334,6 @@ def _configured_urls(nodes: Sequence[str]) -> list[str]:
     return [url for url in servers() if NodeSelector([url], random.Random()).nodes[0] in nodes]
 
 
-def log_format() -> int:
-    """The cluster's log format, which every member reads. 0 if the node is too old to report it."""
-    with connect() as client:
-        return int(client.request("/api/status/report").content.get("log_format", 0))
-
-
 def need_leader() -> None:
     """Disable the stale fallback of ``read``, so that a command does not base a change on outdated state."""
     click.get_current_context().meta[_CONSISTENCY] = "linearizable"

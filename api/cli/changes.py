@@ -45,7 +45,7 @@ def change_traffic(
             _confirm(preview, name)
     reply = submit(path, what, params)
     effect = reply.content
-    line = f"{done} {effect.get('summary', 'new weights')}"  # nodes before 0.3.0 do not summarize a release
+    line = f"{done} {effect['summary']}"
     line = f"would have {line}" if params["dry_run"] else f"{line} (revision {reply.revision})"
     show({**effect, "revision": reply.revision}, [printable(line)])
     for warning in effect.get("warnings", ()):

@@ -100,6 +100,6 @@ def _whoami(*, with_token: bool) -> Row | None:
                 responses[with_token] = client.request("/api/whoami").content
         except Unavailable:
             raise
-        except ArtemisError:  # an invalid token, or a node before 0.6.0
+        except ArtemisError:  # such as an invalid token
             responses[with_token] = None
     return responses[with_token]

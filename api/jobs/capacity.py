@@ -22,7 +22,6 @@ from artemis.api.load.limits import MoveRequest, ProcessLoad, ResourceLimits
 from artemis.api.load.verdict import CAUSES, CpuUsage, OverloadReporter
 from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.reports.health import HealthFinding, Severity
-from artemis.api.service.text import CAPACITY_WARNING
 from artemis.consensus.messages import MemberLoad
 from artemis.consensus.node import ConsensusNode
 from artemis.leases.overload import Reporter
@@ -62,7 +61,7 @@ class Projection(NamedTuple):
                 f"the {self.capacity:,} of {setting} that one client address may use; "
                 "add load balancers to client_percent_exempt"
             )
-        return f"{CAPACITY_WARNING}{usage} of {limit}"
+        return f"capacity: {usage} of {limit}"
 
 
 def project(loads: Mapping[str, MemberLoad | None], voters: Collection[str]) -> Iterator[Projection]:

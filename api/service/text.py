@@ -8,8 +8,6 @@ from typing import Any
 
 from artemis.teams.model import NO_TEAM, WHOLE
 
-CAPACITY_WARNING = "capacity: "
-"""The prefix of warnings about capacity limits. They concern the whole cluster, so every member reports them."""
 QUOTED_CHARACTERS_MAX = 60
 QUOTA_NOUNS = {
     "instances": "instances",

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from artemis.client import legacy_messages
+from artemis.client import error_messages
 from artemis.client.connection import wire
 from artemis.client.connection.actions import HttpResponse
 from artemis.client.connection.wire import BaseResponse, RegistryResponse, WireFailedInstance, from_wire
@@ -131,7 +131,7 @@ class FailedInstance:
             return ConditionFailed(self.code, self.message, revision=present.revision, epoch=present.epoch)
         # Like the Java server, whose clients expect it, nodes report an invalid field as internal-service-error.
         # Only the message distinguishes it from a real internal error.
-        invalid = legacy_messages.invalid_instance_field(self.message)
+        invalid = error_messages.invalid_instance_field(self.message)
         if invalid is not None and self.code in ("internal-service-error", "bad-request"):
             return invalid
         if self.code == "bad-request":
@@ -189,10 +189,7 @@ def make_plain_parser(response_type: type[T]) -> Parser[T]:
         if error.code is not None and raw.status in (404, 409, 410):
             return _classify_error_code(raw, error.code, error.message)
         if raw.status == 404:  # during a rolling upgrade, another node may know the route
-            return Retryable(
-                "locks and keys require version 0.4.0 or later, versions of keys 0.6.0, and their restore or the dry "
-                "run of a purge 0.7.0"
-            )
+            return Retryable(f"HTTP 404 {error.message}".rstrip(), _reason_code(raw))
         return _classify_http_status(raw) or Retryable(f"HTTP {raw.status}")
 
     return parse
@@ -270,7 +267,7 @@ def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
         return None
     text = _error_message(raw.body)
     if raw.status >= 500 or raw.status in RETRYABLE_HTTP:
-        return Retryable(f"HTTP {raw.status} {text}".rstrip(), _reason_code(raw, text))
+        return Retryable(f"HTTP {raw.status} {text}".rstrip(), _reason_code(raw))
     if raw.status in (400, 422):
         return _invalid_input(raw, text or "not understood (HTTP 400)")
     if denied := raw.headers.get(DENIED_SERVICE):
@@ -291,33 +288,30 @@ def _error_message(body: bytes) -> str:
     return message or body[:300].decode("utf-8", "replace").strip()
 
 
-def _reason_code(raw: HttpResponse, message: str) -> ReasonCode | None:
+def _reason_code(raw: HttpResponse) -> ReasonCode | None:
     """Return the reason code of an error response. A code that only later versions know counts as none."""
-    stated = raw.headers.get("x-artemis-reason")
-    if stated is None:
-        return legacy_messages.reason_code_of(message)
-    return _REASON_CODES.get(stated)
+    return _REASON_CODES.get(raw.headers.get("x-artemis-reason", ""))
 
 
 def _invalid_input(raw: HttpResponse, message: str) -> InvalidInput:
     if field := raw.headers.get("x-artemis-invalid-field"):
         error = InvalidInput(field, message.removeprefix(f"{field}: "))
     else:
-        error = legacy_messages.invalid_input(message)
-    error.reason_code = _reason_code(raw, message)
+        error = error_messages.invalid_input(message)
+    error.reason_code = _reason_code(raw)
     return error
 
 
 def _refused(raw: HttpResponse, code: str, message: str) -> Refused:
     error = Refused(code, message)
-    error.reason_code = _reason_code(raw, message)
+    error.reason_code = _reason_code(raw)
     return error
 
 
 def _classify_error_code(raw: HttpResponse, code: str, message: str) -> Retryable | ArtemisError:
     if code in RETRYABLE_CODES:
-        message = legacy_messages.without_java_status(message)
-        return Retryable(f"{code}: {message}" if message else code, _reason_code(raw, message))
+        message = error_messages.without_java_status(message)
+        return Retryable(f"{code}: {message}" if message else code, _reason_code(raw))
     if code == "request-id-reused":
         return RequestIdReused(message)
     if code == "bad-request":

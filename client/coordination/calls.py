@@ -13,12 +13,10 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Struct
 
-from artemis.client.connection.actions import HttpResponse
 from artemis.client.connection.call import WAIT, Call
 from artemis.client.connection.factory import CallFactory
 from artemis.client.connection.policy import RetryBudget
-from artemis.client.connection.responses import ParseResult, make_plain_parser
-from artemis.client.errors import Refused
+from artemis.client.connection.responses import make_plain_parser
 from artemis.errors import InvalidInput
 
 T = TypeVar("T")
@@ -89,15 +87,8 @@ def detachment(factory: CallFactory, lock: str, session_id: str, headers: Mappin
 
     Unregistering the instance then no longer revokes the lock.
     """
-
-    def parse(raw: HttpResponse, node: str) -> ParseResult[object]:
-        if raw.status == 404:  # do not try other nodes: all refuse the request until this one is upgraded
-            return Refused("http-404", "detaching a lock requires version 0.6.0 on all members")
-        return make_plain_parser(object)(raw, node)
-
-    body = _encode({"name": lock, "session": session_id})
-    what = f"detachment of {lock!r}"
-    return factory.new_call(what, f"{PREFIX}/locks/detach", parse, body, changes=True, headers=headers, idempotent=True)
+    body = {"name": lock, "session": session_id}
+    return post(factory, f"detachment of {lock!r}", "/locks/detach", body, object, idempotent=True, headers=headers)
 
 
 def renewal(

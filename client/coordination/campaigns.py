@@ -200,7 +200,7 @@ class AsyncCampaign(CampaignHandle[AsyncLock]):
 async def detach_instance(campaign: CampaignHandle[Any]) -> None:
     """Give up the role of primary but keep its lock, so that unregistering the instance does not end the term.
 
-    Raises ``ArtemisError``, also if the cluster has a member older than 0.6.0.
+    Raises ``ArtemisError``.
     """
     client = campaign._client
     tenure = contender_of(campaign.lock).tenure

@@ -36,8 +36,8 @@ class KeyHistory(Struct, frozen=True):
     """The writes, the oldest first."""
     older: str | None = None
     """The ``before`` of the next page, or None if this is the last."""
-    complete_after: int | None = None
-    """The history has every write after this revision. None from an older node."""
+    complete_after: int = 0
+    """The history has every write after this revision."""
 
 
 class UndoStep(Struct, frozen=True):

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from artemis.client import legacy_messages
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.messages import Introduction
 from artemis.errors import InvalidInput
@@ -215,8 +214,7 @@ def test_all_members_warn_while_one_could_bootstrap_alone():
     for name in cluster.members:
         (warning,) = status_of(cluster, name).warnings
         assert warning.startswith("n1 would bootstrap")
-        assert "--no-bootstrap" in warning, "released commands select the warning by this text"
-        assert legacy_messages.bootstrap_warnings([warning, "another warning"]) == [warning]
+        assert "--no-bootstrap" in warning
         assert status_of(cluster, name).bootstrap_warnings == (warning,)
     cluster.kill("n1")
     cluster.machines["n1"].bootstrap = False

@@ -15,11 +15,11 @@ import msgspec
 from artemis.api.cli import api_client
 from artemis.api.cli.changes import user_name
 from artemis.api.cli.options import CliCommand, options, service_prefix, single_option
-from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, hint, printable, show, warn
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, warn
 from artemis.api.cli.progress import DELAY_S, progress_bar
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError
 
 _HARMLESS_FILE = re.compile(r".*\.(md|rst|bak|orig|rej|swp|tmp)|[^.]*|(?!.*\.(toml|ya?ml|json)).*\.txt", re.I | re.S)
 """Names of files that are clearly not definitions, and are therefore ignored without a warning."""
@@ -178,13 +178,10 @@ def export(
             continue
         prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
         for page in _read_section(section, list(prefixes) if services or key_prefixes else [""]):
-            # Version 0.4.0 sends neither "unverified" nor "hidden", and does not hide values from variables.
-            if with_values and "unverified" in page and page.get("hidden") is None:
-                raise CommandError("--with-values requires version 0.6.0 on the node", EXIT_UNAVAILABLE)
             if page["definitions"]:
                 found.setdefault(section, []).extend(page["definitions"])
-            unverified += page.get("unverified", ())
-            hidden += page.get("hidden") or ()
+            unverified += page["unverified"]
+            hidden += page["hidden"]
             for sentence in page["skipped"]:
                 warn(f"Left out {sentence}.")
     restore_originals(found, hidden, with_values=with_values)
@@ -207,7 +204,7 @@ def export(
     if unverified:
         warn(
             f"{counted(len(unverified), 'object')} may contain a secret in clear, such as {unverified[0]}: an older "
-            "version has applied them, and did not record their variables. After the upgrade, apply their files again."
+            "version has applied them, and did not record their variables. Apply their files again."
         )
 
 
@@ -219,13 +216,8 @@ def _read_section(section: str, prefixes: list[str]) -> Iterator[dict[str, Any]]
         if any(prefix != other and prefix.startswith(other) for other in prefixes):
             continue  # the shorter one covers it
         try:
-            try:
-                page = api_client.read("apply/definitions", section=section, prefix=prefix, hidden="true")
-            except InvalidInput:  # nodes before version 0.6.0 do not know the parameter
-                page = api_client.read("apply/definitions", section=section, prefix=prefix)
+            page = api_client.read("apply/definitions", section=section, prefix=prefix, hidden="true")
         except ArtemisError as exc:
-            if section == "teams" and isinstance(exc, InvalidInput):
-                return  # nodes before version 0.8.0 do not know the section
             raise cluster_error(exc) from exc
         yield page
 

@@ -91,7 +91,7 @@ class FileSet:
 
     def locate(self, path: str, message: str) -> FileError:
         """Map an error that the cluster has reported for a path in the request to its file and line."""
-        from artemis.client.legacy_messages import without_check_host
+        from artemis.client.error_messages import without_check_host
 
         element, _, field = path.partition(".")
         source = self.sources.get(element)

@@ -1,7 +1,7 @@
 """The names of the variables in an export.
 
 The cluster generates a name for each value that came from a variable. ``export`` writes the original name instead
-where that is unambiguous. Scripts for version 0.5.0 set the generated name, so ``apply`` accepts it too.
+where that is unambiguous. ``apply`` accepts the generated name too.
 """
 
 from __future__ import annotations

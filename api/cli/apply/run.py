@@ -48,7 +48,6 @@ STALLED_ROUNDS_MAX = 100
 
 A round makes progress if it leaves fewer changes pending than any earlier round.
 """
-OLD_NODE = "the node does not have this command's route; it requires version 0.4.0 on every member"
 
 
 def fail_with(errors: Sequence[FileError], exit_code: int = EXIT_USAGE, done: str = "nothing was changed") -> NoReturn:
@@ -61,14 +60,8 @@ def fail_with(errors: Sequence[FileError], exit_code: int = EXIT_USAGE, done: st
 def cluster_error(exc: ArtemisError) -> CommandError:
     """Map an error of the client. Exit code 1 is reserved for a dry run that finds differences."""
     error = to_command_error(exc)
-    if error.code in ("http-404", "http-405"):
-        return CommandError(OLD_NODE, EXIT_UNAVAILABLE)
     if error.code == "http-413":
         return CommandError(f"the set is too large for one request ({error.message}); split it", EXIT_USAGE)
-    # While a member is older than 0.4.0, nodes reject an apply as an invalid request. That is not a usage error, so
-    # report the cluster as unavailable.
-    if error.exit_code == EXIT_USAGE and exc.reason_code == "older-member":
-        return CommandError(error.message, EXIT_UNAVAILABLE)
     return CommandError(error.message, EXIT_UNAVAILABLE, error.code) if error.exit_code == EXIT_NO else error
 
 
@@ -82,7 +75,6 @@ class Run:
         self._done: list[Change] = []
         self._revision: int | None = None
         self._prune_warnings: list[str] = []
-        self._sends_variables = False
         self._bar = ExitStack()
         """Holds the current progress bar. Close it before printing anything."""
         self._bar_progress = Progress()
@@ -100,7 +92,6 @@ class Run:
         # and ``_record`` finds the applied ones by comparing that list with this plan.
         plan = self._send(replace(self._request, dry_run=True))
         self._bar.close()
-        self._sends_variables = plan.records_variables
         if not self._request.prune_all:
             self._review_deletions(plan)
         if self._request.dry_run:
@@ -178,14 +169,13 @@ class Run:
             element, dot, field = path.partition(".")
             return (whole_paths or {}).get(element, element) + dot + field
 
-        if self._sends_variables:
-            paths = whole_paths or {path: path for path in self._files.sources}
-            variables = {
-                f"{path}.{field}": name
-                for path, whole in paths.items()
-                for field, name in self._files.sources[whole].variables.items()
-            }
-            request = replace(request, variables=variables)
+        paths = whole_paths or {path: path for path in self._files.sources}
+        variables = {
+            f"{path}.{field}": name
+            for path, whole in paths.items()
+            for field, name in self._files.sources[whole].variables.items()
+        }
+        request = replace(request, variables=variables)
         body, dry_run = msgspec.to_builtins(request), request.dry_run
         try:
             with api_client.connect() as client:

@@ -16,7 +16,7 @@ from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import change_texts, counted, event_address
 from artemis.api.service.times import parse_past_time_ms
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError
 
 GAPS_SHOWN = 3
 
@@ -129,12 +129,7 @@ def history(
         collapsed = "true"
     query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit, **filters}
     query["include"] = ",".join(include) or None
-    try:
-        found = read("history", **query, collapse=collapsed)
-    except InvalidInput:
-        if collapse is not None or collapsed is None:
-            raise
-        found = read("history", **query)  # nodes before 0.3.0 cannot collapse
+    found = read("history", **query, collapse=collapsed)
     show(found, event_table(found["events"], wide=wide))
     if service and not any("service_id" in event for event in found["events"]):
         hint_other_spelling(service)
@@ -202,7 +197,7 @@ def why(service: str, instance: str, **place: str | None) -> None:
 
 def hint_other_spelling(service: str) -> None:
     """Say so if a list is empty only because the name of its service is misspelled."""
-    with suppress(ArtemisError):  # the hint is optional, and nodes before 0.3.0 reject this query
+    with suppress(ArtemisError):  # the hint is optional
         for reason in read("why", service=service)["reasons"]:
             if reason["code"] == "other-spelling":
                 hint(printable(reason["text"]))

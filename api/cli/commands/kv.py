@@ -20,7 +20,6 @@ from artemis.api.cli.commands.kv_versions import (
     hint_undo,
     history,
     purge,
-    read_permitted,
     restore,
     undo,
 )
@@ -193,7 +192,7 @@ def list_keys(prefix: str) -> None:
 
 
 def _readable_keys(prefix: str) -> dict[str, Any]:
-    result = read_permitted("keys", prefix=prefix, values="false")
+    result = read("keys", prefix=prefix, values="false", partial="true")
     if "limited_to" in result:
         result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # every page repeats the prefixes
     return result

@@ -15,7 +15,7 @@ from artemis.api.cli.output import hint, warn
 from artemis.api.cli.permissions import is_denied, write_prefixes
 from artemis.api.service.coordination import limits
 from artemis.api.service.text import counted
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError
 from artemis.sorted_names import common_prefix
 
 if TYPE_CHECKING:
@@ -94,8 +94,8 @@ def assess(batches: Sequence[Sequence[Put]], valueless: set[str]) -> Impact:
     try:
         if is_denied("write-keys", steps[0].key):
             return impact
-        room_bytes = _read_room(steps[0].key)
-        surely_fits = room_bytes is None or len(steps) * 2 * limits.KEY_VALUE_BYTES_MAX <= room_bytes
+        room_bytes = read("keys/preview-delete", key=steps[0].key)["room_bytes"]
+        surely_fits = len(steps) * 2 * limits.KEY_VALUE_BYTES_MAX <= room_bytes
         wanted = valueless if surely_fits else {step.key for step in steps}
         current = _read_entries(wanted, with_values=False)
         impact.with_content = {key for key in valueless if key in current and current[key]["size"]}
@@ -108,18 +108,6 @@ def assess(batches: Sequence[Sequence[Put]], valueless: set[str]) -> Impact:
     except ArtemisError:
         pass  # the write reports the cause
     return impact
-
-
-def _read_room(key: str) -> int | None:
-    from artemis.client import Refused
-
-    try:
-        room_bytes: int | None = read("keys/preview-delete", key=key).get("room_bytes")  # from 0.8.0 on
-    except Refused as exc:
-        if exc.reason_code != "unknown-route":
-            raise
-        return None
-    return room_bytes
 
 
 def _read_entries(keys: set[str], *, with_values: bool) -> dict[str, Row]:
@@ -148,12 +136,7 @@ def _list_from_each(keys: Sequence[str], limit: int, *, with_values: bool) -> It
     with PatientReader("/api/keys", timeout_s()) as reader:
         while position < len(keys):
             query["after"] = max(cursor, _just_before(keys[position]))
-            try:
-                page = reader.get(query).content
-            except InvalidInput:
-                if query.pop("partial", None) is None:
-                    raise
-                continue  # nodes before 0.6.0 refuse the parameter
+            page = reader.get(query).content
             yield from page["entries"]
             cursor = page.get("next") or ""
             position = bisect_right(keys, cursor) if cursor else len(keys)

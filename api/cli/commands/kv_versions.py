@@ -15,7 +15,7 @@ from artemis.api.cli.permissions import is_denied
 from artemis.api.cli.removals.quoting import command_line
 from artemis.api.service.coordination.limits import PAGE_ROWS_MAX
 from artemis.api.service.text import counted
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError
 from artemis.sorted_names import common_prefix
 
 KEY = click.argument("name", metavar="KEY")  # the parameter "key" is the common option --key
@@ -23,16 +23,8 @@ _YES_NO = {True: "yes", False: "no"}
 NOT_UNDOABLE = {
     "none": "keys of sessions, variables and the bridge have no versions",
     "too-large": "it has over 20,000 keys, or exceeds your share of key_versions_bytes",
-    "disabled": "versions require 0.6.0 on all members, and key_versions_bytes above 0",
+    "disabled": "versions require key_versions_bytes above 0",
 }
-
-
-def read_permitted(path: str, **query: str | int | None) -> dict[str, Any]:
-    """Read the part of a listing of keys that the token covers."""
-    try:
-        return read(path, **query, partial="true")
-    except InvalidInput:  # nodes before 0.6.0 refuse the parameter
-        return read(path, **query)
 
 
 def hint_undo(revision: int, undoable: str) -> None:
@@ -75,7 +67,7 @@ def history(prefix: str, exact: bool, **filters: str | int | None) -> None:
 
     Example: artemis kv history config/
     """
-    result = read_permitted("keys/history", **{"key" if exact else "prefix": prefix}, **filters)
+    result = read("keys/history", **{"key" if exact else "prefix": prefix}, **filters, partial="true")
     rows = [
         (time_of(each["at"]), each["revision"], each["type"], each["key"], each["size"], each["address"])
         for each in result["events"]
@@ -84,7 +76,7 @@ def history(prefix: str, exact: bool, **filters: str | int | None) -> None:
     hint_extent(result)
     since = result.get("versions_since")
     if since is None:
-        hint("No versions are retained: that requires 0.6.0 on all members, and key_versions_bytes above 0.")
+        hint("No versions are retained: that requires key_versions_bytes above 0.")
     elif since["revision"]:
         moment = f"revision {since['revision']} ({time_of(since['at'])})"
         hint(f"Values that were replaced up to {moment} may be gone.")
@@ -167,7 +159,7 @@ def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str |
     elif "at" in to:
         hint(f"The state at {time_of(to['at'])} is that of revision {result['to_revision']}.")
     _hint_writers(result)
-    if (kept := result.get("same_second")) and not options().json:  # nodes before 0.8.0 do not report it
+    if (kept := result.get("same_second")) and not options().json:
         _warn_of_same_second(prefix, to["at"], kept, dry_run)
     if result["skipped"] and not dry_run:
         unnamed = result["skipped"] - len(result["session_keys"])
@@ -178,7 +170,7 @@ def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str |
 
 
 def _hint_writers(preview: Mapping[str, Any]) -> None:
-    """Name those whose changes a restore would revert. Only previews have them, from 0.8.0 on."""
+    """Name those whose changes a restore would revert. Only previews have them."""
     writers = preview.get("writers")
     if not writers or options().json:
         return

@@ -110,7 +110,7 @@ def _hint_missing_watchers(result: Row) -> None:
     if result["truncated"]:
         hint(f"These are {len(result['listeners'])} of {result['count']} clients.")
     if missing := result.get("missing_members"):
-        hint(printable(f"The clients of {', '.join(missing)} are missing: no response, or a version before 0.6.0."))
+        hint(printable(f"The clients of {', '.join(missing)} are missing: no response."))
 
 
 def _listeners_of_all_servers(service: str) -> dict[str, Any]:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import click
 
-from artemis import formats
-from artemis.api.cli.api_client import log_format, need_leader, read, write
+from artemis.api.cli.api_client import need_leader, read, write
 from artemis.api.cli.options import CliCommand, single_option
 from artemis.api.cli.output import CommandError, duration, printable, show, table, time_of, warn
 from artemis.model import canonical
@@ -58,8 +57,7 @@ def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
     if prefix:
         need_leader()
         rows = read("lost-services", text=prefix, limit=1000)["services"]
-        if log_format() >= formats.INTERRUPTIONS:  # older members refuse the parameter
-            rows += read("lost-services", text=prefix, interrupted="true", limit=1000)["services"]
+        rows += read("lost-services", text=prefix, interrupted="true", limit=1000)["services"]
         names = dict.fromkeys(row["service_id"] for row in rows)
         wanted = [name for name in names if name.startswith(canonical(prefix))]
     dismissed: list[str] = []

@@ -78,7 +78,7 @@ def _add(node_id: str, address: str, flags: Sequence[str] = ()) -> None:
         flags = [*flags, "--upgrade-hold", hold]
     start = shlex.join(("artemis-node", "--node-id", node_id, "--raft-listen", address, "--peers", peers, *flags))
     hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
-    warnings = _bootstrap_warnings(report)
+    warnings = report.get("bootstrap_warnings", [])
     show({**found, "start": start, "warnings": warnings}, [start])
     for warning in warnings:
         hint(f"warning: {warning}")
@@ -92,14 +92,6 @@ def _optional_report() -> Mapping[str, Any]:
         return {} if is_denied("read") else read("status/report")
     except ArtemisError:
         return {}
-
-
-def _bootstrap_warnings(report: Mapping[str, Any]) -> list[str]:
-    from artemis.client import legacy_messages
-
-    if "bootstrap_warnings" in report:
-        return list(report["bootstrap_warnings"])
-    return legacy_messages.bootstrap_warnings(report.get("warnings", []))
 
 
 def _warn_of_finalization(report: Mapping[str, Any], removed: str) -> None:
@@ -176,7 +168,7 @@ def _check_replacement(old: str, new: str, address: str) -> Mapping[str, Any]:
         raise InvalidInput("address", str(exc)) from exc
     found = read("status/report")
     if new in (old, *found["removed"]) and not found.get("cluster_id"):
-        rule = "can be used again once all members run version 0.3.0 or later; until then use another id"
+        rule = "can be used again once the cluster has an id; until then use another id"
         raise InvalidInput("NEW_ID", f"{new} {rule}")
     for each in found["members"]:
         name, current_address = each["node_id"], each.get("address")

@@ -70,7 +70,7 @@ def advise_on_readers(service_ids: Sequence[str]) -> None:
             query = {"service": named, "limit": ADVICE_ROWS_MAX, "wait": ADVICE_MEMBER_WAIT_MS}
             found = client.request("/api/status/readers", query).content
     except (ArtemisError, CommandError):
-        return  # the node is busy or older, and the pull-out has succeeded all the same
+        return  # the node is busy, and the pull-out has succeeded all the same
 
     wanted = set(map(canonical, service_ids))
     readers = [each for each in found["readers"] if "services" not in each or wanted.intersection(each["services"])]

@@ -78,9 +78,7 @@ def export(
         raise click.UsageError("--url cannot be combined with --update, which prints no invitation")
     # Read the CA before the write, which replaces the link's secret. A later failure would lose the new secret.
     ca = _own_ca()
-    body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update}
-    if rotate:
-        body["rotate"] = True  # earlier versions refuse the field
+    body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update, "rotate": rotate}
     unmatched = [prefix for prefix in services if not _has_service(prefix)]
     with report_removals(region_export(name)) as removal:
         result = write("regions/export", body).content

@@ -11,12 +11,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from artemis import formats
 from artemis.api.cli.api_client import (
     REQUEST_ID,
     TIMEOUT_S,
     connect,
-    log_format,
     need_leader,
     read,
     servers,
@@ -214,8 +212,6 @@ def _lost_last(service: str, instance: str) -> list[Mapping[str, Any]]:
 
     Unregistering that instance, although it is already gone, dismisses the report of the loss.
     """
-    if log_format() < formats.STORED_LOSSES:
-        return []  # some member is too old to list or dismiss losses
     rows = read("lost-services", text=service, limit=1000)["services"]
     return [row for row in rows if (row["service_id"], row["instance_id"]) == (canonical(service), canonical(instance))]
 

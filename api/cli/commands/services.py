@@ -140,7 +140,7 @@ def describe(service: str, instance: str) -> None:
     if instance:
         explanation = read("why", **query)
         result["reasons"] = explanation["reasons"]
-        has_more_reasons = explanation.get("truncated", False)
+        has_more_reasons = explanation["truncated"]
         lines = [line for row in rows for line in _fields(row)]
         lines += ["", *(printable(reason["text"]) for reason in result["reasons"])]
     else:

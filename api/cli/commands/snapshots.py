@@ -269,29 +269,27 @@ def _download(file: str, consistency: str) -> dict[str, object]:
     raise CommandError("; ".join(failures), exit_code)
 
 
-def _summary_in(response: httpx.Response) -> Summary | None:
-    """Return the summary that the node sends with a backup. Versions up to 0.3.0 send none."""
+def _summary_in(response: httpx.Response) -> Summary:
+    """Return the summary that the node sends with a backup. Raises ``ValueError`` if a proxy has dropped it."""
     import msgspec
 
     from artemis.api.jobs.backups import SUMMARY_HEADER
     from artemis.backup import Summary
 
-    header = response.headers.get(SUMMARY_HEADER)
-    return None if header is None else msgspec.json.decode(header, type=Summary)
+    if SUMMARY_HEADER not in response.headers:
+        raise ValueError(f"the response lacks the header {SUMMARY_HEADER}")
+    return msgspec.json.decode(response.headers[SUMMARY_HEADER], type=Summary)
 
 
 def _save_to_file(response: httpx.Response, path: Path) -> dict[str, object]:
-    from artemis import backup
     from artemis.api.jobs.backups import verify, write
 
+    summary = _summary_in(response)
+
     def check(written: BinaryIO) -> dict[str, object]:
-        source, summary = source_of(written), _summary_in(response)
-        if summary is None:
-            found = backup.decode(source)
-            summary = backup.summarize(found.label, found.registry)
-        else:
-            verify(written)
-        return _describe(summary, source.size)
+        size_bytes = source_of(written).size
+        verify(written)
+        return _describe(summary, size_bytes)
 
     if path.exists() and not path.is_file():  # a rename would replace the device or pipe itself
         raise CommandError(f"{path}: is not a regular file; - writes to standard output", EXIT_USAGE)
@@ -314,7 +312,7 @@ def _save_to_stream(response: httpx.Response, stream: BinaryIO) -> dict[str, obj
     if not backup.has_valid_checksum(copied()):
         raise DataDamaged("the backup is damaged or incomplete: its checksum does not match")
     stream.flush()
-    return {"size_bytes": size_bytes} if summary is None else _describe(summary, size_bytes)
+    return _describe(summary, size_bytes)
 
 
 def read_backup(file: str, spool_dir: Path | None = None) -> tuple[Backup, int]:

@@ -21,7 +21,7 @@ from artemis.api.cli.output import (
     table,
     to_command_error,
 )
-from artemis.api.service.text import CAPACITY_WARNING, counted, region_warnings
+from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
 
 MEMBER_TIMEOUT_S = 2.0
@@ -91,7 +91,7 @@ def judge(
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
     findings, unreachable = _collect_findings(members, reports, errors, foreign)
     problems = [each.text for each in findings if each.severity == "critical"]
-    health, exit_code = _health_and_exit_code(leader_id, len(problems), _count_unknown(members, reports, errors))
+    health, exit_code = _health_and_exit_code(leader_id, problems)
     found = {
         "health": health,
         "leader_id": leader_id,
@@ -130,19 +130,11 @@ def _collect_findings(
     return findings, set(unreachable)
 
 
-def _count_unknown(members: list[Report], reports: Mapping[str, Report], errors: Mapping[str, ArtemisError]) -> int:
-    """Count the members whose health is unknown: they reject the token, and no other member reports on its peers."""
-    rejecting = sum(each["node_id"] not in reports and _is_forbidden(errors.get(each["url"])) for each in members)
-    return 0 if any("healthy_peers" in report for report in reports.values()) else rejecting
-
-
-def _health_and_exit_code(leader_id: str | None, problem_count: int, unknown_count: int) -> tuple[str, int]:
+def _health_and_exit_code(leader_id: str | None, problems: list[str]) -> tuple[str, int]:
     if leader_id is None:
         return "down", EXIT_NO
-    if problem_count > unknown_count:  # each member of unknown health accounts for one problem, "denies access"
+    if problems:
         return "degraded", EXIT_NO
-    if unknown_count:
-        return "unknown", EXIT_FORBIDDEN
     return "healthy", 0
 
 
@@ -206,7 +198,7 @@ def _healthy_but_unreachable(
     members: Iterable[Report], reports: Mapping[str, Report], errors: Mapping[str, ArtemisError]
 ) -> dict[str, str]:
     """Return a warning for each member that gave this command no report, but that another member reports as healthy."""
-    witnesses = {peer: name for name, report in reports.items() for peer in report.get("healthy_peers", ())}
+    witnesses = {peer: name for name, report in reports.items() for peer in report["healthy_peers"]}
     warnings, refusing = {}, []
     for member in members:
         node_id, url = member["node_id"], member["url"]
@@ -234,9 +226,8 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
     if report is not None:
         yield from report["reasons"] or ([] if report["ready"] else ["not ready"])
     elif _is_forbidden(errors.get(url)):
-        witness = next((name for name, each in reports.items() if "healthy_peers" in each), None)
-        verdict = "" if witness is None else f"is not healthy as {witness} sees it, and "
-        yield f"{node_id} {verdict}denies access: {errors[url]}"
+        witness = next(iter(reports))
+        yield f"{node_id} is not healthy as {witness} sees it, and denies access: {errors[url]}"
     elif url in errors:
         yield f"{node_id} does not respond at {url}: {_reason(errors[url])}"
     elif url:
@@ -267,36 +258,12 @@ def _unavailable_services(reports: Mapping[str, Report]) -> list[Finding]:
 
     A merged list could exceed its bound, and would have the outages that a member with stale state still sees.
     """
-    current = [report for report in reports.values() if report["ready"]]
-    if not current:
-        revision = max(report.get("revision", 0) for report in reports.values())
-        current = [report for report in reports.values() if report.get("revision", 0) == revision]
-    # Members up to 0.7.0 have no such findings, so an empty list shows nothing.
-    for report in sorted(current, key=lambda report: -report.get("revision", 0)):
-        if findings := [each for each in _findings_of(report) if each.code in UNAVAILABLE_CODES]:
-            return findings
-    return []
+    newest = max(reports.values(), key=lambda report: (report["ready"], report["revision"]))
+    return [each for each in _findings_of(newest) if each.code in UNAVAILABLE_CODES]
 
 
-def _findings_of(report: Report) -> Iterator[Finding]:
-    """Yield the findings of a report. For versions up to 0.4.0, they are derived from its other fields."""
-    if "findings" in report:
-        for each in report["findings"]:
-            yield Finding._make(map(each.get, Finding._fields))
-        return
-    name = report["node_id"]
-    voters = {member["node_id"] for member in report["members"] if member.get("votes", True)}
-    if name in voters and "leader_id" in report:
-        for peer in sorted(voters - {name, *report.get("healthy_peers", voters)}):
-            yield Finding("member-silent", "critical", f"{name} does not see it healthy", peer)
-    for text in report["warnings"]:
-        if text.startswith(CAPACITY_WARNING):
-            yield Finding("capacity", "warning", text)
-        else:
-            yield Finding("other", "warning", text, name)
-    stale = report.get("stale_imports", ())
-    for code, text in region_warnings(stale, report.get("failover_count", 0), report.get("failover_services", ())):
-        yield Finding(code, "warning", text)
+def _findings_of(report: Report) -> list[Finding]:
+    return [Finding._make(map(each.get, Finding._fields)) for each in report["findings"]]
 
 
 def _member_fields(member: Report, reports: Mapping[str, Report], unreachable: Container[str]) -> dict[str, Any]:
@@ -313,14 +280,13 @@ def _lines(found: Report, newest: Report) -> Iterator[str]:
     ready = sum(member["ready"] for member in members)
     leads = "there is no leader, so writes fail" if leader_id is None else f"{leader_id} leads"
     size = f"{counted(newest['services'], 'service')}, {counted(newest['instances'], 'instance')}"
-    least, not_ready = ("at least ", None) if found["health"] == "unknown" else ("", "no")
-    yield f"{found['health']}: {least}{ready} of {len(members)} members are ready, {leads}; {size}"
+    yield f"{found['health']}: {ready} of {len(members)} members are ready, {leads}; {size}"
     yield ""
     rows = [
         (
             member["node_id"],
             member.get("role"),
-            "yes" if member["ready"] else not_ready,
+            "yes" if member["ready"] else "no",
             member.get("version"),
             duration(member.get("state_age_ms")),
             max(0, newest["committed_index"] - member["applied_index"]) if "applied_index" in member else None,

@@ -241,7 +241,7 @@ def delete(name: str) -> None:
     """
     with report_removals(access_token(name), deletes=True):
         reply = write("tokens/delete", {"id": name})
-    existed = reply.content.get("existed", True)  # nodes before 0.3.0 do not say
+    existed = reply.content["existed"]
     text = f"deleted token {name}" if existed else f"there is no token {name}; see artemis token list"
     show({"id": name, "existed": existed, "revision": reply.revision}, [text])
     if not existed:
@@ -274,7 +274,7 @@ def whoami() -> None:
 
 
 def _given(options: Row) -> dict[str, Any]:
-    """The options that have a value. Older nodes refuse fields that they do not know, even empty ones."""
+    """The options that have a value."""
     return {field: value for field, value in options.items() if value not in (None, ())}
 
 

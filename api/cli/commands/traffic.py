@@ -6,7 +6,6 @@ import json
 import random
 import time
 from collections.abc import Iterable, Mapping
-from functools import partial
 from typing import Any
 
 import click
@@ -17,9 +16,9 @@ from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import hint_other_spelling, subject_of, table_with_actors
 from artemis.api.cli.commands.readers import advise_on_readers
 from artemis.api.cli.options import CliCommand, combine, options, seconds, seconds_or_zero, single_option
-from artemis.api.cli.output import hint, printable, show, table, time_of, warn
+from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import percent
-from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.errors import ArtemisError, Unavailable
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, canonical
@@ -96,12 +95,13 @@ def _pull_out_when_possible(what: Row, params: Row, for_s: float | None, wait_s:
     from artemis.client.traffic import MinimumWait
 
     wait = MinimumWait(wait_s, time.monotonic, random.Random())
+    lifetime = {} if for_s is None else {"duration_ms": round(for_s * 1000)}
     reported: dict[str, int] = {}
     while True:
         try:
             if wait.is_waiting:
                 submit("pull-out", what, {**params, "dry_run": True})
-            return _pull_out_once(what, params, for_s)
+            return change_traffic("pull-out", {**what, **lifetime}, params, done="pulled out", name=_name(params))
         except ArtemisError as exc:
             if (pause_s := wait.pause_s(exc)) is None:
                 if wait.is_waiting and isinstance(exc, Unavailable):  # ``write`` reports an unknown outcome itself
@@ -112,20 +112,6 @@ def _pull_out_when_possible(what: Row, params: Row, for_s: float | None, wait_s:
                 services = ", ".join(f"{name!r} would keep {count}" for name, count in reported.items())
                 hint(f"Waiting until each service keeps {what['min_available']} available: {services}.")
         time.sleep(pause_s)
-
-
-def _pull_out_once(what: Row, params: Row, for_s: float | None) -> Row:
-    from artemis.client.legacy_messages import lacks_pull_out_duration
-
-    change = partial(change_traffic, "pull-out", params=params, done="pulled out", name=_name(params))
-    if for_s is None:
-        return change(what)
-    try:
-        return change({**what, "duration_ms": round(for_s * 1000)})
-    except InvalidInput as exc:
-        if not lacks_pull_out_duration(exc):
-            raise
-        return change({**what, "until": int((time.time() + for_s) * 1000)})
 
 
 @click.command("bring-back", cls=CliCommand, short_help="Return instances to traffic.")
@@ -141,15 +127,12 @@ def bring_back(**params: Any) -> None:
     need_leader()
     found = _read_all_traffic(params["service"])
     standing = [row for row in found["out"] if row["target"] == kind and _matches(row, target)]
-    is_partial = found.get("truncated") and len(found["out"]) < found["out_total"]
-    if is_partial and not standing and params["region"] is None:
-        warn("This node lists only the newest pull-outs. If the target stays out, name its --region.")
     what = {kind: _located(target, params, standing or _registered(target, params))}
     change_traffic("bring-back", what, params, done="brought back", name=_name(params))
 
 
 def _read_all_traffic(service: str | None) -> dict[str, Any]:
-    """Read every page of the pull-outs and rules. Nodes before 0.8.0 return only the first, as ``truncated``."""
+    """Read every page of the pull-outs and rules."""
     found = page = read("traffic", service=service)
     while cursor := page.pop("cursor", None):
         page = read("traffic", service=service, cursor=cursor)
@@ -258,8 +241,7 @@ def _with_home_region(rows: list[Row], params: Row) -> list[Row]:
     named = {canonical(row.get("region_id")) for row in rows}
     if "" not in named or (len(named) == 1 and not params["region"]):
         return rows
-    # Nodes before 0.4.0 send no "home_regions", and treat the empty region as a separate region.
-    homes = read("traffic", service=params["service"]).get("home_regions", ())
+    homes = read("traffic", service=params["service"])["home_regions"]
     if imported_from := next((row["imported_from"] for row in rows if "imported_from" in row), None):
         homes = [imported_from] if homes else []
     if len(homes) != 1 or params["region"] == "":
@@ -286,7 +268,7 @@ def traffic(service: str, is_complete: bool) -> None:
     Example: artemis traffic orders
     """
     found = _read_all_traffic(service or None) if is_complete else read("traffic", service=service or None)
-    has_cursor = found.pop("cursor", None) is not None
+    found.pop("cursor", None)
     out = [
         (each.get("service_id"), subject_of(each), time_of(entry["at"]), entry.get("by"), _reason(entry))
         for each in found["out"]
@@ -297,7 +279,7 @@ def traffic(service: str, is_complete: bool) -> None:
             rule["service_id"],
             rule["name"],
             group["group_id"],
-            percent(group.get("effective_share", group["share"])),
+            percent(group["effective_share"]),
             *map(group.get, ("weight", "new_weight", "zone_id", "available")),
         )
         for rule in found["rules"]
@@ -316,10 +298,9 @@ def traffic(service: str, is_complete: bool) -> None:
         _hint_shares_across_zones(found["rules"])
     if service and not rules and not any("service_id" in each for each in found["out"]):
         hint_other_spelling(service)
-    advice = "--all lists the others." if has_cursor else "Name a SERVICE to see the others."
     for name, what in (("out", "targets out of traffic, the newest"), ("rules", "rules")):
-        if found.get("truncated") and len(found[name]) < found[f"{name}_total"]:
-            hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. {advice}")
+        if found["truncated"] and len(found[name]) < found[f"{name}_total"]:
+            hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. --all lists the others.")
 
 
 def _hint_shares_across_zones(rules: list[Row]) -> None:
@@ -329,7 +310,7 @@ def _hint_shares_across_zones(rules: list[Row]) -> None:
         shares: dict[str, float] = {}
         for group in rule["groups"]:
             name = canonical(group["group_id"])
-            shares[name] = shares.get(name, 0.0) + group.get("effective_share", group["share"])
+            shares[name] = shares.get(name, 0.0) + group["effective_share"]
         if len(shares) < len(rule["groups"]):
             largest_first = sorted(shares, key=lambda name: -shares[name])
             text = ", ".join(f"{name} {percent(shares[name])}" for name in largest_first)

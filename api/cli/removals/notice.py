@@ -109,7 +109,7 @@ def _read(subject: Subject) -> Rows | None:
             return None
         deadline = time.monotonic() + min(READ_S_MAX, READ_SHARE * timeout_s())
         return subject.read(get)
-    except (ArtemisError, CommandError, KeyError):  # KeyError: the response of an older node lacks a field
+    except (ArtemisError, CommandError):
         return None
 
 

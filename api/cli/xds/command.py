@@ -112,10 +112,6 @@ def xds_bootstrap(
 
     caller_id = caller_id or socket.gethostname()
     members = xds_members(order_by=caller_id)
-    for url, settings in members.items():
-        # A version without this setting also predates the support for this metadata.
-        if metadata and "xds_tls_listen" not in settings:
-            warn(f"the member at {url} ignores the token, retries and timeouts of this file until it is upgraded")
     caller = Caller(
         language, ca_file, cert_file, key_file, has_token=bool(caller_token_file or jwt_file), jwt_file=jwt_file
     )

@@ -198,7 +198,7 @@ def xds_members(order_by: str) -> dict[Url, Settings]:
             silent.append(node_id)
             warn(f"the settings of {node_id} cannot be read: {exc}")
             continue
-        if settings.get("xds_listen"):  # older releases lack the setting
+        if settings.get("xds_listen"):
             members[urls[node_id]] = settings
         else:
             hint(f"{node_id} is left out, because it has no xds_listen.")

@@ -25,35 +25,31 @@ OUTAGES = ("cut", "partition", "freeze", "kill", "hung disk", "full disk", "lag"
 FAULTS = ("none", "throttle", *OUTAGES, *("slow disk", "slow link", "distant") * 3)
 
 
-def report_of(engine, legacy):
+def report_of(engine):
     status, members = engine.readiness.status(), engine.changes.describe()
     report = {
         "node_id": status.node_id,
         "ready": is_ready(status, 1800),
         "reasons": status.reasons,
-        "warnings": [],
+        "revision": engine.state.registry.revision,
+        "findings": msgspec.to_builtins(list(member_findings(status, members))),
         "healthy_peers": healthy_peers(status),
         "members": [{"node_id": each.node_id, "url": each.node_id, "votes": each.votes} for each in members.members],
     }
     if status.known_leader:
         report["leader_id"] = status.leader_id
-    if not legacy:
-        report["findings"] = msgspec.to_builtins(list(member_findings(status, members)))
     return report
 
 
 def verdicts(cluster, frozen=()):
     """Yield whether ``artemis status`` succeeds for each set of status reports that it might receive.
 
-    The sets are: all reports, each member's report alone, and all reports in the format of version 0.4.0.
+    The sets are: all reports, and each member's report alone.
     """
     responding = [name for name in cluster.running if name not in frozen]
-    views = [(responding, False), *(([name], False) for name in responding)]
-    # The 0.4.0 format has no ``findings`` field, so it cannot report a slow link.
-    if not any(engine_of(cluster, name).readiness.status().slow_links for name in responding):
-        views.append((responding, True))
-    for names, legacy in views if responding else ():
-        reports = {name: report_of(engine_of(cluster, name), legacy) for name in names}
+    views = [responding, *([name] for name in responding)] if responding else []
+    for names in views:
+        reports = {name: report_of(engine_of(cluster, name)) for name in names}
         errors = {name: Unavailable("timeout", definite=True) for name in cluster.members if name not in names}
         yield judge(reports[names[0]]["members"], reports, errors, set())[1] == 0
 

@@ -188,7 +188,7 @@ LAYERS = {
         "connection",
         "runtime",
         "cache_files checks errors local_instances results",
-        "legacy_messages variables",
+        "error_messages variables",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above.

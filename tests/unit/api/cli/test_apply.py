@@ -6,7 +6,6 @@ import json
 import shlex
 from pathlib import Path
 
-import httpx
 import pytest
 
 from artemis import ownership, snapshot
@@ -14,10 +13,9 @@ from artemis.api.service.declarative import export, service
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.transactions import Transaction
-from tests.support.applying import SETTINGS, Site, instance, rule, write
-from tests.support.http import ADMIN, NOW_MS, Api
+from tests.support.applying import Site, instance, rule, write
+from tests.support.http import ADMIN, NOW_MS
 from tests.support.linked_node import at
-from tests.support.loopback import LoopbackCluster
 from tests.support.paths import ROOT
 
 SAMPLES = ROOT / "configs" / "apply"
@@ -312,16 +310,6 @@ def test_a_token_for_keys_applies_only_keys(site):
     assert site.refused("apply -f team", code=4).count("requires the operate permission") == 5
     write(TEAM, keys=ALL_KINDS["keys"])
     assert "2 created" in site.run("apply -f team")
-
-
-def test_during_a_rolling_upgrade_the_error_says_so(site):
-    site.cluster = LoopbackCluster("n1", log_format=6)
-    site.api = Api(site.cluster["n1"], SETTINGS)
-    write(TEAM, **KEPT)
-    for flags in "", "--dry-run":
-        assert "requires version 0.4.0 on every member" in site.refused(f"apply -f team {flags}", code=3)
-    site._handle = lambda request: httpx.Response(404, json={"status": 404, "message": "Not Found"})  # version 0.3.0
-    assert "requires version 0.4.0 on every member" in site.refused("apply -f team", code=3)
 
 
 # Pruning

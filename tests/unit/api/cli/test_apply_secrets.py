@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import httpx
 import pytest
 
 from artemis import ownership, snapshot
@@ -220,24 +219,6 @@ def test_a_secret_that_an_older_command_has_written_is_not_shown(site):
     site.run("apply -f team")
     site.post("apply", set="team", objects={"keys": [{"key": "k", "value": "s3cret"}]})
     assert "value: (secret) -> plain" in site.run("apply -f team")
-
-
-def test_an_older_node_gets_no_new_field_and_its_old_values_are_not_shown(site, monkeypatch):
-    def old_node(request):
-        assert "variables" not in json.loads(request.content)
-        content = json.loads(handle(request).read())
-        del content["result"]["records_variables"]
-        for change in content["result"]["changes"]:
-            del change["may_be_secret"]
-        return httpx.Response(200, stream=httpx.ByteStream(json.dumps(content).encode()))
-
-    handle = site._handle
-    monkeypatch.setattr(site, "_handle", old_node)
-    monkeypatch.setenv("A", URLS["A"])
-    monkeypatch.setenv("B", URLS["B"])
-    write_secrets()
-    site.run("apply -f team")
-    assert_replacing_shows_no_secret(site)
 
 
 def test_an_error_does_not_quote_the_host_of_a_secret_url(site, monkeypatch):

@@ -99,10 +99,16 @@ def test_a_killed_save_leaves_nothing_behind(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("headers", [SUMMARY, {}], ids=["current", "0.3.0"])
-def test_save_reports_what_inspect_does(headers, tmp_path, monkeypatch, capfdbinary):
+def test_a_response_without_the_summary_saves_nothing(tmp_path, capsys):
+    with node(lambda: [DATA], {}) as server:
+        assert tools.main(["snapshot", "save", str(tmp_path / "backup"), server]) == 3
+    assert f"lacks the header {SUMMARY_HEADER}" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_save_reports_what_inspect_does(tmp_path, monkeypatch, capfdbinary):
     monkeypatch.chdir(tmp_path)
-    with node(lambda: [DATA], headers) as server:
+    with node(lambda: [DATA]) as server:
         assert tools.main(["snapshot", "save", "./-", server, "--json"]) == 0
         summary = json.loads(capfdbinary.readouterr().out)
         assert tools.main(["snapshot", "inspect", "./-", "--json"]) == 0
@@ -110,7 +116,7 @@ def test_save_reports_what_inspect_does(headers, tmp_path, monkeypatch, capfdbin
         Path("-").unlink()
         assert tools.main(["snapshot", "save", "-", server, "--json"]) == 0
     out, err = capfdbinary.readouterr()
-    assert (out, json.loads(err)) == (DATA, summary if headers else {"size_bytes": len(DATA)})
+    assert (out, json.loads(err)) == (DATA, summary)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -207,12 +207,11 @@ def test_listeners_lists_the_clients_of_each_server(artemis, monkeypatch):
     [
         ({"healthy_peers": ["n2", "n3"]}, 0, "healthy: 3 of 3 members are ready"),
         ({"healthy_peers": ["n2"]}, 1, "n3 is not healthy as n1 sees it"),
-        ({}, 4, "unknown: at least 1 of 3"),  # nodes before 0.4.0 do not report on their peers
     ],
 )
 def test_the_token_of_one_node_shows_the_cluster_as_that_node_sees_it(artemis, monkeypatch, peers, code, told):
-    report = {"node_id": "n1", "leader_id": "n2", "ready": True, "reasons": [], "warnings": [], **peers}
-    report |= dict.fromkeys(("term", "committed_index", "applied_index", "services", "instances"), 1)
+    report = {"node_id": "n1", "leader_id": "n2", "ready": True, "reasons": [], "findings": [], **peers}
+    report |= dict.fromkeys(("term", "committed_index", "applied_index", "revision", "services", "instances"), 1)
     report["members"] = [{"node_id": name, "url": f"http://{name}:1"} for name in ("n1", "n2", "n3")]
 
     def fetch_reports(urls):
@@ -341,7 +340,7 @@ def running(protocol):
 
 
 def tls_port(context, plain_response=TLS_REQUIRED):
-    """The TLS layer of a node. Before 0.4.0, it had no response for plain HTTP."""
+    """The TLS layer of a node. Without ``plain_response``, it closes a plain connection silently, as proxies do."""
     return running(lambda: TlsConnection(context, Silent(), lambda _: None, plain_response=plain_response))
 
 

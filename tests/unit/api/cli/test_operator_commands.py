@@ -17,7 +17,6 @@ from artemis.api.cli.commands.history import past_time
 from artemis.api.cli.commands.member import healthiest_follower
 from artemis.client import Instance, Machine, Zone
 from artemis.client.testing import registry
-from artemis.errors import InvalidInput
 
 
 class Done(NamedTuple):
@@ -301,17 +300,6 @@ def test_a_pull_out_with_a_time_limit_can_be_retried_later(artemis, monkeypatch)
     monkeypatch.setattr("time.time", lambda: later)
     assert (first.code, artemis(line)) == (0, first)
     assert re.search(r"disk \(until 20\S+Z\)", artemis("traffic vault").out)
-
-
-def test_a_node_that_takes_no_duration_gets_the_time(artemis, monkeypatch) -> None:
-    def submit(path, what, params, send=changes.submit):
-        if "duration_ms" in what:
-            raise InvalidInput("request", "body: object contains unknown field `duration_ms`; the fields are …")
-        return send(path, what, params)
-
-    monkeypatch.setattr(changes, "submit", submit)
-    assert artemis("pull-out vault v2 --reason disk --for 2h").code == 0
-    assert "disk (until " in artemis("traffic vault").out
 
 
 @pytest.mark.parametrize("command", ["traffic", "history"])

@@ -160,12 +160,11 @@ def test_what_has_no_effect_is_named(bootstrap, tmp_path):
     retries = RETRIES | {"backoffMultiplier": 1.5, "retryableStatusCodes": ["UNAVAILABLE", "ABORTED"]}
     config = {"methodConfig": [{"name": [{"service": "S"}], "retryPolicy": retries, "waitForReady": True}]}
     (tmp_path / "config").write_text(json.dumps(config, indent=2), "utf-8-sig", newline="\r\n")
-    of_older_member = {key: value for key, value in OPEN.items() if key not in ("xds_tls_listen", "xds_plain_listen")}
-    done = bootstrap("--service-config config --call-timeout 1500ms --caller-token-file token", of_older_member)
+    done = bootstrap("--service-config config --call-timeout 1500ms --caller-token-file token", OPEN)
     metadata = done.file["node"]["metadata"]
     assert metadata[TOKEN_KEY] == "secret"
     assert json.loads(metadata[SERVICE_CONFIG_KEY])["methodConfig"][1] == {"name": [{}], "timeout": "1.500s"}
-    for part in ("waitForReady", "backoffMultiplier", "ABORTED", "until it is upgraded", "token without TLS"):
+    for part in ("waitForReady", "backoffMultiplier", "ABORTED", "token without TLS"):
         assert part in done.stderr
 
 
