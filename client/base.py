@@ -242,5 +242,5 @@ def nodes_of(client: AnyClient) -> NodeSelector:
 def probe_leader(client: AnyClient) -> bool:
     """Ask the node of a blocking client whether it has a leader, for the CLI commands. Raises ``Unavailable``."""
     parts = client._parts
-    # The route is public, and cheap at any size. An older node responds with an error, which has the same headers.
+    # The route is public, and cheap at any size.
     return run_sync(parts.connection.call(parts.factory.get("/api/whoami", {}, parse_known_leader)))

@@ -42,8 +42,8 @@ class Machine(NamedTuple):
     def connections_max(self, *, readers: int, tls: bool) -> int:
         """The default of ``connections_max``: what fits into both the memory and the open files.
 
-        The result is at least ``CONNECTIONS_MAX``, the fixed default of earlier versions. If the open-file limit is too
-        low for that many, the node lowers the value at startup, with a warning.
+        The result is at least ``CONNECTIONS_MAX``. If the open-file limit is too low for that many, the node lowers the
+        value at startup, with a warning.
         """
         by_files = (self.open_files - RESERVED_FILES) * max(1, readers)
         return max(CONNECTIONS_MAX, min(by_files, self._connections_by_memory(readers, tls)))

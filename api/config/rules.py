@@ -223,7 +223,7 @@ def read_secret(path: Path) -> bytes:
 def secret_warnings(config: Config, secrets: Sequence[bytes]) -> list[str]:
     """Return a warning for each secret with invisible characters, which would be lost if retyped for another member.
 
-    The characters are not stripped: an upgraded member would then have a different secret than older members.
+    The characters are not stripped: that would change the secret of a running cluster, member by member.
     """
     return [
         f"secret_file = {quote(str(path))}: {problem}; that is part of the secret, so all members need the same bytes"

@@ -97,7 +97,7 @@ class CallSpec(Generic[T_co]):
 def is_other_cluster(known_id: str | None, seen_id: str | None) -> bool:
     """Whether a response with the cluster id ``seen_id`` comes from a rebuilt or restored cluster.
 
-    Nodes before version 0.5.0 send no id (None), which proves nothing. A new cluster briefly has an empty id.
+    The Java and Rust servers send no id (None), which proves nothing. A new cluster briefly has an empty id.
     """
     return bool(known_id) and seen_id is not None and seen_id != known_id
 

@@ -1,8 +1,7 @@
 """Streamed watches: reading a long-lived response, line by line.
 
-The client asks for a stream with a header on its long poll. A node of version 0.4.0 or later then responds at once, and
-sends a further line for each change. Earlier nodes ignore the header, so every attempt may turn out to be a stream or a
-plain long poll.
+The client asks for a stream with a header on its long poll. The node then responds at once, and sends a further line
+for each change. A proxy may drop the header, so every attempt may turn out to be a stream or a plain long poll.
 """
 
 from __future__ import annotations

@@ -95,7 +95,7 @@ def _describe(exc: Exception, url: str, *, is_first_contact: bool) -> str:
     reason = f"{type(exc).__name__}: {text}" if text else type(exc).__name__
     if not is_first_contact:
         return reason
-    # Nodes before 0.4.0, and many proxies, close the connection without a response if plain HTTP reaches a TLS port.
+    # Many proxies close the connection without a response if plain HTTP reaches a TLS port.
     if url.startswith("http:") and isinstance(exc, httpx.ReadError | httpx.WriteError | httpx.RemoteProtocolError):
         return f"{reason.rstrip('.')}; if the node uses TLS, use https:// and {_PASS_CA}"
     return reason

@@ -109,7 +109,7 @@ class CachedService:
         self.confirmed_at = confirmed_at
 
     def note_cluster(self, cluster_id: str | None) -> None:
-        """Record the cluster id of a response that is being applied. Older nodes send none."""
+        """Record the cluster id of a response that is being applied. The Java and Rust servers send none."""
         if cluster_id is not None:
             self.cluster_id = cluster_id
 
@@ -401,8 +401,8 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
             self.last_error = None  # a node has responded, so the next service that is followed is read at once
             self.postpone(now, self._calls.factory.pause_s())
             return True
-        # Read everything again: the cluster may have lost its data and reached the cached revision again, and nodes
-        # before 0.5.0 send no cluster id that would reveal this.
+        # Read everything again: the cluster may have lost its data and reached the cached revision again, and a
+        # response without a cluster id would not reveal this.
         self._invalidate_all(now)
         if request.is_poll and isinstance(error, Refused) and error.code in _URL_TOO_LONG and self._shorten_url():
             return False

@@ -5,8 +5,8 @@ The registry stores one registration per instance and does not count its owners,
 - A worker whose registration or renewal conflicts reads the registration that it conflicts with. If the address is its
   own, it shares that registration. Any other address belongs to a successor or predecessor.
 - Workers renew the same lease. One that finds the lease renewed between two of its own heartbeats is not alone. Nodes
-  report the renewal times in the heartbeat response. With nodes before 0.4.0, the worker reads the lease before and
-  after each heartbeat instead.
+  report the renewal times in the heartbeat response. They leave them out for more than 50 instances, and the worker
+  then reads the lease before and after each heartbeat instead.
 - A worker that exits and may not be alone *releases* the instance instead of unregistering it: it registers it with
   half the TTL. Heartbeats are at most a third of the TTL apart, so a remaining worker sees the short TTL in time and
   restores the full one. Without a remaining worker the instance expires.

@@ -21,9 +21,8 @@ within the 4 kB of headers that nginx allows."""
 class WarningCollector(WarningList):
     """Collects the warnings of one Consul or Eureka request while it is decoded.
 
-    Release 0.2.0 read only a few fields of these protocols, and its clients must keep working. So ``lenient`` is set
-    for a request that 0.2.0 could have accepted. An error in a field that 0.2.0 ignored is then a warning, not HTTP
-    400.
+    Third-party clients send values that the original servers would reject. If ``lenient`` is set, an error in a field
+    that the registration can do without is a warning, not HTTP 400.
     """
 
     def __init__(self, *, lenient: bool = False) -> None:

@@ -1,8 +1,7 @@
 """Decodes the bodies of Consul's writes. Everything here raises ``HTTPException`` (400).
 
-As in Consul, unknown and invalid fields are errors. The exception is a service whose only check is a TTL check. Release
-0.2.0 accepted such a registration and ignored most of its fields, so errors in those fields are only warnings
-(``WarningCollector.lenient``).
+As in Consul, unknown and invalid fields are errors. The exception is a service whose only check is a TTL check. Such a
+registration works without most of its fields, so errors in those are only warnings (``WarningCollector.lenient``).
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ def agent_service(
     single = fields.take("Check")
     checks = [] if is_empty(single) else [Fields(single, "Check", warnings)]
     checks += fields.children("Checks")
-    # Version 0.2.0 accepted almost anything beside a single TTL check, so faults in such a request are only warnings.
+    # A service with a single TTL check needs few of its fields, so faults in the others are only warnings.
     warnings.lenient = len(checks) == 1 and _names_a_ttl(checks[0])
     service = _with_default_addresses(_service(fields, "Name"), warnings)
     _ignore_token(fields)
@@ -84,7 +83,7 @@ def agent_service(
         name = check.tolerated(check.text, "Name", "") or f"Service '{service.name}' check"
         check.refuse("a check belongs to the service that it is registered with", "ServiceID")
         requests.append(_check(check, check_id, name, settings, removes=True))
-    # Version 0.2.0 stored fewer fields. Drop the extra ones if necessary, so that what fit the quota then still fits.
+    # Drop the descriptive fields, rather than refuse a registration that fits the quota without them.
     if warnings.lenient and len(msgspec.msgpack.encode((service, requests[0].check))) + _NODE_BYTES > bytes_max:
         warnings.add(
             "The registration nears quota_instance_bytes. Its TaggedAddresses, Locality and Notes were left out."
@@ -148,7 +147,7 @@ def _check(fields: Fields, check_id: str, name: str, settings: HttpSettings, *, 
 
 def _initial_status(fields: Fields) -> Status:
     text = fields.text("Status") or "critical"
-    # Release 0.2.0 stored any text as the status of the instance, which then received requests only if it was "up".
+    # A lenient request may have any text here. As with the status of an instance, only "up" receives requests.
     fallback: Status = "passing" if text.lower() == "up" else "critical"
     with fields.warnings.tolerating(f"It counts as {fallback}."):
         return status_of(text, fields.path("Status"))
@@ -348,8 +347,8 @@ def _tagged_address(value: object, path: str) -> tuple[str, int]:
 def _weights(fields: Fields | None) -> tuple[int, int]:
     if fields is None:
         return 1, 1
-    # The fallback for lenient requests allows 0 and numeric strings: release 0.2.0 copied any value to the metadata
-    # entry ``weight``, where 0 drains the instance.
+    # The fallback for lenient requests allows 0 and numeric strings, like the metadata entry ``weight``, where 0
+    # drains the instance.
     passing = whole_number(str(fields.peek("Passing")))
     if passing is None or passing > WEIGHT_MAX:
         passing = 1

@@ -341,7 +341,7 @@ def encode_check(node: str, check: Check, service: Service | None, revision: int
         "ServiceName": "" if service is None else service.name,
         "ServiceTags": () if service is None else service.tags,
         "Type": check.type,
-        "Definition": without_secrets(check.definition),  # earlier releases stored credentials unmasked
+        "Definition": without_secrets(check.definition),  # stored data may have unmasked credentials
         **_indexes(revision),
     }
 

@@ -85,8 +85,7 @@ class KeyRoutes:
             return self._keys.view(self._authorizer.refreshed(request.principal), topic)
 
         # No quorum is needed if the result is bound to be empty: the datacenter is remote, no key was ever written, or
-        # the caller may read none. Applications that look for keys at startup could start without a quorum before
-        # version 0.4.0, and must still be able to.
+        # the caller may read none. Applications that look for keys at startup can then start without a quorum.
         is_blank = region is not None or self._keys.is_blank(request.principal)
         result, view = await self._coordination.blocking(request, look, may_fall_back=is_blank)
         headers: Headers = [] if view.denial is None else [_FILTERED, warning_header(view.denial)]

@@ -2,8 +2,8 @@
 
 Eureka decodes JSON and XML slightly differently, and clients depend on that. As in Eureka, unknown fields are ignored.
 
-Release 0.2.0 accepted more than Eureka does. Such values get a warning, and are replaced with ones that every client
-can read: Java clients reject the whole registry because of one instance that they cannot decode.
+Some values that Eureka rejects are accepted. They get a warning, and are replaced with ones that every client can
+read: Java clients reject the whole registry because of one instance that they cannot decode.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class _Element:
         return _text(self.values.get(name), f"{self.path}.{name}")
 
     def tolerated_text(self, name: str) -> str | None:
-        """Like ``text``, but a wrong type is only a warning. For fields that release 0.2.0 accepted without reading."""
+        """Like ``text``, but a wrong type is only a warning. For fields that an instance can do without."""
         try:
             return self.text(name)
         except InvalidRegistration as exc:

@@ -36,7 +36,7 @@ MESSAGE_CHANGES_MAX = 16
 COMPACTED = "changes after since are no longer kept; read the services again"
 
 RELOADS = (b"x-artemis-reloads", b"true")
-"""Sent by clients that understand the change type ``reload``. Older clients would reject it."""
+"""Sent by clients that understand the change type ``reload``. Others may reject it."""
 
 
 class WatchParams(NamedTuple):

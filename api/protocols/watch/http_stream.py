@@ -9,7 +9,7 @@ An error or ``compacted`` ends the stream. The client then continues from the la
 it switches to another node. If the token is revoked, the connection is aborted, and the client's next request gets the
 reason. A node with too many clients ends the stream with a bookmark whose ``move_to`` is the URL of a better node.
 
-The header is only a preference: nodes before 0.4.0 ignore it, and respond as to any long poll.
+The header is only a preference: if a proxy drops it, the node responds as to any long poll.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ def _probe(url: str, tls: ssl.SSLContext | None) -> Alternative:
             connection.request("GET", f"{parts.path}/readyz")
             with connection.getresponse() as response:
                 status = response.status
-                serves_xds = response.getheader(XDS_HEADER) != "off"  # versions up to 0.5.0 lack the header
+                serves_xds = response.getheader(XDS_HEADER) != "off"  # a proxy may drop the header
     except ConnectionRefusedError:
         return "none"
     except (OSError, HTTPException, ValueError):

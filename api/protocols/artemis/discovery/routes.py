@@ -214,7 +214,7 @@ def _rule(request: DialectRequest) -> str:
     which the rule gives no traffic are omitted from the response, because Java clients cannot split traffic by weight.
 
     The Python client uses the Java dialect too, but gets no rule by default: it applies rules itself, and updates its
-    cache from watches, which show all instances. It is recognized by the timeout header, which all its releases send
+    cache from watches, which show all instances. It is recognized by the timeout header, which it always sends
     and no Java client does.
     """
     if request.dialect.strict:

@@ -43,7 +43,7 @@ from artemis.api.service.validation import InstanceSpec, PlacementRule, WritePol
 
 NO_INSTANCES = "request.instances is null or empty."
 CRASH = b"x-artemis-crash"
-"""The header with which an unregistration reports a crash. Older nodes ignore a header, but warn about a field."""
+"""The header with which an unregistration reports a crash."""
 UNUSUAL_MAX = 200
 """Maximum number of instances per request that are examined for suspicious values, at about 10 µs each."""
 _LISTS = spellings_of(("instances",), {"instances": "services items"})
