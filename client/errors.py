@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 from artemis.client.error_messages import without_state_age
 from artemis.errors import ArtemisError, ReasonCode, Unavailable
+from artemis.text import plural
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -83,7 +84,7 @@ def _summary(attempts: tuple[Attempt, ...], took_s: float) -> str:
         did = "gave a usable response" if len(nodes) > 1 else "gave no usable response"
     else:
         did = "accepts connections" if len(nodes) > 1 else "accepts no connections"
-    times = "1 attempt" if len(attempts) == 1 else f"{len(attempts)} attempts"
+    times = f"{len(attempts)} {plural(len(attempts), 'attempt')}"
     return f"{who} {did} ({why}, {times} in {took_s:.1f} s)"
 
 

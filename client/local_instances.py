@@ -16,6 +16,7 @@ import msgspec
 from artemis.client.variables import read_variable
 from artemis.errors import InvalidInput
 from artemis.model import Instance
+from artemis.text import url_host
 from artemis.worker_ids import worker_instance
 
 PORT_MAX = 65_535
@@ -47,7 +48,7 @@ def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, A
     elif not ip and re.fullmatch(r"[\d.]+|.*:.*", parts.hostname or ""):
         ip = parts.hostname
 
-    host = f"[{ip}]" if ":" in ip else ip
+    host = url_host(ip)
     defaults = {
         "region_id": None if "region_id" in given else read_variable("ARTEMIS_REGION"),
         "zone_id": None if "zone_id" in given else read_variable("ARTEMIS_ZONE"),

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from artemis.consensus.credentials import UNKNOWN, Credentials
 from artemis.errors import DataDamaged, InvalidInput
+from artemis.text import url_host
 
 MEMBERS: Final = b"\x10"
 """Type byte of a configuration entry. PySyncObj uses 0 to 3 and never executes this type."""
@@ -161,7 +162,7 @@ def _with_incarnation(config: Configuration, node_id: str, incarnation: int) -> 
 def format_address(address: Address) -> str:
     """Format an address as ``host:port``, with brackets around an IPv6 host."""
     host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"{url_host(host)}:{port}"
 
 
 ClusterStage = Literal["empty", "rejoining", "founded", "grown"]

@@ -6,6 +6,8 @@ import re
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
+from artemis.text import url_host
+
 RAFT_PORT_OFFSET = 1_000
 """In generated configurations, the Raft port is the HTTP port plus this."""
 NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
@@ -78,7 +80,7 @@ class Url(str):
     def address(self) -> Address:
         """The host and port, with the scheme's default port if there is none."""
         parts = urlsplit(self)
-        host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
+        host = url_host(parts.hostname or "")
         # Not validated again: a URL allows more hosts than a listen address, such as international names.
         return str.__new__(Address, f"{host}:{parts.port or (443 if parts.scheme == 'https' else 80)}")
 

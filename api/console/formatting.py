@@ -10,8 +10,10 @@ from typing import Any
 
 from artemis.api.console.values import preview
 from artemis.api.service.access.authenticator import DAY_MS
+from artemis.api.service.endpoints import address_of
 from artemis.api.service.text import change_texts, event_address, percent
 from artemis.model import Instance
+from artemis.text import plural
 from artemis.worker_ids import configured_id
 
 EVENT_LABELS = {
@@ -118,11 +120,6 @@ def size(count: int) -> str:
     return f"{count} B"
 
 
-def counted(number: int, noun: str) -> str:
-    """Format a number with a noun that has a regular plural, such as ``1,200 instances``."""
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def is_link(url: str | None) -> bool:
     """Whether a registered URL is safe to render as a link, which a ``javascript:`` URL is not."""
     return (url or "").lower().startswith(("http://", "https://"))
@@ -138,8 +135,9 @@ def pull_out_id(row: Mapping[str, Any]) -> str:
 
 
 FILTERS = {
+    "address": address_of,
     "count": "{:,}".format,
-    "counted": counted,
+    "counted": lambda number, noun: f"{number:,} {plural(number, noun)}",
     "duration": duration,
     "change_texts": change_texts,
     "event": event_label,
@@ -147,6 +145,7 @@ FILTERS = {
     "link": is_link,
     "mark": mark,
     "percent": percent,
+    "plural": plural,
     "preview": preview,
     "pull_out_id": pull_out_id,
     "size": size,

@@ -9,6 +9,7 @@ from socket import AF_INET, inet_pton
 from typing import Literal
 
 from artemis.model import Instance, canonical
+from artemis.text import url_host
 
 PORT_MAX = 65_535
 HOST_CHARACTERS_MAX = 253
@@ -74,4 +75,4 @@ def parse_host(text: str | None) -> tuple[str, bool] | None:
 
 def address_of(host: str, port: int) -> str:
     """``host:port``, with IPv6 in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"{url_host(host)}:{port}"

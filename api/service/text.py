@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from artemis.teams.model import NO_TEAM, WHOLE
+from artemis.text import plural, url_host
 
 QUOTED_CHARACTERS_MAX = 60
 QUOTA_NOUNS = {
@@ -53,7 +54,7 @@ def shown(value: object) -> str:
 
 def counted(number: int, noun: str) -> str:
     """A number with its noun, such as "1 instance" or "2 instances"."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+    return f"{number} {plural(number, noun)}"
 
 
 def percent(share: float) -> str:
@@ -105,5 +106,5 @@ def event_address(event: Mapping[str, Any]) -> str | None:
         return None
     ip, port, url = event.get("ip"), event.get("port"), event.get("url")
     if ip and port:
-        ip = f"[{ip}]:{port}" if ":" in ip and not ip.startswith("[") else f"{ip}:{port}"
+        ip = f"{ip}:{port}" if ip.startswith("[") else f"{url_host(ip)}:{port}"
     return " ".join(filter(None, (ip, url))) or None

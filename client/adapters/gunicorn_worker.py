@@ -20,6 +20,7 @@ from artemis.client.adapters.server_internals import GUNICORN_WORKER, has_intern
 from artemis.client.adapters.targets import TARGET_KEY, AsgiGuard, WsgiGuard, accept_calls_to
 from artemis.client.adapters.uvicorn_server import NO_GUARD, UvicornServer, guard_loaded_application
 from artemis.model import Instance
+from artemis.text import url_host
 
 WorkerKind = Literal["wsgi", "asgi", "uvicorn"]
 
@@ -161,6 +162,6 @@ def prepare_django(instance: Instance, *, imports_views: bool = True) -> None:
     allowed = list(settings.ALLOWED_HOSTS)
     if settings.DEBUG and not allowed:
         allowed = [".localhost", "127.0.0.1", "[::1]"]  # Django's default for an empty list under DEBUG
-    settings.ALLOWED_HOSTS = list(dict.fromkeys([*allowed, f"[{host}]" if ":" in host else host]))
+    settings.ALLOWED_HOSTS = list(dict.fromkeys([*allowed, url_host(host)]))
     if imports_views and isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
         import_module(urls)

@@ -21,6 +21,7 @@ from artemis.client.registration.leases import HeartbeatBatch, Lease
 from artemis.client.registration.sharing import InstancePage
 from artemis.errors import InvalidInput
 from artemis.model import Instance
+from artemis.text import plural
 
 CRASH_HEADER = "x-artemis-crash"
 DEFAULT_TTL_MS = 20_000
@@ -211,7 +212,7 @@ def describe(leases: Sequence[Lease]) -> str:
     first, others = repr(leases[0].name), len(leases) - 1
     if not others:
         return first
-    return f"{first} and {others} other{'s' if others > 1 else ''}"
+    return f"{first} and {others} {plural(others, 'other')}"
 
 
 _parse_batch = make_parser(

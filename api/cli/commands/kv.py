@@ -38,6 +38,7 @@ from artemis.api.cli.output import (
 from artemis.api.cli.permissions import skip_denied_discovery
 from artemis.api.cli.progress import DELAY_S, progress_bar
 from artemis.api.service.coordination import limits
+from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ def delete(name: str, prefix: bool, dry_run: bool, expected_revision: int | None
         return
     result = _write("keys/delete", {"prefix" if prefix else "key": name}, expected_revision, request_id)
     if prefix:
-        text = f"deleted {_count(result['deleted'])}"
+        text = f"deleted {counted(result['deleted'], 'key')}"
     else:
         text = f"deleted {name}" if result["deleted"] else f"there is no key {name}"
     show(result, [printable(text)])
@@ -169,7 +170,7 @@ def _preview_deletion(name: str, is_prefix: bool, expected_revision: int | None)
         keys, revision = ([], 0) if entry is None else ([name], entry["revision"])
         if expected_revision not in (None, revision):
             raise _condition_error(name, revision)
-    show({**result, "keys": keys}, [*map(printable, keys), f"would delete {_count(len(keys))}"])
+    show({**result, "keys": keys}, [*map(printable, keys), f"would delete {counted(len(keys), 'key')}"])
     if keys and result["undoable"] in NOT_UNDOABLE:
         warn(f"This deletion could not be undone: {NOT_UNDOABLE[result['undoable']]}.")
     elif result["undoable"] == "some":
@@ -253,7 +254,7 @@ def export(prefix: str, from_backup: str | None) -> None:
         if session is None
     ]
     if left_out := len(entries) - len(rows):
-        warn(f"Left out {_count(left_out)} that a session owns.")
+        warn(f"Left out {counted(left_out, 'key')} that a session owns.")
     click.echo(json.dumps(rows, indent="\t"))
 
 
@@ -289,9 +290,9 @@ def import_keys(file: Path) -> None:
     except ArtemisError as exc:
         impact.warn_of_emptied(steps[:written])
         error = to_command_error(exc)
-        done = f"{written} of {_count(len(steps))} were written before that; repeating the command is safe"
+        done = f"{written} of {counted(len(steps), 'key')} were written before that; repeating the command is safe"
         raise CommandError(f"{error.message}; {done}", error.exit_code, error.code) from exc
-    show({"imported": written, "revisions": revisions}, [f"imported {_count(written)}"])
+    show({"imported": written, "revisions": revisions}, [f"imported {counted(written, 'key')}"])
     impact.warn_of_emptied(steps)
     impact.hint_reversal(steps, revisions)
 
@@ -361,7 +362,3 @@ def _as_json(entry: KeyEntry) -> dict[str, object]:
 
 def _as_text(value: bytes) -> str:
     return value.decode(errors="backslashreplace")
-
-
-def _count(number: int) -> str:
-    return "1 key" if number == 1 else f"{number} keys"

@@ -29,6 +29,7 @@ from artemis.api.cli.output import (
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.regions import region_export, region_import
 from artemis.api.repeatable_options import repeatable_option
+from artemis.api.service.text import counted
 from artemis.model import canonical
 
 ADDED_NAMES_SHOWN = 20
@@ -120,7 +121,7 @@ def _widening(export: Mapping[str, Any], widened: Mapping[str, Any]) -> str:
         names.append(f"and {count - len(names)} more")
     added = "no service that exists now"
     if count:
-        added = f"{count} service{'' if count == 1 else 's'}: {', '.join(names)}"
+        added = f"{counted(count, 'service')}: {', '.join(names)}"
     return f"The export to {export['name']} was widened from {former} to {current}. That adds {added}."
 
 

@@ -7,6 +7,7 @@ from ipaddress import ip_address
 
 from artemis.api.cli.output import warn
 from artemis.api.cli.wrapper.listeners import listening_ips
+from artemis.api.service.endpoints import address_of
 from artemis.client import Instance
 
 CONNECT_S = 0.1
@@ -24,15 +25,15 @@ def warn_if_refused(instance: Instance, open_ip: str, open_port: int) -> None:
         return
     remedy = _remedy(ip, port, open_ip, open_port)
     warn(
-        f"{instance.service_id} is registered at {_address(ip, port)}, which refuses connections, while"
-        f" {_address(open_ip, open_port)} accepts them. Unless a proxy forwards the calls, {remedy}."
+        f"{instance.service_id} is registered at {address_of(ip, port)}, which refuses connections, while"
+        f" {address_of(open_ip, open_port)} accepts them. Unless a proxy forwards the calls, {remedy}."
     )
 
 
 def _remedy(ip: str, port: int, open_ip: str, open_port: int) -> str:
     is_local_service = ip_address(ip).is_loopback
     wanted = ip if is_local_service else _wildcard(ip)  # do not advise exposing a local service
-    listen = f"make the program listen on {_address(wanted, open_port)}"
+    listen = f"make the program listen on {address_of(wanted, open_port)}"
     if port == open_port:
         return listen
     publish = f"pass --ip with the address at which port {port} is published"
@@ -61,7 +62,3 @@ def _refuses(ip: str, port: int) -> bool:
 
 def _wildcard(ip: str) -> str:
     return "::" if ":" in ip else "0.0.0.0"
-
-
-def _address(ip: str, port: int) -> str:
-    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"

@@ -65,6 +65,7 @@ ARROWS = {
         "artemis.errors",
         "artemis.model",
         "artemis.region_ids",
+        "artemis.text",
         "artemis.text_files",
         "artemis.weights",
         "artemis.worker_ids",
@@ -109,7 +110,7 @@ LAYERS = {
         "teams.model",
         "region_ids machines weights worker_ids ring sorted_names",
         "model outcomes",
-        "backoff errors fields formats lower_case byte_source text_files",
+        "backoff errors fields formats lower_case byte_source text text_files",
         "auth.actor",
     ),
     CONSENSUS: (
