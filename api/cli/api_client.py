@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.options import options
-from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, duration, hint, to_command_error, warn
+from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, hint, to_command_error, warn
+from artemis.api.service.times import duration
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast

@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import UTC, datetime
 
 import click
 
 from artemis.api.cli.options import options
+from artemis.api.service.times import iso_time
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 
 EXIT_NO = 1
@@ -41,7 +41,6 @@ _SELF_EXPLANATORY = ("http-401", "http-403", "http-409", "below-minimum")
 
 Other HTTP errors may come from a proxy, whose message says little without the status code.
 """
-_UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000))
 
 
 class CommandError(Exception):
@@ -139,21 +138,6 @@ def printable(text: str) -> str:
     return text if text.isprintable() else repr(text)[1:-1]
 
 
-def duration(ms: float | None) -> str | None:
-    """Format a duration in its largest unit: ``40ms``, ``12s``, ``3m``, ``5h``, ``2d``."""
-    if ms is None:
-        return None
-    for unit, size in _UNITS_MS:
-        if ms >= size:
-            return f"{ms // size:.0f}{unit}"
-    return f"{ms:.0f}ms"
-
-
-def exact_duration(ms: int) -> str:
-    """Format a duration in the largest unit that divides it: ``90s``, ``36h``, ``2d``."""
-    return next((f"{ms // size}{unit}" for unit, size in _UNITS_MS if ms % size == 0), f"{ms}ms")
-
-
 def time_of(at_ms: int | None) -> str | None:
-    """Format Unix milliseconds as ``2026-12-21T05:10:03Z``."""
-    return None if not at_ms else f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    """Format Unix milliseconds as ``2026-12-21T05:10:03Z``. None if the time is absent or 0."""
+    return iso_time(at_ms) if at_ms else None

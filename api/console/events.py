@@ -9,6 +9,7 @@ from itertools import groupby
 
 from artemis.api.console.api_client import ConsoleError, Row
 from artemis.api.console.content import build_url
+from artemis.api.service.times import iso_time
 
 MINUTE_MS = 60_000
 
@@ -22,14 +23,15 @@ def start_of_second(field: str, text: str) -> int:
     return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp())) * 1000
 
 
-def iso_time(at_ms: int | None) -> str | None:
-    """Format a time in UTC for a filter."""
-    return None if at_ms is None else f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%S}"
+def filter_time(at_ms: int | None) -> str | None:
+    """Format a time in UTC for a filter, whose ``datetime-local`` input accepts no zone."""
+    return None if at_ms is None else iso_time(at_ms).removesuffix("Z")
 
 
 def timeline_url(service: str, since_ms: int | None = None, until_ms: int | None = None) -> str:
     """The link to a service's history. It filters keys by the service's id, or those of others would flood it."""
-    return build_url("history", service=service, key_text=service, since=iso_time(since_ms), until=iso_time(until_ms))
+    since, until = filter_time(since_ms), filter_time(until_ms)
+    return build_url("history", service=service, key_text=service, since=since, until=until)
 
 
 def collapse_events(events: Iterable[Row]) -> list[Row]:

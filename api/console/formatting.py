@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
 from artemis.api.console.values import preview
 from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.endpoints import address_of
-from artemis.api.service.text import change_texts, event_address, percent
+from artemis.api.service.text import change_texts, event_address, percent, size_text
+from artemis.api.service.times import duration, exact_duration, prose_time
 from artemis.model import Instance
 from artemis.text import plural
 from artemis.worker_ids import configured_id
@@ -90,16 +90,8 @@ def split_at_ports(text: str) -> Iterator[tuple[str, bool]]:
 
 def timestamp(at_ms: int, now_ms: int) -> str:
     """Format a time in UTC, omitting the date if it is today."""
-    at, now = (datetime.fromtimestamp(each / 1000, UTC) for each in (at_ms, now_ms))
-    return f"{at:%H:%M:%S}" if at.date() == now.date() else f"{at:%Y-%m-%d %H:%M:%S}"
-
-
-def duration(ms: int) -> str:
-    """Format a duration, such as ``14 s``."""
-    for unit, length in (("d", DAY_MS), ("h", 3_600_000), ("min", 60_000)):
-        if ms >= 2 * length:
-            return f"{ms // length} {unit}"
-    return f"{ms // 1_000} s" if ms >= 1_000 else f"{ms} ms"
+    date, time, _ = prose_time(at_ms).split()
+    return time if prose_time(now_ms).startswith(date) else f"{date} {time}"
 
 
 def last_use(at_ms: int | None, now_ms: int) -> str:
@@ -110,14 +102,6 @@ def last_use(at_ms: int | None, now_ms: int) -> str:
     if days < 1:
         return "in the last 24 hours"
     return "in the last 2 days" if days < 2 else f"about {days:,} days ago"
-
-
-def size(count: int) -> str:
-    """Format a number of bytes, such as ``1.5 MiB``."""
-    for unit, length in (("MiB", 1024 * 1024), ("KiB", 1024)):
-        if count >= length:
-            return f"{count / length:.1f} {unit}"
-    return f"{count} B"
 
 
 def is_link(url: str | None) -> bool:
@@ -142,13 +126,14 @@ FILTERS = {
     "change_texts": change_texts,
     "event": event_label,
     "event_address": event_address,
+    "exact_duration": exact_duration,
     "link": is_link,
     "mark": mark,
     "percent": percent,
     "plural": plural,
     "preview": preview,
     "pull_out_id": pull_out_id,
-    "size": size,
+    "size": size_text,
     "split_at_ports": split_at_ports,
     "state": state_of,
 }

@@ -25,7 +25,7 @@ from artemis.api.console.actions import ACTIONS, CAVEATS, perform_action, previe
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url
 from artemis.api.console.coordination import KEY_FORM_BYTES_MAX
-from artemis.api.console.events import iso_time, timeline_url
+from artemis.api.console.events import filter_time, timeline_url
 from artemis.api.console.formatting import FILTERS, last_use, timestamp
 from artemis.api.console.forms import Form, FormPage, FormResponse
 from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
@@ -152,7 +152,7 @@ class Console:
         )
         environment.filters |= FILTERS
         environment.filters["time"] = lambda at_ms: timestamp(at_ms, self._now_ms())
-        environment.filters["iso_time"] = iso_time
+        environment.filters["filter_time"] = filter_time
         environment.filters["last_use"] = lambda at_ms: last_use(at_ms, self._now_ms())
         environment.globals |= {"url": build_url, "timeline_url": timeline_url, "static": self._static}
         return {name: environment.get_template(name) for name in environment.list_templates()}

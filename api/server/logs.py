@@ -6,12 +6,12 @@ import asyncio
 import logging
 import sys
 from collections import deque
-from datetime import UTC, datetime
 from functools import partial
 
 import orjson
 
 from artemis.api.server import stderr
+from artemis.api.service.times import iso_time
 
 RECENT_LINES = 500
 RECENT_CHARACTERS = 2_000
@@ -22,8 +22,7 @@ _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", 
 
 
 def _time(record: logging.LogRecord) -> str:
-    moment = datetime.fromtimestamp(record.created, UTC)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return iso_time(record.created * 1000, "milliseconds")
 
 
 def _extra(record: logging.LogRecord) -> dict[str, object]:

@@ -57,6 +57,11 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {plural(number, noun)}"
 
 
+def size_text(size_bytes: int) -> str:
+    """Format a size, such as "12 KiB" or "1.5 MiB"."""
+    return f"{size_bytes / 2**20:.1f} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:.0f} KiB"
+
+
 def percent(share: float) -> str:
     """Format a share between 0 and 1 as a percentage, adding digits to avoid rounding it to 0% or 100%."""
     value = 100 * round(share, 9)  # sums of shares have rounding errors

@@ -247,7 +247,7 @@ def test_without_a_quorum_everything_can_be_read_and_nothing_changed() -> None:
     console.node.cut_off, console.node.apply_lag_ms = True, 61_000
     for name in ("", "services", "service", "instance", "checks", "find", "history", "traffic", "listeners"):
         page = console.get(ADDRESSES.get(name, name))
-        assert "No quorum. Showing the local state of n1, at most 61 s old." in page.text
+        assert "No quorum. Showing the local state of n1, about 1m old." in page.text
     asked = console.get("pull-out", service="orders", instance="a", region="lab")
     assert [attributes for tag, attributes in asked.found if tag == "button" and "disabled" in attributes]
 

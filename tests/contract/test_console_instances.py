@@ -30,7 +30,7 @@ def test_an_instance_shows_its_state_and_why_its_checks_metadata_and_history():
     for text in ("failing Clients do not get it.", "Its check ttl ready has been failing", "owner team-7 pager null"):
         assert text in page.text
     assert page.rows("Check", "Verdict", "Last result", "Runs") == [
-        ("ttl ready", "failing", "reported by the instance: disk full", "TTL 60 s")
+        ("ttl ready", "failing", "reported by the instance: disk full", "TTL 1m")
     ]
     assert "registered" in page.column("Event")
 

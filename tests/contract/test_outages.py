@@ -129,7 +129,7 @@ def test_times_teams_and_read_limits_select_periods(console):
     since_ms, until_ms = NOW_MS + HOUR_MS + 1_000, NOW_MS + 2 * HOUR_MS
     assert services(api, since=since_ms, until=until_ms) == ["bank", "cart"]
     page = console.get("outages", since=iso_time(since_ms), until=iso_time(until_ms), team="shop")
-    assert page.rows("Service", "Team", "Duration") == [("cart", "shop", "60 min")]
+    assert page.rows("Service", "Team", "Duration") == [("cart", "shop", "1h")]
     assert assert_command_exists(page)["since"] == since_ms
 
     body = {"id": "limited", "right": "read", "read_services": ["shop-", "stray"]}
@@ -182,8 +182,8 @@ def test_the_overview_has_a_row_for_each_service_with_an_outage_in_24_hours(cons
     page = console.get(uncached="1")
     assert "All members are healthy. 2 services had outages in the last 24 hours." in page.text
     assert page.rows("Service", "Duration", "Began with") == [
-        (HOSTILE, "5 s", "changed: a"),
-        ("long", "25 h", "changed: a"),
+        (HOSTILE, "5s", "changed: a"),
+        ("long", "1d", "changed: a"),
     ]
     assert console.get(page.link("key_text=%3Cscript")).column("Serving")[0] == "0"
     assert console.get(page.link("outages?since")).column("Service") == [HOSTILE] * 3 + ["long"]
@@ -198,7 +198,7 @@ def test_the_overview_links_to_the_services_beyond_its_rows_and_the_list_has_pag
     page = console.get()
     assert "2+ services had outages" in page.text
     first = console.get(page.link("latest=true"))
-    assert page.rows("Service", "Duration") == first.rows("Service", "Duration") == [("c", "5 s"), ("b", "5 s")]
+    assert page.rows("Service", "Duration") == first.rows("Service", "Duration") == [("c", "5s"), ("b", "5s")]
     last = console.get(first.link("before="))
     assert (last.column("Service"), "Older outages" in last.text) == (["a"], False)
     assert assert_command_exists(last)["latest"]

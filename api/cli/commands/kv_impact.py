@@ -14,7 +14,7 @@ from artemis.api.cli.options import options
 from artemis.api.cli.output import hint, warn
 from artemis.api.cli.permissions import is_denied, write_prefixes
 from artemis.api.service.coordination import limits
-from artemis.api.service.text import counted
+from artemis.api.service.text import counted, size_text
 from artemis.errors import ArtemisError
 from artemis.sorted_names import common_prefix
 
@@ -50,7 +50,7 @@ class Impact:
 
     def warn_if_irreversible(self) -> None:
         if self.exceeds_room and self.overwritten and self.room_bytes:  # 0: the operator has turned versions off
-            needed, room = _size(self.needed_bytes), _size(self.room_bytes)
+            needed, room = size_text(self.needed_bytes), size_text(self.room_bytes)
             warn(
                 f"This import overwrites {counted(self.overwritten, 'key')}, and cannot be undone completely: that "
                 f"takes {needed} of versions, but your share of key_versions_bytes is {room}. {FROM_BACKUP}"
@@ -78,10 +78,6 @@ class Impact:
             has_only_new_keys = self.room_bytes is not None and not self.overwritten
             advice = "It overwrote no key." if has_only_new_keys else FROM_BACKUP
             hint(f"The import took {len(revisions)} revisions, and kv undo may not revert them all. {advice}")
-
-
-def _size(size_bytes: int) -> str:
-    return f"{size_bytes / 2**20:.1f} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:.0f} KiB"
 
 
 def assess(batches: Sequence[Sequence[Put]], valueless: set[str]) -> Impact:

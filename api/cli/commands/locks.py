@@ -17,11 +17,12 @@ from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, table_with_actors
 from artemis.api.cli.extras import require_unix
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
-from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
 from artemis.api.cli.permissions import skip_denied_discovery
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.traffic import election
 from artemis.api.cli.wrapper import flags
+from artemis.api.service.times import duration
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:

@@ -6,7 +6,8 @@ import click
 
 from artemis.api.cli.api_client import need_leader, read, write
 from artemis.api.cli.options import CliCommand, single_option
-from artemis.api.cli.output import CommandError, duration, printable, show, table, time_of, warn
+from artemis.api.cli.output import CommandError, printable, show, table, time_of, warn
+from artemis.api.service.times import duration
 from artemis.model import canonical
 
 BATCH_SIZE = 100

@@ -19,8 +19,9 @@ from artemis.api.cli.commands.history import (
     table_with_actors,
 )
 from artemis.api.cli.options import CliCommand, single_option
-from artemis.api.cli.output import duration, hint, printable, show, time_of
+from artemis.api.cli.output import hint, printable, show, time_of
 from artemis.api.service.text import change_texts, is_orderly_event
+from artemis.api.service.times import duration
 
 _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "DETAILS")
 

@@ -7,7 +7,8 @@ from typing import Any
 
 from artemis.api.cli.api_client import connect_briefly
 from artemis.api.cli.options import options
-from artemis.api.cli.output import CommandError, duration, hint, printable, table
+from artemis.api.cli.output import CommandError, hint, printable, table
+from artemis.api.service.times import duration
 from artemis.errors import ArtemisError
 from artemis.model import canonical
 

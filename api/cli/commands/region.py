@@ -14,22 +14,12 @@ from artemis.api.cli.api_client import read, servers, write
 from artemis.api.cli.commands.status import fetch_reports
 from artemis.api.cli.invitation import VERSION, Invitation, certificates_in, read_invitation
 from artemis.api.cli.options import CliGroup, options, service_prefix
-from artemis.api.cli.output import (
-    EXIT_USAGE,
-    CommandError,
-    duration,
-    hint,
-    printable,
-    show,
-    show_secret,
-    table,
-    time_of,
-    warn,
-)
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, show_secret, table, time_of, warn
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.regions import region_export, region_import
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
+from artemis.api.service.times import duration
 from artemis.model import canonical
 
 ADDED_NAMES_SHOWN = 20

@@ -31,7 +31,6 @@ from artemis.api.cli.output import (
     EXIT_NO,
     EXIT_UNAVAILABLE,
     CommandError,
-    exact_duration,
     printable,
     show,
     time_of,
@@ -43,6 +42,7 @@ from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.quoting import masked_url
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
+from artemis.api.service.times import exact_duration
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import canonical
 

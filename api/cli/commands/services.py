@@ -11,9 +11,10 @@ from artemis.api.cli.api_client import read
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import event_table, hint_incomplete
 from artemis.api.cli.options import CliCommand, combine, single_option
-from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
+from artemis.api.cli.output import CommandError, hint, printable, show, table, time_of
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service import endpoints
+from artemis.api.service.times import duration
 
 EVENTS_SHOWN = 10
 

@@ -15,13 +15,13 @@ from artemis.api.cli.output import (
     EXIT_NO,
     EXIT_UNAVAILABLE,
     CommandError,
-    duration,
     printable,
     show,
     table,
     to_command_error,
 )
 from artemis.api.service.text import counted
+from artemis.api.service.times import duration
 from artemis.errors import ArtemisError
 
 MEMBER_TIMEOUT_S = 2.0

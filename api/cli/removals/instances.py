@@ -14,9 +14,10 @@ from typing import Any
 import click
 
 from artemis.api.cli.commands.checks import check_fields
-from artemis.api.cli.output import exact_duration, stderr_is_terminal
+from artemis.api.cli.output import stderr_is_terminal
 from artemis.api.cli.removals.notice import Get, Loss, Row, Rows, Subject
 from artemis.api.cli.removals.quoting import MASK, Flag, command_line, masked_metadata, masked_url, repeated
+from artemis.api.service.times import exact_duration
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import canonical
 

@@ -12,7 +12,6 @@ import os
 import stat
 import threading
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
 from io import FileIO
 from queue import SimpleQueue
 from typing import Final, Protocol
@@ -20,6 +19,7 @@ from typing import Final, Protocol
 import orjson
 
 from artemis.api.config.settings import AuditSettings
+from artemis.api.service.times import iso_time
 from artemis.errors import Unavailable
 
 logger = logging.getLogger(__name__)
@@ -104,9 +104,9 @@ class AuditLog:
         if self._backlog_bytes > BACKLOG_BYTES_MAX * (2 if self._refuse_when_full else 1):
             self._overflowed_lines += 1
             return
-        time = datetime.fromtimestamp(self._now_ms() / 1000, UTC).isoformat(timespec="milliseconds")
+        time = iso_time(self._now_ms(), "milliseconds")
         present = {name: value for name, value in fields.items() if value is not None}
-        head = {"time": time.replace("+00:00", "Z"), "node": self._node_id, "operation": operation, "outcome": outcome}
+        head = {"time": time, "node": self._node_id, "operation": operation, "outcome": outcome}
         line = orjson.dumps(head | present, option=orjson.OPT_APPEND_NEWLINE)
         self._queued_bytes += len(line)
         self._queue.put(line)

@@ -7,7 +7,6 @@ Each client requires one spelling and ignores unknown fields, so a change is sen
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
 import orjson
@@ -17,6 +16,7 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.dialects.lenient_json import JsonDocument, parse
 from artemis.api.protocols.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
 from artemis.api.service.text import shown
+from artemis.api.service.times import iso_time
 from artemis.changes import Change, reload_of, wire_instance
 from artemis.model import Instance
 
@@ -73,7 +73,7 @@ def service_change(service_id: str, fragments: Sequence[bytes]) -> bytes:
 
 
 def _fragment(instance: Instance, change_type: str, epoch_ms: int, revision: int) -> bytes:
-    time = rfc3339(epoch_ms)
+    time = iso_time(epoch_ms, "milliseconds")
     return orjson.dumps(
         {
             "instance": instance_fields(instance, SNAKE_NAMES) | instance_fields(instance, CAMEL_NAMES),
@@ -84,9 +84,3 @@ def _fragment(instance: Instance, change_type: str, epoch_ms: int, revision: int
             "version": revision,
         }
     )
-
-
-def rfc3339(epoch_ms: int) -> str:
-    """A time in UTC with milliseconds."""
-    seconds, ms = divmod(epoch_ms, 1000)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03d}Z"

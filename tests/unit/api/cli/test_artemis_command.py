@@ -14,7 +14,8 @@ import pytest
 
 from artemis.api.cli import api_client, tools
 from artemis.api.cli.options import options
-from artemis.api.cli.output import duration, table
+from artemis.api.cli.output import table
+from artemis.api.service.times import duration
 from artemis.client import Instance
 from artemis.client.testing import registry
 from tests.support.http import ADMIN, Api
