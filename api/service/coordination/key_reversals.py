@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import NamedTuple
 
 from artemis.api.service.access.auth import Authorizer
@@ -19,6 +18,7 @@ from artemis.api.service.errors import NotRetained, PermissionDenied, UndoConfli
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
+from artemis.api.service.times import iso_time
 from artemis.api.service.work import pause
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.refusals import error_for
@@ -225,7 +225,7 @@ class KeyReversalService:
             return RestoreKeys(request.prefix, request.revision)
         assert request.at_ms is not None
         if request.at_ms > (now_ms := self._clock.now_ms()) + FUTURE_MS_MAX:
-            raise InvalidInput("at", f"is in the future: it is now {_time(now_ms)}")
+            raise InvalidInput("at", f"is in the future: it is now {iso_time(now_ms)}")
         return RestoreKeys(request.prefix, await revision_at(registry, request.prefix, request.at_ms))
 
     async def _plan_restore(self, principal: Principal | None, address: str | None, command: RestoreKeys) -> Restore:
@@ -265,7 +265,7 @@ class KeyReversalService:
             cause = f"it lacks a version of {shown(key)}{others}; {why}"
         return NotRetained(
             f"{shown(prefix)} cannot be restored that far: {cause}; nothing was changed. "
-            f"It can go back to revision {earliest.revision} ({_time(earliest.at_ms)})"
+            f"It can go back to revision {earliest.revision} ({iso_time(earliest.at_ms)})"
         )
 
     # Shared by undo and restore
@@ -298,7 +298,3 @@ def _audit_fields(plan: Reversal) -> dict[str, object]:
     most = limits.OPERATIONS_MAX
     operations: list[PutKey | DeleteKey] = [*plan.puts[:most], *map(DeleteKey, plan.deletions[:most])]
     return audit_fields(sorted(operations, key=lambda each: each.key)[:most])
-
-
-def _time(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"

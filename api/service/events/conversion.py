@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
 from functools import cache
 from hashlib import blake2b
 from itertools import islice
@@ -39,6 +38,7 @@ from artemis.api.service.events.model import (
     TokenEvent,
     TokenEventName,
 )
+from artemis.api.service.times import iso_time
 from artemis.auth.tokens import ExtendedToken, TokenObservation
 from artemis.catalog.roles import Election
 from artemis.catalog.tombstones import Tombstone
@@ -324,9 +324,7 @@ def _token_values(token: ExtendedToken | None) -> dict[str, str | None]:
         values[field] = _clipped(", ".join(value) if isinstance(value, tuple) else value)
     values["claims"] = _clipped(", ".join(f"{name}={value}" for name, value in token.claims))
     if token.ends_at_ms is not None:
-        # Clamped to the year 9999, beyond which datetime fails.
-        ends = datetime.fromtimestamp(min(max(0, token.ends_at_ms // 1000), 253_402_300_799), UTC)
-        values["ends_at"] = f"{ends:%Y-%m-%dT%H:%M:%SZ}"
+        values["ends_at"] = iso_time(max(0, token.ends_at_ms))
     return values
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 from typing import Final
 
 from artemis.api.service.access.outdated_credentials import OutdatedUse
 from artemis.api.service.identity.tokens import EXPIRY_WARNING_MS
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.text import counted
+from artemis.api.service.times import prose_time
 
 NAMED_TOKENS_MAX: Final = 10
 
@@ -64,4 +64,4 @@ def former_secret_findings(uses: Sequence[OutdatedUse], now_ms: int, node_id: st
 
 
 def _time(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+    return prose_time(at_ms, "minutes")

@@ -24,6 +24,7 @@ from artemis.nodes.registrations import (
     consul_id,
     decode,
 )
+from artemis.text import url_host
 
 __all__ = [
     "CHECK_PREFIX",
@@ -59,7 +60,7 @@ def url_host_of(address: str) -> str | None:
     if host is None:
         name = parse_host(address.removesuffix("."))
         return f"{name[0]}." if name is not None and name[1] else None  # a fully qualified name keeps its dot
-    return f"[{host[0]}]" if ":" in host[0] else host[0]
+    return url_host(host[0])
 
 
 def instance_of(registration: Registration, instance_id: str, region_id: str | None) -> Instance:

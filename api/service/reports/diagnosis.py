@@ -7,7 +7,6 @@ or a failing check.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 from typing import Literal, NamedTuple, cast
 
 from artemis.api.service import crashes
@@ -24,6 +23,7 @@ from artemis.api.service.registration.input_warnings import warnings_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.spelling import closest_name
 from artemis.api.service.text import counted, shown
+from artemis.api.service.times import prose_time
 from artemis.api.service.traffic.service import PULL_OUT
 from artemis.auth.actor import Actor
 from artemis.auth.scopes import ServiceScope
@@ -482,7 +482,7 @@ def _address(instance: Instance) -> str:
 
 def format_time(at_ms: int) -> str:
     """Format a time as ``2026-12-21 05:10:03 UTC``. 0 means that it is unknown."""
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC" if at_ms else "an unknown time"
+    return prose_time(at_ms) if at_ms else "an unknown time"
 
 
 def _target_text(target: Target) -> str:
