@@ -192,3 +192,13 @@ def test_a_member_that_has_missed_the_finalization_promises_no_rollback(is_empty
     cluster.start(absent)
     cluster.world.run_for(2)
     assert not findings_of(cluster, absent)
+
+
+def test_a_write_that_needs_a_newer_format_is_refused_while_a_member_is_unheard(monkeypatch):
+    monkeypatch.setattr(DismissLosses, "since_format", LOG_FORMAT)
+    cluster = held_cluster("unheard", [HELD, None, None])
+    cluster.kill("n1")
+    cluster.world.run_for(5)
+    with pytest.raises(Unavailable) as raised:
+        engine_of(cluster, "n2").proposals.propose(DismissLosses(("a",)), None, 1_000, print)
+    assert (raised.value.definite, raised.value.reason_code) == (True, "older-member")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from artemis import ownership, snapshot
-from artemis.commands import LOG_FORMAT
+from artemis.api.service.declarative import service
 from tests.support.applying import Site, instance, write
 from tests.support.http import NOW_MS
 
@@ -94,10 +94,19 @@ def test_a_literal_url_is_shown_beside_a_secret_header(site, apply_with_variable
         assert "/old -> /new" in site.run("apply -f team")
 
 
+@pytest.fixture
+def unrecorded(monkeypatch):
+    """Applies record no variables, as those of version 0.4.0, until ``unrecorded.undo()``."""
+    with monkeypatch.context() as patch:
+        patch.setattr(service._Plan, "_variables", lambda *arguments: None)
+        yield patch
+
+
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("log_format", [7, LOG_FORMAT])
-def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, log_format):
-    site.use_log_format(log_format)
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, unrecorded, is_recorded):
+    if is_recorded:
+        unrecorded.undo()
     write_checks(check("A"))
     apply_with_variables(A="http://ann:s3cret@127.0.0.1:1/")
     (before,) = stored_checks(site)
@@ -125,8 +134,7 @@ def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_wit
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("distinction", [{}, {"name": "b"}, {"failures": 5}])
-def test_without_recorded_variables_a_check_is_recognized_or_refused(site, apply_with_variables, distinction):
-    site.use_log_format(7)
+def test_without_recorded_variables_a_check_is_recognized_or_refused(site, apply_with_variables, unrecorded, distinction):
     write_checks(check("A"), check("B", **distinction))
     apply_with_variables()
     site.assert_matches("-f team")
@@ -193,23 +201,18 @@ def test_neither_a_difference_nor_an_export_shows_a_former_secret(site, apply_wi
     assert '"plain"' in site.run("export --json")
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_a_value_of_unknown_origin_is_not_shown(site, apply_with_variables, is_upgraded):
-    site.use_log_format(7)
+def test_a_value_of_unknown_origin_is_not_shown(site, apply_with_variables, unrecorded):
     write_secrets()
     apply_with_variables()
-    if is_upgraded:
-        site.finish_upgrade()
+    unrecorded.undo()
     assert "2 objects may contain a secret" in site.run("export")
     assert_replacing_shows_no_secret(site)
 
 
-def test_the_first_apply_after_an_upgrade_records_the_variables(site, apply_with_variables):
-    site.use_log_format(7)
+def test_the_first_apply_after_an_upgrade_records_the_variables(site, apply_with_variables, unrecorded):
     write_secrets()
     apply_with_variables()
-    site.finish_upgrade()
+    unrecorded.undo()
     site.run("apply -f team")
     assert "s3cret" not in site.run("export")
 
