@@ -12,10 +12,13 @@ from __future__ import annotations
 import zlib
 from collections.abc import AsyncIterator, Sequence
 
-from isal import isal_zlib
-
 from artemis.api.http.cache import cached_header_test
 from artemis.api.service.work import hold, pause
+
+try:
+    from isal import isal_zlib as fastest_zlib
+except ImportError:  # the extra ``testing`` lacks ISA-L, which has no wheel for Windows on ARM64
+    fastest_zlib = zlib  # type: ignore[misc]
 
 COMPRESSED_BYTES_MIN = 1024
 """Shorter responses are not compressed, because they fit into one packet anyway."""
@@ -38,7 +41,7 @@ _GZIP = zlib.MAX_WBITS | 16
 async def compress(pieces: Sequence[bytes]) -> bytes:
     """Compress a body, yielding to the event loop within a long one."""
     if sum(map(len, pieces)) <= SLICE_BYTES:
-        return isal_zlib.compress(b"".join(pieces), _LEVEL, _GZIP)
+        return fastest_zlib.compress(b"".join(pieces), _LEVEL, _GZIP)
     hold(COMPRESSOR_BYTES)
     stream = GzipStream()
     for piece in pieces:
@@ -55,7 +58,7 @@ class GzipStream:
     """Compresses many pieces into one gzip stream, yielding to the event loop after each ``SLICE_BYTES``."""
 
     def __init__(self) -> None:
-        self._compressor = isal_zlib.compressobj(_LEVEL, wbits=_GZIP)
+        self._compressor = fastest_zlib.compressobj(_LEVEL, wbits=_GZIP)
         self._slice: list[bytes | memoryview] = []
         """The input since the last yield. The output depends on how the input is divided, and compressing only whole
         slices gives equal bodies equal bytes."""
@@ -91,7 +94,7 @@ class GzipStream:
 
 async def compress_stream(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Compress a streamed body as it is produced."""
-    compressor = isal_zlib.compressobj(_LEVEL, wbits=_GZIP)
+    compressor = fastest_zlib.compressobj(_LEVEL, wbits=_GZIP)
     async for chunk in chunks:
         yield compressor.compress(chunk)
     yield compressor.flush()

@@ -35,9 +35,13 @@ def distributions() -> dict[str, set[str]]:
 
 
 def import_with_only(extra: str | None, *modules: str) -> subprocess.CompletedProcess[str]:
+    return run_with_only(extra, f"import {', '.join(modules)}")
+
+
+def run_with_only(extra: str | None, code: str) -> subprocess.CompletedProcess[str]:
     unwanted = set().union(*map(packages, EXTRAS.keys() - {"dev"})) - (packages(extra) if extra else set())
     hidden = [module for module, names in distributions().items() if names <= unwanted]
-    program = f"import sys; sys.modules.update(dict.fromkeys({hidden})); import {', '.join(modules)}"
+    program = f"import sys; sys.modules.update(dict.fromkeys({hidden}))\n{code}"
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
 
 
@@ -70,6 +74,20 @@ def test_the_sync_imports_with_the_extra_kubernetes():
 @pytest.mark.parametrize("extra", ["testing", "requests", "aiohttp"])
 def test_an_adapter_imports_with_its_extra(extra):
     assert import_with_only(extra, f"artemis.client.{extra}").stderr == ""
+
+
+def test_the_extra_testing_compresses_without_isal():
+    """ISA-L has no wheel for Windows on ARM64."""
+    assert "isal" in packages("server") - packages("testing")
+    code = """
+import asyncio, gzip
+import artemis.client.testing
+from artemis.api.http.compression import SLICE_BYTES, compress
+for body in (b"short", b"long" * SLICE_BYTES):
+    assert gzip.decompress(asyncio.run(compress([body]))) == body
+"""
+    done = run_with_only("testing", code)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_the_client_imports_without_an_extra_and_its_registry_for_tests_says_what_to_install():
