@@ -2,42 +2,22 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 
-_MARKS = (  # UTF-32 first: its little-endian mark begins with that of UTF-16
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "UTF-16"),
-)
-_INDENTATION = " \t\N{NO-BREAK SPACE}".encode()
+_INDENTATION = " \t\N{NO-BREAK SPACE}"
 
 
-def bom_encoding(data: bytes) -> str | None:
-    """Return ``UTF-16`` or ``UTF-32`` if ``data`` begins with the byte order mark of that encoding."""
-    return next((encoding for marks, encoding in _MARKS if data.startswith(marks)), None)
+def decode_text(data: bytes) -> str:
+    """Decode UTF-8, UTF-16 or UTF-32. A byte order mark is dropped, and line ends become LF.
 
-
-def is_utf16(data: bytes) -> bool:
-    """Whether ``data`` looks like UTF-16, which ``>`` writes in Windows PowerShell. UTF-32 counts too."""
-    return data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or data[:8].count(0) >= 4
-
-
-def decode_text(data: bytes, fallback: str | None = None) -> str:
-    """Decode by the byte order mark, or as UTF-8, or else as ``fallback``. Raises ``ValueError``.
-
-    The mark is dropped, and line ends become LF.
+    Raises ``ValueError``, to whose message the caller prepends the name of the file. It never shows the content.
     """
-    encoding = bom_encoding(data)
-    if encoding is None and is_utf16(data):
-        raise ValueError("is UTF-16 or UTF-32 without a byte order mark; save it as UTF-8")
     try:
-        text = data.decode(encoding or "utf-8-sig")
+        # Despite its module, the function is not specific to JSON: it reads only the first four bytes.
+        text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as exc:
-        if encoding is not None:
-            raise ValueError(f"is {encoding}, but is truncated or damaged at byte {exc.start}") from exc
-        if fallback is None:
-            line = data.count(b"\n", 0, exc.start) + 1
-            raise ValueError(f"line {line} is in another encoding; save it as UTF-8") from exc
-        text = data.decode(fallback)
+        line = exc.object[: exc.start].decode(exc.encoding).count("\n") + 1
+        raise ValueError(f"line {line} is not valid {exc.encoding.upper()}; save the file as UTF-8") from exc
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -55,13 +35,17 @@ def parse_token(text: str) -> str:
 
 def pem_problem(data: bytes) -> str | None:
     """Say why OpenSSL may have refused a PEM file, if the cause is how the file was pasted or saved."""
-    if is_utf16(data):
+    try:
+        content = decode_text(data)
+    except ValueError:
+        return None  # not text at all, such as DER
+    if "-----BEGIN " in content and b"-----BEGIN " not in data:
         return "is UTF-16; save it as UTF-8"
-    for number, line in enumerate(data.removeprefix(codecs.BOM_UTF8).splitlines(), 1):
+    for number, line in enumerate(content.split("\n"), 1):
         text = line.lstrip(_INDENTATION)
-        if text != line and text.startswith((b"-----BEGIN ", b"-----END ")):
+        if text != line and text.startswith(("-----BEGIN ", "-----END ")):
             return f"line {number} is indented; remove the indentation of all lines"
-        if text.startswith(b"-----BEGIN ") and b"-----END " in text:
+        if text.startswith("-----BEGIN ") and "-----END " in text:
             return "has lost its line breaks"
     return None
 

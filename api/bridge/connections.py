@@ -76,7 +76,7 @@ def _auth(urls: Sequence[httpx.URL], credentials: OldCredentials) -> httpx.Auth 
             path, password = credentials.password_file, os.environ.get("ARTEMIS_OLD_PASSWORD")
             if path is None and password is None:
                 raise click.UsageError("--old-user requires --old-password-file, or ARTEMIS_OLD_PASSWORD")
-            logins.add((credentials.user, decode_text(path.read_bytes()).rstrip("\r\n") if path else password or ""))
+            logins.add((credentials.user, _read_password(path) if path else password or ""))
         token = None if credentials.token_file is None else TokenFile(credentials.token_file)
     except InvalidInput as exc:
         raise click.UsageError(f"cannot read the credentials of the old registry: {exc.rule}") from exc
@@ -85,6 +85,14 @@ def _auth(urls: Sequence[httpx.URL], credentials: OldCredentials) -> httpx.Auth 
     if len(logins) + (token is not None) > 1:
         raise click.UsageError("give the old registry either one token, or one user and password for all its nodes")
     return httpx.BasicAuth(*logins.pop()) if logins else token
+
+
+def _read_password(path: Path) -> str:
+    """Return the password in a file. Raises ``OSError`` or ``ValueError``, which both name the file."""
+    try:
+        return decode_text(path.read_bytes()).rstrip("\n")
+    except ValueError as exc:
+        raise ValueError(f"{path}: {exc}") from exc
 
 
 def adapter_for(kind: str, http: Http, settings: Settings) -> Adapter:

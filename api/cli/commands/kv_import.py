@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from artemis.api.service.coordination import limits
 from artemis.errors import InvalidInput
-from artemis.text_files import bom_encoding, decode_text
+from artemis.text_files import decode_text
 
 if TYPE_CHECKING:
     from artemis.client import Put
@@ -33,8 +33,7 @@ def parse_export(data: bytes) -> tuple[list[Put], list[str], set[str]]:
     Raises ``ValueError``.
     """
     try:
-        # json detects UTF-16 itself, even without a byte order mark, but does not explain a damaged file.
-        rows = json.loads(decode_text(data) if bom_encoding(data) else data)
+        rows = json.loads(decode_text(data))
     except RecursionError as exc:
         raise ValueError("is nested too deeply") from exc
     if not isinstance(rows, list | None):  # Go writes an empty list as null

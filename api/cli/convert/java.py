@@ -11,7 +11,6 @@ from artemis.api.cli.convert.draft import ConvertError, Draft
 from artemis.api.config.addresses import RAFT_PORT_OFFSET, Url
 from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.table import quote
-from artemis.text_files import decode_text
 
 SERVICE = "artemis.service."
 LEASES = SERVICE + "registry.{}.lease-manager."
@@ -52,9 +51,12 @@ SKIP_REASONS = {
 
 
 def read_properties(data: bytes) -> dict[str, str]:
-    """Parse a file in UTF-8 or, as before Java 9, in ISO 8859-1. Raises ``ValueError``."""
-    text = decode_text(data, fallback="latin-1")
-    return {key: value.strip() for key, value in javaproperties.loads(text).items()}
+    """Parse a file in ISO 8859-1, the encoding of the format. Raises ``ValueError``."""
+    properties = javaproperties.loads(data)
+    # Any bytes are valid ISO 8859-1, so a file in another encoding parses, but its keys would all be skipped.
+    if not all(key.isascii() and key.isprintable() for key in properties):
+        raise ValueError("has a key that is not printable ASCII; save it as ISO 8859-1, without a byte order mark")
+    return {key: value.strip() for key, value in properties.items()}
 
 
 def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, offset: int | None) -> None:
@@ -66,6 +68,9 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
     if not any(key == "region.id" or key.startswith(SERVICE) for key in keys):
         raise ConvertError(f"{draft.source}: is not a file of a Java server: it has neither region.id nor {SERVICE}…")
     draft.inputs.update(keys)
+    for key, value in keys.items():
+        if not value.isascii():
+            draft.remarks.append(f"check the value of {key}: it was read as ISO 8859-1, and not as UTF-8")
     if SAFE_CHECK + "enabled" in keys:
         draft.set("protection", _pop_boolean(draft, keys, SAFE_CHECK + "enabled"), SAFE_CHECK + "enabled")
     for key, setting in DIRECT_KEYS.items():

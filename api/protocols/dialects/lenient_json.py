@@ -25,7 +25,6 @@ from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.dialects import schemas
 from artemis.api.service.json_depth import TooDeep, decode_json
 from artemis.api.service.text import QUOTED_CHARACTERS_MAX, shown, whole_number
-from artemis.text_files import is_utf16
 
 Naming = Literal["camel", "snake"]
 
@@ -241,8 +240,6 @@ def parse(body: BoundedJson) -> object:
 
 def _syntax_error(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
     """The syntax error in ``body``, with line and column if orjson finds one too."""
-    if is_utf16(body):
-        return ValueError("it is UTF-16; send UTF-8")
     try:
         orjson.loads(body.removeprefix(BOM_UTF8))
     except orjson.JSONDecodeError as located:

@@ -189,6 +189,13 @@ def test_credentials_are_sent_and_never_shown(command, tmp_path):
     assert sent == [basic, basic, "Bearer pass-word-of-twenty-chars"]
 
 
+def test_a_password_file_that_cannot_be_decoded_is_named(command, tmp_path):
+    path = tmp_path / "password"
+    path.write_text("paßwort\n", "latin-1")
+    code, output = command("eureka", "http://old", "--old-user", "ann", "--old-password-file", str(path))
+    assert (code, f"{path}: line 1 is not valid UTF-8" in output) == (2, True), output
+
+
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("arguments", "message"),

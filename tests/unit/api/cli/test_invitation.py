@@ -23,13 +23,11 @@ TEXTS = {
     "pretty with CRLF": PRETTY.replace("\n", "\r\n"),
     "no-break spaces": PRETTY.replace("    ", "\xa0\xa0"),
     "wrapped": "\n".join(textwrap.wrap(LINE, 72, drop_whitespace=False)),
-    "in a message": f'Grüße {{"a": 1}} {{see below}}:\n```json\n{PRETTY}\n```\nPS C:\\>\x1a',
-    "twice": f"{LINE}\n{PRETTY}",
     "with a later field": json.dumps(FIELDS | {"later": {"a": 1}}),
 }
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 def test_a_saved_invitation_is_read(encoding):
     for name, text in TEXTS.items():
         assert msgspec.to_builtins(read_invitation(io.BytesIO(text.encode(encoding)), "f")) == FIELDS, name
@@ -39,22 +37,25 @@ def test_a_saved_invitation_is_read(encoding):
     ("text", "error"),
     [
         ("\r\n", "is empty"),
-        (LINE[:-9], "has no complete invitation"),
-        (LINE.replace('"', "”"), "has no complete invitation"),
-        (SECRET, "has no complete invitation"),
-        ('{"a":' * 50_000, "has no complete invitation"),
-        (LINE + json.dumps(FIELDS | {"region": "ap"}), "has several invitations"),
+        (LINE[:-9], "must contain the whole JSON object"),
+        (LINE.replace('"', "”"), "must contain the whole JSON object"),
+        (SECRET, "must contain the whole JSON object"),
+        (json.dumps(SECRET), "must contain the whole JSON object"),
+        ('{"a":' * 50_000, "must contain the whole JSON object"),
+        (f"See below:\n{LINE}", "and nothing else"),
+        (LINE + json.dumps(FIELDS | {"region": "ap"}), "and nothing else"),
+        (LINE.replace('"eu"', '"\udcfc"'), "line 1 is not valid UTF-8"),
         (json.dumps(FIELDS | {"version": 2}), "is not an invitation of version 1"),
         (json.dumps(FIELDS | {"urls": SECRET}), r"\$.urls"),
         (json.dumps({"id": "ci", "token": SECRET}), "missing required field"),
-        (LINE.replace('"eu"', '"\\ud800"'), "is not a valid invitation"),
+        (LINE.replace('"eu"', '"\\ud800"'), "must contain the whole JSON object"),
         (" " * 2_000_000, "more than 1048576 bytes"),
     ],
-    ids=lambda value: value[:12],
+    ids=lambda value: ascii(value[:12]),
 )
 def test_a_damaged_invitation_gets_a_clear_error(text, error):
     with pytest.raises(CommandError, match=error) as raised:
-        read_invitation(io.BytesIO(text.encode()), "us.invitation")
+        read_invitation(io.BytesIO(text.encode(errors="surrogateescape")), "us.invitation")
     assert raised.value.message.startswith("us.invitation: ")
     assert SECRET not in raised.value.message
 

@@ -57,7 +57,7 @@ def test_every_spelling_of_an_export_gives_the_same_keys(keys, rng, encoding):
         (b'[{"key": null}]', "key.* must be a string"),
         (b'[{"key": "a"}, {"key": "b"}, {"Key": "a"}]', "entry 3: .*'a' appears twice, also in entry 1; nothing"),
         (b'{"key": "a"}', "must be a JSON list"),
-        ("[]".encode("utf-16")[:-1], "is UTF-16, but is truncated"),
+        ("[]".encode("utf-16")[:-1], "is not valid UTF-16"),
     ],
 )
 def test_an_invalid_file_is_refused_with_the_cause(content, error):

@@ -21,11 +21,11 @@ SAVED = {
     "bom-crlf": lambda text: codecs.BOM_UTF8 + text.replace("\n", "\r\n").encode(),
     "powershell": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
     "utf-16-be": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
+    "utf-16-without-mark": lambda text: text.encode("utf-16-le"),
     "utf-32": lambda text: text.encode("utf-32"),
     "padded": lambda text: ("\n" + text.replace("\n", " \t\n") + "  \n").encode(),
     "no-final-newline": lambda text: text.rstrip().encode(),
 }
-WITHOUT_MARK = ("utf-16-le", "utf-16-be", "utf-32-le")
 RUST = '[server]\nlisten_addr = "127.0.0.1:8080"\npeer_port = 9090\n[cluster]\nenabled = true\n'
 RUST += 'peers = ["127.0.0.1:8081"]\n[lease]\nttl_secs = 120\n'
 JAVA = "region.id=lab\nzone.id=a\nartemis.service.cluster.nodes=a:http://127.0.0.1:8080\n"
@@ -62,7 +62,6 @@ def test_invisible_differences_change_nothing(save, run, tmp_path) -> None:
     for line, name, text in (
         ("config print --config node.toml", "node.toml", 'region = "lab"\nzone = "a"\n'),
         ("convert-config rust.toml out --force", "rust.toml", RUST),
-        ("convert-config java.properties out --force", "java.properties", JAVA),
     ):
         clean = run(line, {name: text.encode()})
         assert (clean[0], run(line, {name: save(text)})) == (0, clean)
@@ -80,8 +79,7 @@ def test_invisible_differences_in_a_utf8_request_change_nothing(save) -> None:
     [
         (b"", "is empty"),
         (codecs.BOM_UTF8 + b" \r\n", "is empty"),
-        *(("artemis_abc\r\n".encode(encoding), "is UTF-16 or UTF-32 without a") for encoding in WITHOUT_MARK),
-        ("artemis_abc".encode("utf-16")[:-1], "is UTF-16, but is truncated"),
+        ("artemis_abc".encode("utf-16")[:-1], "line 1 is not valid UTF-16"),
         (b"# for ci\nartemis_abc\n", "has several lines"),
         (b'"artemis_abc"\n', "has spaces, quotes"),
         (b"Bearer artemis_abc\n", "has spaces, quotes"),
@@ -94,18 +92,43 @@ def test_an_unusable_token_file_is_named_with_the_cause(content, cause, tmp_path
     assert "artemis_abc" not in raised.value.message
 
 
-@pytest.mark.parametrize("encoding", WITHOUT_MARK)
 @pytest.mark.parametrize(
-    ("line", "name"),
+    "line",
     [
-        ("config check --config node.toml", "node.toml"),
-        ("convert-config rust.toml out", "rust.toml"),
-        ("convert-config java.properties out --also more.properties", "more.properties"),
+        "config check --config saved.toml",
+        "convert-config saved.toml out",
+        "kv import saved.toml",
+        "region import saved.toml",
+        "issuer add ci --url https://127.0.0.1:9 --audience artemis --jwks-file saved.toml",
     ],
 )
-def test_utf16_settings_without_a_mark_are_refused_by_name(run, line, name, encoding) -> None:
-    code, error = run(line, {"java.properties": JAVA.encode(), name: "zone = 'a'\n".encode(encoding)})
-    assert (code, error["message"]) == (2, f"{name}: is UTF-16 or UTF-32 without a byte order mark; save it as UTF-8")
+def test_a_file_that_cannot_be_decoded_is_named(run, line) -> None:
+    code, error = run(line, {"saved.toml": "\nzone = 'Zürich'\n".encode("cp1252")})
+    assert code == 2
+    assert error["message"].endswith("saved.toml: line 2 is not valid UTF-8; save the file as UTF-8")
+
+
+@pytest.mark.parametrize("name", ["crlf", "cr", "padded", "no-final-newline"])
+def test_line_ends_of_java_properties_change_nothing(run, name) -> None:
+    line = "convert-config java.properties out --force"
+    clean = run(line, {"java.properties": JAVA.encode()})
+    assert (clean[0], run(line, {"java.properties": SAVED[name](JAVA)})) == (0, clean)
+
+
+@pytest.mark.parametrize("region", ["zürich", "z\\u00fcrich"])
+def test_java_properties_are_latin_1_and_a_value_that_depends_on_it_gets_a_remark(run, tmp_path, region) -> None:
+    content = f"# Grüße\n{JAVA}region.id={region}\n".encode("latin-1")
+    _, report = run("convert-config java.properties out", {"java.properties": content})
+    assert tomllib.loads((tmp_path / "out").read_text())["region"] == "zürich"
+    assert any("region.id: it was read as ISO 8859-1" in remark for remark in report["remarks"])
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_java_properties_whose_keys_would_be_misread_are_refused_by_name(run, encoding) -> None:
+    files = {"java.properties": JAVA.encode(), "more.properties": "zone.id=b\n".encode(encoding)}
+    code, error = run("convert-config java.properties out --also more.properties", files)
+    assert code == 2
+    assert error["message"].startswith("more.properties: has a key that is not printable ASCII; save it as ISO 8859-1")
 
 
 @pytest.mark.parametrize(
@@ -157,4 +180,4 @@ def test_a_cluster_that_is_disabled_in_quotes_gets_no_peers(run) -> None:
 
 def test_a_registration_in_utf16_is_refused_with_the_cause() -> None:
     content = json.dumps({"instances": [member("a")]}).encode("utf-16")
-    assert Lab().api.send("POST", "/api/registry/register", content=content).json()["message"].endswith("send UTF-8")
+    assert "not valid UTF-8" in Lab().api.send("POST", "/api/registry/register", content=content).json()["message"]

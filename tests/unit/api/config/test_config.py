@@ -289,8 +289,8 @@ def test_a_byte_order_mark_is_no_part_of_the_first_key(tmp_path: Path) -> None:
 
 def test_a_file_in_another_encoding_is_told_which_to_use(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
-    path.write_text('region = "r"', encoding="utf-16-le")
-    with pytest.raises(ConfigError, match="save it as UTF-8"):
+    path.write_text('region = "é"', encoding="latin-1")
+    with pytest.raises(ConfigError, match="save the file as UTF-8"):
         load({}, {}, str(path))
 
 

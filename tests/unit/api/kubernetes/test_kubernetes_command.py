@@ -42,7 +42,7 @@ EXPORT = "--kubeconfig=good --export-namespace=shop"
         (f"{IMPORT} --server=ftp://127.0.0.1", "cannot create a client of Artemis"),
         (f"{IMPORT} --server=https://127.0.0.1:9 --cacert=empty", "cannot create a client of Artemis"),
         (f"{IMPORT} --token-file=empty", "--token-file empty: is empty"),
-        (f"{IMPORT} --token-file=wide", "--token-file wide: is UTF-16"),
+        (f"{IMPORT} --token-file=latin", "--token-file latin: line 1 is not valid UTF-8"),
         (f"{IMPORT} --key=empty", "--key requires --cert"),
         (f"{IMPORT} --context=other", "Context 'other' not found"),
         (f"{IMPORT} --kubeconfig=missing", "does not exist"),
@@ -67,7 +67,7 @@ def test_a_bad_setting_is_named(flags, message, tmp_path, monkeypatch):
         Path(name).write_text(text)
     Path("deep").write_text("- " * 10_000)
     Path("tabs").write_text(json.dumps(KUBECONFIG) + "\t# comment\n")
-    Path("wide").write_text("secret", "utf-16-le")
+    Path("latin").write_text("secreté", "latin-1")
     unset = dict.fromkeys(name for name in os.environ if name.startswith(("ARTEMIS_", "KUBE")))
     result = CliRunner().invoke(cli.command, f"{BASE} {flags}".split(), env=unset)
     assert (result.exit_code, message in result.output) == (2, True), result.output
