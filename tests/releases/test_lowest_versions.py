@@ -72,6 +72,21 @@ def test_the_kubernetes_sync_loads_with_only_its_extra(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+def test_the_registry_for_tests_works_with_only_its_extra(tmp_path):
+    """That extra lacks ISA-L, which the server imports."""
+    code = """
+import importlib.util
+from artemis.client import Instance
+from artemis.client.testing import registry
+assert importlib.util.find_spec("isal") is None
+with registry() as memory, memory.client() as client:
+    client.register_all([Instance(service_id="orders", instance_id=str(n), url="http://a.test/") for n in range(50)])
+    assert len(client.lookup("orders").instances) == 50
+"""
+    done = install_lowest(tmp_path, "testing").run("python", "-c", code)
+    assert done.returncode == 0, done.stderr
+
+
 def test_xds_listen_names_its_extra(lowest):
     done = lowest.run("artemis-node", "--xds-listen=127.0.0.1:8502")
     assert (done.returncode, 'requires the extra xds: pip install ".[server,xds]"' in done.stderr) == (2, True)
