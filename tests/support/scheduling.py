@@ -35,7 +35,7 @@ SHARE_SERVERS = ("tests/kubernetes/", "tests/cluster/shared/", "tests/cluster/co
 """All files of such a folder use one control plane or cluster."""
 
 SHARE_A_RELEASE = [
-    f"tests/releases/test_{name}.py" for name in ("corpus", "follow", "links", "programs", "stored_data", "surface")
+    f"tests/releases/test_{name}.py" for name in ("corpus", "links", "programs", "stored_data", "surface")
 ]
 """In these files, the tests with a version in their id share that release's installation, nodes and data."""
 

@@ -41,11 +41,12 @@ def bootstrap(monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "token").write_bytes(codecs.BOM_UTF8 + b"secret\r\n")
 
-    def run(options="", settings=OPEN, hosts=IPV4, down=None):
+    def run(options="", settings=OPEN, hosts=IPV4, down=None, without_xds=()):
         def respond(request):
             if request.url.host == down:
                 raise httpx.ConnectError("connection refused")
-            return httpx.Response(200, json={"properties": settings})
+            own = {"xds_listen": ""} if request.url.host in without_xds else {}
+            return httpx.Response(200, json={"properties": settings | own})
 
         members = [{"node_id": host, "url": f"http://{host}:8080"} for host in hosts]
         transport = httpx.MockTransport(respond)
@@ -117,7 +118,16 @@ def test_a_member_that_does_not_respond_comes_last_until_it_is_back(bootstrap):
     during = bootstrap("--language go", down=first.removesuffix(":8502"))
     assert during.uris == [*others, first]
     assert "cannot be read" in during.stderr
+    assert "is assumed to serve xDS on port 8502" in during.stderr
     assert bootstrap("--language go").stdout == before.stdout
+
+
+def test_members_without_xds_are_left_out(bootstrap):
+    done = bootstrap("--language go", without_xds=["10.0.0.1"])
+    assert sorted(done.uris) == ["10.0.0.2:8502", "10.0.0.3:8502"]
+    assert "10.0.0.1 is left out" in done.stderr
+    done = bootstrap(without_xds=IPV4)
+    assert (done.code, done.stdout, "set xds_listen" in done.stderr) == (1, "", True)
 
 
 @pytest.mark.parametrize(
