@@ -131,17 +131,15 @@ test-repeats-cluster: $(INSTALLED)  ## further scenarios on real nodes, and the 
 test-repeats-protocols: $(INSTALLED)  ## further variants for the protocols, clients, commands and Kubernetes
 	@$(PYTEST) --tier=repeats $(addprefix --ignore=,$(wildcard $(REPEATS_SIMULATION) $(REPEATS_CLUSTER) $(REPEATS_RELEASES))) $(ARGS)
 
-test-repeats-releases: $(INSTALLED)  ## large cases, programs and rolling upgrades of the middle releases
+test-repeats-releases: $(INSTALLED)  ## large data of the middle releases, the corpus on the previous one, and the lowest dependencies
 	$(PYTEST) --tier=repeats $(REPEATS_RELEASES) $(ARGS)
-	@$(BIN)/python -m tools.upgrade --middle
-	$(PYTEST) -n 0 tests/releases/check_round_trip.py -m repetition
 
 test-repeats-python:  ## all of make test on the newest Python
 	$(MAKE) test PYTHON=python3.15 VENV=.venv-3.15
 
-upgrade-test: $(INSTALLED)  ## rolling upgrades from the oldest and the newest release (tools/releases.txt), and a rollback, under load
+upgrade-test: $(INSTALLED)  ## rolling upgrades from the previous release (tools/releases.txt), and a rollback, under load
 	@$(BIN)/python -m tools.upgrade
-	$(PYTEST) -n 0 tests/releases/check_round_trip.py -m "not repetition"
+	$(PYTEST) -n 0 tests/releases/check_round_trip.py
 
 secure-test: $(INSTALLED)  ## an open cluster gets TLS and tokens, and then new certificates, under load
 	@$(BIN)/python -m tools.secure $(ARGS)

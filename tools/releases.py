@@ -69,6 +69,11 @@ def releases() -> list[Release]:
     return [Release(*line.split()) for line in lines if line.strip() and not line.startswith("#")]
 
 
+def previous_release() -> Release:
+    """Return the newest release: the only one whose programs and members must work with this version."""
+    return releases()[-1]
+
+
 def git(*arguments: str) -> bytes:
     """Run git in this repository and return its output. Raises ``ReleaseUnavailable``."""
     try:

@@ -1,6 +1,6 @@
-"""``make upgrade-test``: a rolling upgrade from the oldest and the newest release to this version, under load.
+"""``make upgrade-test``: a rolling upgrade from the previous release to this version, under load.
 
-``python -m tools.upgrade --middle`` starts from the releases between them, and ``… COMMIT`` from another commit.
+``python -m tools.upgrade COMMIT`` starts from another commit.
 
 Three members of the release are replaced one by one. The first one goes back and forth, since an upgrade can be
 rolled back until the last member runs the new version. Applications keep their leases and look each other up meanwhile.
@@ -24,7 +24,7 @@ from jepsen_lite.cluster import READY_S
 from jepsen_lite.environment import isolate
 from jepsen_lite.process import ClusterError
 from tools.local_cluster import LocalCluster
-from tools.releases import Release, ReleaseUnavailable, git, releases
+from tools.releases import Release, ReleaseUnavailable, git, previous_release
 
 INSTANCES = 20
 TTL_MS = 5_000
@@ -81,8 +81,8 @@ def state_of(cluster: LocalCluster, node_id: str) -> str:
 
 
 def reads_new_log(program: Path) -> bool:
-    """Whether ``program`` can read the current log format. Version 0.1.0 does not define ``LOG_FORMAT``."""
-    code = f"from artemis import commands; exit(getattr(commands, 'LOG_FORMAT', 0) < {LOG_FORMAT})"
+    """Whether ``program`` can read the current log format."""
+    code = f"from artemis import commands; exit(commands.LOG_FORMAT < {LOG_FORMAT})"
     return subprocess.run([program.with_name("python"), "-c", code], cwd=program.parent, check=False).returncode == 0
 
 
@@ -144,15 +144,12 @@ def upgrade_from(release: Release) -> bool:
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.upgrade", description="Test rolling upgrades under load.")
-    origins = parser.add_mutually_exclusive_group()
-    origins.add_argument("commits", nargs="*", default=[], metavar="COMMIT", help="default: oldest and newest release")
-    origins.add_argument("--middle", action="store_true", help="the releases between the oldest and the newest")
+    parser.add_argument("commits", nargs="*", metavar="COMMIT", help="default: the previous release")
     options = parser.parse_args(arguments)
-    oldest, *middle, newest = releases()
     try:
         # Resolved, because the commit names the cached environment, and HEAD~1 is another commit tomorrow.
         chosen = [Release(git("rev-parse", "--verify", name).decode().strip(), name) for name in options.commits]
-        passed = [upgrade_from(release) for release in chosen or (middle if options.middle else [oldest, newest])]
+        passed = [upgrade_from(release) for release in chosen or [previous_release()]]
     except ReleaseUnavailable as error:
         print(f"make upgrade-test: {error}", file=sys.stderr)
         return 1

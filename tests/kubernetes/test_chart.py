@@ -14,7 +14,7 @@ from tests.kubernetes.helm import EVERYTHING, SYNC, helm, refusal, released_conf
 from tests.kubernetes.kubelet import environment_of
 from tests.kubernetes.workloads import Namespace, statuses
 from tools import manifests
-from tools.releases import ROOT, releases
+from tools.releases import ROOT, previous_release
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -67,17 +67,14 @@ def test_every_value_is_accepted_by_kubernetes_and_by_the_node(namespace):
     assert "data-artemis-3 is left from a cluster with more than 3 members" in refusal(helm(namespace, "install"))
 
 
-# 0.1.0 has no manifests.
-@pytest.mark.ci_sample(2)
-@pytest.mark.parametrize("release", releases()[1:], ids=lambda release: release.version)
-def test_an_installation_of_each_release_can_be_upgraded_and_taken_over_by_helm(release, namespace, tmp_path):
+def test_an_installation_of_the_previous_release_can_be_upgraded_and_taken_over_by_helm(namespace, tmp_path):
     def apply(directory):
         kustomization = directory / "kustomization.yaml"
         kustomization.write_text(kustomization.read_text().replace("namespace: artemis", f"namespace: {namespace}"))
         succeeds(namespace.plane.run("kubectl", "apply", "--kustomize", directory))
         return namespace.items("statefulsets")["artemis"]["metadata"]["uid"]
 
-    released = released_configs(release, tmp_path / release.version)
+    released = released_configs(previous_release(), tmp_path / "released")
     uid = apply(released / "kubernetes")
     assert apply(shutil.copytree(manifests.CONFIGS / "kubernetes", released / "current")) == uid
     succeeds(helm(namespace, "install", {}, "--take-ownership", "--force-conflicts"))
@@ -105,7 +102,7 @@ def test_reused_values_of_the_last_release_render_the_defaults(namespace, tmp_pa
     def manifest():
         return succeeds(namespace.plane.run("helm", "get", "manifest", "artemis", f"--namespace={namespace}"))
 
-    released = released_configs(releases()[-1], tmp_path / "released") / "helm" / "artemis"
+    released = released_configs(previous_release(), tmp_path / "released") / "helm" / "artemis"
     succeeds(helm(namespace, "install", chart=released))
     assert "pending" not in succeeds(helm(namespace, "upgrade", {}, "--reuse-values"))
     assert manifest().strip() == succeeds(helm(namespace, "template")).strip()

@@ -21,7 +21,7 @@ from jepsen_lite.waiting import until
 from tests.kubernetes import kubelet as pods
 from tests.kubernetes.helm import helm, refusal, released_configs, succeeds
 from tools.manifests import CHART
-from tools.releases import ROOT, releases
+from tools.releases import ROOT, previous_release
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -173,7 +173,7 @@ def test_the_manual_upgrades_with_a_hold_rolls_back_and_finalizes(plane, namespa
 
         until(observed, equals={(version, log_format)})
 
-    release = releases()[-1]
+    release = previous_release()
     held_format = RELEASE_FORMATS[release.version]
     kubelet.programs[f"artemis:{release.version}"] = release.install()
     writes = Writes(kubelet)
@@ -207,16 +207,16 @@ def test_the_manual_upgrades_with_a_hold_rolls_back_and_finalizes(plane, namespa
 
 
 @pytest.mark.repetition
-def test_the_first_chart_upgrades_and_then_rotates_its_secret_without_a_gap(plane, namespace, kubelet, tmp_path):
-    (release,) = (each for each in releases() if each.version == "0.3.0")
-    kubelet.programs["artemis:0.3.0"] = release.install()
+def test_the_previous_chart_upgrades_and_then_rotates_its_secret_without_a_gap(plane, namespace, kubelet, tmp_path):
+    release = previous_release()
+    kubelet.programs[f"artemis:{release.version}"] = release.install()
     writes = Writes(kubelet)
     chart = released_configs(release, tmp_path / "released") / "helm" / "artemis"
     sync = {"enabled": True, "cluster": "prod", "import": {"namespaces": [namespace.name]}}
     succeeds(helm(namespace, "install", {"sync": sync}, chart=chart))
     kubelet.settle(3)
     writes.write()
-    assert "0.3.0" in kubelet.exec("artemis-0", "artemis", "--version")
+    assert release.version in kubelet.exec("artemis-0", "artemis", "--version")
 
     # --reuse-values hides the defaults of all new values from the templates.
     kubelet.on_stopped = writes.write
@@ -224,7 +224,7 @@ def test_the_first_chart_upgrades_and_then_rotates_its_secret_without_a_gap(plan
     kubelet.settle(3)
     assert kubelet.stopped == ["artemis-2", "artemis-1", "artemis-0"]
     assert namespace.items("deployments")["artemis-kubernetes"]["spec"]["replicas"] == 2
-    assert "0.3.0" not in kubelet.exec("artemis-0", "artemis", "--version")
+    assert release.version not in kubelet.exec("artemis-0", "artemis", "--version")
 
     plane.patch(namespace.name, "secrets/artemis", {"stringData": {"next": "the next secret of all members"}})
     kubelet.runs_hooks = True

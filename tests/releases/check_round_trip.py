@@ -10,7 +10,6 @@ from contextlib import closing
 
 import httpx
 import pytest
-from packaging.version import Version
 
 from artemis.client import ArtemisClient, RetryPolicy
 from artemis.commands import LOG_FORMAT
@@ -23,11 +22,9 @@ from tests.releases.installation import FLAGS, TIMEOUT_S, Installation, Node
 from tests.releases.load import NAME, Load
 from tests.releases.writes import Writer, instance
 from tools.local_cluster import LocalCluster
-from tools.releases import releases
+from tools.releases import previous_release
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-*MIDDLE, NEWEST = [release for release in releases() if release.version in RELEASE_FORMATS]
 
 
 class Operator:
@@ -131,13 +128,8 @@ class Operator:
         return int(found[1]) if found else 0
 
 
-@pytest.mark.parametrize(
-    "release",
-    [NEWEST, *(pytest.param(each, marks=pytest.mark.repetition) for each in MIDDLE)],
-    ids=lambda release: release.version,
-)
-def test_an_upgrade_is_tried_rolled_back_repeated_and_finalized(release, current, exporter_port, tmp_path):
-    with closing(Operator(tmp_path, release, current)) as operator:
+def test_an_upgrade_is_tried_rolled_back_repeated_and_finalized(current, exporter_port, tmp_path):
+    with closing(Operator(tmp_path, previous_release(), current)) as operator:
         operator.start()
         urls = list(operator.urls.values())
         patient = RetryPolicy(budget_s=60, attempts_max=100)
@@ -150,7 +142,7 @@ def test_an_upgrade_is_tried_rolled_back_repeated_and_finalized(release, current
 
 
 def check_history(operator):
-    """The history has the events of the first upgrade. It has those of the rollback too, or else a gap for them."""
+    """The history has the events of the first upgrade, and those of the rollback."""
 
     def history(service):
         found = operator.http.get("/api/history", params={"service": service, "limit": 1_000}).json()
@@ -160,12 +152,8 @@ def check_history(operator):
         """Events that come from the registry's state, and not from the history's file, lack ``serving``."""
         return [event["at"] for event in found["events"] if "serving" in event]
 
-    found = until(lambda: history("stock"))
-    assert min(recorded_ms(found)) > 0
-    if Version(operator.version) >= Version("0.8.0"):  # the release has kept recording
-        assert len(recorded_ms(until(lambda: history("rolled-back")))) == 2
-    else:
-        assert min(recorded_ms(found)) <= found["gaps"][-1]["since"] < found["gaps"][-1]["until"]
+    assert min(recorded_ms(until(lambda: history("stock")))) > 0
+    assert len(recorded_ms(until(lambda: history("rolled-back")))) == 2
 
 
 def round_trip(operator, load, exporter_port):

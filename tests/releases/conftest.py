@@ -1,4 +1,4 @@
-"""Each test runs once per release. Starting nodes is slow, so observations are shared between tests."""
+"""Starting nodes is slow, so observations are shared between tests."""
 
 import socket
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from jepsen_lite.cluster import HOST, free_ports
 from tests.releases import reads, surface
 from tests.releases.installation import WORKING_TREE, Installation, as_cases
 from tests.releases.writes import Writer
-from tools.releases import Release, ReleaseUnavailable, releases
+from tools.releases import Release, ReleaseUnavailable, previous_release, releases
 
 
 @dataclass
@@ -89,12 +89,13 @@ def comparisons(current, exporter_port, tmp_path_factory):
     return Comparisons()
 
 
-@pytest.fixture(params=releases(), ids=lambda release: release.version)
+@pytest.fixture(params=as_cases([previous_release()]))
 def comparison(request, comparisons):
+    """The previous release. It is a parameter because tests with the same version in their id share a worker."""
     return comparisons[request.param]
 
 
 @pytest.fixture(params=as_cases([*releases(), WORKING_TREE]))
 def any_comparison(request, comparisons):
-    """Like ``comparison``, and also with the working tree as the release. The middle releases are repetitions."""
+    """Every release and the working tree, as writers of stored data. The middle releases are repetitions."""
     return comparisons[request.param]

@@ -1,4 +1,4 @@
-"""Under an upgrade hold, a release opens the data and the backups that this version writes."""
+"""Under an upgrade hold, the previous release opens the data and the backups that this version writes."""
 
 import re
 
@@ -12,11 +12,11 @@ from tests.releases import reads
 from tests.releases.content import assert_same_registry
 from tests.releases.installation import Installation
 from tests.releases.writes import Writer, instance
-from tools.releases import releases
+from tools.releases import previous_release
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-HOLDABLE = releases()[3:]
+PREVIOUS = previous_release()
 
 
 def artemis(installation, *arguments, **environment):
@@ -29,19 +29,16 @@ def settings_of(directory, ports):
     return "--node-id=n1", f"--peers=n1=127.0.0.1:{ports[1]}", f"--data-dir={directory / 'n1'}"
 
 
-def test_a_hold_can_name_every_release_since_0_4_0_with_its_format(comparisons):
+def test_a_hold_can_name_the_release_with_its_format(comparisons):
     code = "from artemis.commands import LOG_FORMAT; print(LOG_FORMAT)"
-    found = {each.version: int(comparisons[each].old.run("python", "-c", code).stdout) for each in HOLDABLE}
-    assert found == RELEASE_FORMATS
+    assert int(comparisons[PREVIOUS].old.run("python", "-c", code).stdout) == RELEASE_FORMATS[PREVIOUS.version]
 
 
-@pytest.mark.ci_sample(1)
-@pytest.mark.parametrize("release", HOLDABLE, ids=lambda release: release.version)
-def test_the_release_opens_log_backup_and_restored_data(release, comparisons, current, exporter_port, tmp_path):
-    old, hold = comparisons[release].old, f"--upgrade-hold={release.version}"
+def test_the_release_opens_log_backup_and_restored_data(comparisons, current, exporter_port, tmp_path):
+    old, hold = comparisons[PREVIOUS].old, f"--upgrade-hold={PREVIOUS.version}"
     ports, written, backup = free_ports(2), tmp_path / "written", tmp_path / "artemis.backup"
     with current.node(written, ports, hold) as node:
-        for text in (f"you can roll back to version {release.version}", "All members and services are healthy"):
+        for text in (f"you can roll back to version {PREVIOUS.version}", "All members and services are healthy"):
             until(lambda text=text: text in node.http.get("/ui/").text, text)
         Writer(node, exporter_port).both_rounds()
         artemis(current, "snapshot", "save", backup, **node.cli_environment)
@@ -61,13 +58,14 @@ def test_the_release_opens_log_backup_and_restored_data(release, comparisons, cu
 
 
 def test_a_late_hold_is_reported_by_reload_status_restore_and_log(current, tmp_path):
-    warning = f"upgrade_hold came too late: the data has log format {LOG_FORMAT}, which version 0.6.0 cannot read"
+    version = PREVIOUS.version
+    warning = f"upgrade_hold came too late: the data has log format {LOG_FORMAT}, which version {version} cannot read"
     ports, config, backup = free_ports(2), tmp_path / "member.toml", tmp_path / "artemis.backup"
     config.touch()
     with current.node(tmp_path / "first", ports, f"--config={config}") as node:
         Writer(node).register(instance("stock", "a"))
         assert artemis(current, "config", "reload", **node.cli_environment).stderr == ""
-        config.write_text('upgrade_hold = "0.6.0"')
+        config.write_text(f'upgrade_hold = "{version}"')
         assert warning in artemis(current, "config", "reload", **node.cli_environment).stderr
         status = artemis(current, "status", **node.cli_environment).stdout
         assert warning in status
@@ -83,8 +81,8 @@ def test_a_late_hold_is_reported_by_reload_status_restore_and_log(current, tmp_p
 
 @pytest.mark.parametrize("command", ["snapshot restore", "recover"])
 def test_a_restore_without_the_hold_warns_and_its_advice_keeps_the_way_back(command, current, tmp_path):
-    release, ports, backup = HOLDABLE[-1], free_ports(2), tmp_path / "artemis.backup"
-    with current.node(tmp_path, ports, f"--upgrade-hold={release.version}") as node:
+    ports, backup = free_ports(2), tmp_path / "artemis.backup"
+    with current.node(tmp_path, ports, f"--upgrade-hold={PREVIOUS.version}") as node:
         Writer(node).register(instance("stock", "a"))
         artemis(current, "snapshot", "save", backup, **node.cli_environment)
     settings = settings_of(tmp_path, ports)
@@ -92,10 +90,10 @@ def test_a_restore_without_the_hold_warns_and_its_advice_keeps_the_way_back(comm
 
     printed = artemis(current, *arguments, *settings).stderr
     assert f"warning: Without upgrade_hold, the data now has log format {LOG_FORMAT}" in printed
-    assert f"cannot roll back to version {release.version}" in printed
+    assert f"cannot roll back to version {PREVIOUS.version}" in printed
     file, flags = re.search(r"restore (\S+) again with (.*) before", printed).groups()
     assert "Without upgrade_hold" not in artemis(current, "snapshot", "restore", file, *flags.split(), *settings).stderr
-    with Installation(release.install()).node(tmp_path, ports) as node:
+    with Installation(PREVIOUS.install()).node(tmp_path, ports) as node:
         assert Writer(node).listed("stock") == {"a"}
 
     # A cluster that has finalized its upgrade has no way back to lose.

@@ -1,16 +1,18 @@
-"""A history survives an upgrade, a rollback during which the release writes and evicts, and a second upgrade."""
+"""A history survives an upgrade, a rollback during which the release writes and evicts, and a second upgrade.
+
+The history files of 0.8.0, which lack the outages, open too.
+"""
 
 import sqlite3
 from contextlib import closing
 
 import pytest
-from packaging.version import Version
 
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
-from tests.releases.installation import Installation, as_cases
+from tests.releases.installation import Installation
 from tests.releases.writes import instance
-from tools.releases import releases
+from tools.releases import previous_release, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -46,21 +48,22 @@ def run_jobs(node, prefix, thousands):
         history(node, limit=1)
 
 
-@pytest.mark.parametrize(
-    "release", as_cases([each for each in releases() if Version(each.version) >= Version("0.8.0")])
-)
-def test_each_version_reads_and_continues_what_the_other_has_recorded(release, current, tmp_path):
+def installation_of(version):
+    (release,) = (each for each in releases() if each.version == version)
+    return Installation(release.install())
+
+
+def test_each_version_reads_and_continues_what_the_other_has_recorded(current, tmp_path):
+    release = previous_release()
     old, ports = Installation(release.install()), free_ports(2)
     size = f"--history-bytes={SIZE_BYTES}"
     with old.node(tmp_path, ports, size) as node:
         run_jobs(node, "first", 10)
-        outage(node, "cache", ip=None, port=None, url=SECRET_URL)
         outage(node, "before")
         recorded = {"before": history(node, service="before")["events"]}
 
     with current.node(tmp_path, ports, size, f"--upgrade-hold={release.version}") as node:
         assert history(node, service="before")["events"] == recorded["before"]
-        assert {each["url"] for each in history(node, service="cache")["events"]} == {"redis://cache.example"}
         outage(node, "upgraded")
         recorded["upgraded"] = history(node, service="upgraded")["events"]
 
@@ -103,21 +106,37 @@ def outages(node):
     return periods, found["gaps"]
 
 
+def test_the_file_of_0_8_0_opens_without_its_passwords_and_takes_new_events(current, tmp_path):
+    ports, size = free_ports(2), f"--history-bytes={SIZE_BYTES}"
+    with installation_of("0.8.0").node(tmp_path, ports, size) as node:
+        run_jobs(node, "first", 10)
+        outage(node, "cache", ip=None, port=None, url=SECRET_URL)
+        outage(node, "before")
+        recorded = history(node, service="before")["events"]
+        set_status(node, "up", "early")
+        set_status(node, "down", "early")
+
+    with current.node(tmp_path, ports, size) as node:
+        assert history(node, service="before")["events"] == recorded
+        assert {each["url"] for each in history(node, service="cache")["events"]} == {"redis://cache.example"}
+        periods, (gap,) = outages(node)
+        assert (periods["early"], gap["since"]) == ([(True, False, True)], 0)
+        run_jobs(node, "second", 12)
+        outage(node, "upgraded")
+        assert history(node, service="first-0-0")["events"] == []
+        assert sum(path.stat().st_size for path in node.data_dir.glob("history*")) <= SIZE_BYTES
+    assert not (node.data_dir / "history-previous.sqlite").exists()
+
+
 def test_the_outages_have_a_gap_for_each_time_that_0_8_0_ran(current, tmp_path):
-    """That release records events in the same file, but no outages."""
-    release = next(each for each in releases() if each.version == "0.8.0")
-    old, ports = Installation(release.install()), free_ports(2)
+    """After a rollback from 0.9.0, that release has recorded events in the same file, but no outages."""
+    old, ports = installation_of("0.8.0"), free_ports(2)
     with old.node(tmp_path, ports) as node:
         set_status(node, "up", "early", "ends", "lasts", "begins", "brief")
         set_status(node, "down", "early")
-        refused = current.run("artemis", "outages", **node.cli_environment)
-        assert refused.returncode != 0
-        assert "may run an older version than this command" in refused.stderr
 
-    with current.node(tmp_path, ports, "--upgrade-hold=0.8.0") as node:
+    with installation_of("0.9.0").node(tmp_path, ports, "--upgrade-hold=0.8.0") as node:
         set_status(node, "down", "ends", "lasts")
-        periods, (gap,) = outages(node)
-        assert (periods["early"], gap["since"]) == ([(True, False, True)], 0)
 
     with old.node(tmp_path, ports) as node:
         set_status(node, "down", "begins", "brief")

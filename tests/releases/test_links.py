@@ -1,4 +1,4 @@
-"""A region that runs this version and one that runs a release can be linked, in both directions."""
+"""A region that runs this version and one that runs the previous release can be linked, in both directions."""
 
 import json
 
@@ -6,13 +6,9 @@ import pytest
 
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
-from tests.releases.installation import as_cases
 from tests.releases.writes import BY, Writer, instance, key
-from tools.releases import releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-WITH_LINKS = [release for release in releases() if release.version not in ("0.1.0", "0.2.0")]
 
 
 def command(node, *arguments):
@@ -33,9 +29,7 @@ def is_accepted(exporter, invitation):
 
 
 @pytest.mark.parametrize("exporter_is_new", [False, True], ids=["from-the-release", "to-the-release"])
-@pytest.mark.parametrize("release", as_cases(WITH_LINKS))
-def test_a_link_between_versions(comparisons, release, tmp_path, exporter_is_new):
-    comparison = comparisons[release]
+def test_a_link_between_versions(comparison, tmp_path, exporter_is_new):
     versions = (comparison.new, comparison.old) if exporter_is_new else (comparison.old, comparison.new)
     file, ports = tmp_path / "invitation", free_ports(4)
     with (
@@ -65,7 +59,7 @@ def test_a_link_between_versions(comparisons, release, tmp_path, exporter_is_new
         assert sorted(instances(us, "orders@eu"), key=str) == sorted(renamed, key=str)
         expect("stock@eu")
 
-        # Changes. Only this version exports and imports the warning.
+        # Changes
         exporter.send("POST", "/api/checks/report", key("orders", "checked", "eu") | {"verdict": "warning"})
         register("orders", "second")
         expect("orders@eu", "first", "checked", "second")
@@ -79,10 +73,9 @@ def test_a_link_between_versions(comparisons, release, tmp_path, exporter_is_new
         command(eu, "region", "export", "us", "--all", "--update")
         expect("stock@eu", "private")
 
-        if exporter_is_new:
-            file.write_text(command(eu, "region", "export", "us", "--rotate", f"--url={eu.url}"))
-            command(us, "region", "import", file)
-            until(lambda: not is_accepted(eu, first_invitation), "the old secret ends")
+        file.write_text(command(eu, "region", "export", "us", "--rotate", f"--url={eu.url}"))
+        command(us, "region", "import", file)
+        until(lambda: not is_accepted(eu, first_invitation), "the old secret ends")
         exporter.by_key("unregister", [instance("orders", "second", region_id="eu")])
         expect("orders")
         assert importer.link_states() == {"eu": "current"}

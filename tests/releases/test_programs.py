@@ -1,4 +1,4 @@
-"""Programs, scripts and configuration files written for a release work with this version."""
+"""Programs, scripts and configuration files written for the previous release work with this version."""
 
 import http.server
 import json
@@ -21,10 +21,8 @@ from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-PYTHON_PAGES = ("README.md", "client.md", "python-client.md")
-SHELL_PAGES = ("README.md", "watch.md", "command-line.md")
-FOLDERS = (".", "docs", "docs/reference")
-"""Where a release may keep a page. The reference has its own folder from 0.4.0 on."""
+PYTHON_PAGES = ("README.md", "docs/client.md", "docs/reference/python-client.md")
+SHELL_PAGES = ("README.md", "docs/reference/watch.md", "docs/reference/command-line.md")
 RUN_SNIPPETS = """
 import json, sys
 sys.path.append(sys.argv[2])  # the application's own libraries, such as requests, which a release does not install
@@ -57,8 +55,7 @@ def backend():
 
 def manual(release, pages, node):
     """Return the text of a release's pages, with the node's URL in place of the example cluster's."""
-    paths = [release.source / folder / page for page in pages for folder in FOLDERS]
-    text = "\n".join(path.read_text("utf-8") for path in paths if path.exists())
+    text = "\n".join((release.source / page).read_text("utf-8") for page in pages)
     return re.sub(r"127\.0\.0\.1:808\d", node.url.removeprefix("http://"), text)
 
 
@@ -74,7 +71,6 @@ def python_output(release, client, node, backend, cwd):
     return re.sub(r"\d+(\.\d+)?|(?<= \| ).*", "N", done.stdout).split("---\n")
 
 
-@pytest.mark.ci_sample(2)
 def test_the_python_snippets_of_the_manual_print_the_same(comparison, backend, tmp_path):
     release, old, new = comparison.release, comparison.old, comparison.new
     with old.node(tmp_path / "old", free_ports(2)) as node:
@@ -98,14 +94,12 @@ def shell_facts(release, installation, directory):
     return facts
 
 
-@pytest.mark.ci_sample(2)
 @pytest.mark.needs("curl")
 def test_the_shell_sessions_of_the_manual_end_the_same(comparison, tmp_path):
     before = shell_facts(comparison.release, comparison.old, tmp_path / "old")
     assert surface.breaks(before, shell_facts(comparison.release, comparison.new, tmp_path / "new")) == []
 
 
-@pytest.mark.ci_sample(2)
 def test_the_commands_of_the_release_read_from_this_version(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     expected = {command: done.returncode for command, done in comparison.before.commands.items()}
@@ -122,7 +116,6 @@ def node(current, tmp_path_factory):
 
 
 def test_an_instance_of_two_workers_outlives_the_second(current, node):
-    """0.1.0 had no ``shared=True``."""
     done = current.run("python", "-c", TWO_WORKERS, node.url)
     assert done.returncode == 0, done.stderr
 
@@ -137,8 +130,7 @@ def test_one_request_may_name_5000_instances(node):
 def member_config(release, directory):
     """Return the release's example for a member, as a cluster of one on this machine, and its HTTP port."""
     http_port, raft_port = free_ports(2)
-    # 0.1.0 took a comma as part of the path.
-    secret = directory / ("secret,1" if release.version == "0.1.0" else "secret")
+    secret = directory / "secret"
     secret.touch(0o600)
     secret.write_text("0123456789abcdef0123456789abcdef")
     text = (release.source / "configs" / "member.toml").read_text("utf-8")
@@ -169,23 +161,18 @@ def start_and_stop(installation, log, port, *flags):
         process.wait(TIMEOUT_S)
 
 
-@pytest.mark.ci_sample(2)
 def test_a_member_starts_with_its_old_configuration_and_data(comparison, tmp_path):
     config, port = member_config(comparison.release, tmp_path)
-    # Behind NAT, 0.1.0 could listen on another port than the one in its peers.
-    flags = [f"--raft-listen=127.0.0.1:{free_ports(1)[0]}"] if comparison.release.version == "0.1.0" else []
     for installation in (comparison.old, comparison.new):
-        start_and_stop(installation, tmp_path / "log", port, f"--config={config}", *flags)
+        start_and_stop(installation, tmp_path / "log", port, f"--config={config}")
 
 
-@pytest.mark.ci_sample(2)
 def test_convert_config_keeps_its_results(comparison, tmp_path):
     (tmp_path / "java.properties").write_text(JAVA_PROPERTIES)
-    facts = []
+    settings = []
     for installation in (comparison.old, comparison.new):
-        arguments = ("convert-config", "java.properties", "node.toml", "--force", "--json")
-        done = installation.run("artemis", *arguments, cwd=tmp_path)
+        done = installation.run("artemis", "convert-config", "java.properties", "node.toml", "--force", cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-        facts.append(surface.json_facts("convert-config", done.stdout))
-    assert surface.breaks(*facts) == []
-    assert tomllib.loads((tmp_path / "node.toml").read_text()).get("any_zone", True)
+        settings.append(tomllib.loads((tmp_path / "node.toml").read_text()))
+    before, now = settings
+    assert {name: now.get(name) for name in before} == before

@@ -1,4 +1,4 @@
-"""Every generated registration that a release accepted is still accepted, and harms no reader."""
+"""Every generated registration that the previous release accepted is still accepted, and harms no reader."""
 
 import http.client
 from collections import Counter
@@ -49,19 +49,15 @@ def today(current, generated, tmp_path_factory):
         yield node, refusals(node, generated)
 
 
-@pytest.mark.ci_sample(2)
-def test_what_a_release_accepted_is_accepted(comparison, generated, today, tmp_path):
+def test_what_the_release_accepted_is_accepted(comparison, generated, today, tmp_path):
     _, refused_today = today
     assert not [each.label for each, result in refused_today.items() if result and result.startswith("5")]
     # The release needs to see only what is refused today, and enough else to show that it serves these routes.
     sent = [each for number, each in enumerate(generated) if refused_today[each] or number % 10 == 0]
-    if not comparison.old.has_command("checks"):  # it ignored that field, which had no meaning yet
-        sent = [each for each in sent if not each.label.startswith("checked:")]
     with comparison.old.node(tmp_path, free_ports(2)) as node:
         accepted = [each for each, result in refusals(node, sent).items() if result is None]
     protocols = Counter(each.label.partition(":")[0] for each in accepted)
-    expected = {"snake", "java"} | ({"eureka", "consul"} if comparison.release.version != "0.1.0" else set())
-    assert all(protocols[name] > 10 for name in expected), protocols
+    assert all(protocols[name] > 10 for name in ("snake", "java", "eureka", "consul")), protocols
     broken = [f"{each.label}: {refused_today[each]}" for each in accepted if refused_today[each]]
     assert not broken, "\n".join(broken[:40])
 

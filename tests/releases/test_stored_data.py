@@ -15,7 +15,7 @@ from tests.releases import reads
 from tests.releases.content import assert_same_registry, lost_values
 from tests.releases.installation import MIDDLE_RELEASES, WORKING_TREE, as_cases
 from tests.releases.writes import Writer, instance
-from tools.releases import releases
+from tools.releases import previous_release, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -151,14 +151,8 @@ def test_backups_can_be_inspected_and_restored(comparison, tmp_path):
     assert not [label for label, response in responses.items() if response.is_server_error]
 
 
-@pytest.mark.ci_sample(1)
-@pytest.mark.parametrize(
-    "release",
-    # 0.1.0 has no backups. The next two decode the whole backup to verify it, which fails for a newer log format.
-    [each for each in releases() if each.version not in ("0.1.0", "0.2.0", "0.3.0")],
-    ids=lambda release: release.version,
-)
-def test_the_command_of_the_release_saves_a_backup_of_this_version(release, comparisons, current, tmp_path):
+@pytest.mark.parametrize("release", as_cases([previous_release()]))
+def test_the_command_of_the_previous_release_saves_a_backup_of_this_version(release, comparisons, current, tmp_path):
     old = comparisons[release].old
     ports = free_ports(2)
     with current.node(tmp_path / "source", ports) as node:
