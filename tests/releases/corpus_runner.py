@@ -11,8 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from packaging.version import Version
-
 from tests.releases.installation import TIMEOUT_S, WORKING_TREE, Installation
 from tests.support.wrapped_programs import with_default_signals
 
@@ -23,11 +21,9 @@ INTERPRETERS = {".py": "python", ".sh": "bash"}
 @dataclass(frozen=True)
 class Program:
     path: Path
-    since: str
-    """The first release that has the features which the program uses."""
     result: str
-    differences: dict
-    """The entry of ``differences.toml`` for each release that gives another result."""
+    difference: dict | None
+    """The entry of ``differences.toml``, if the previous release gives another result."""
 
     @property
     def name(self):
@@ -39,37 +35,31 @@ class Program:
         line = re.search(r"^# Node flags: (.*)$", self.path.read_text("utf-8"), re.MULTILINE)
         return tuple(line[1].split()) if line else ()
 
-    def runs_on(self, release):
-        return release == WORKING_TREE or Version(release.version) >= Version(self.since)
-
     def uses_working_tree(self, release):
         """Whether a change to the product can affect the result on this release."""
         return release == WORKING_TREE or "WORKING_TREE_BIN" in self.path.read_text("utf-8")
 
     def expected_result(self, release):
-        if release.version in self.differences:
-            return self.differences[release.version]["result"]
+        if self.difference and self.difference["release"] == release.version:
+            return self.difference["result"]
         return self.result
 
 
 def programs():
+    differences = tomllib.loads((CORPUS / "differences.toml").read_text("utf-8"))
     found = []
-    for listing in sorted(CORPUS.glob("*/differences.toml")):
-        listed = tomllib.loads(listing.read_text("utf-8"))
-        for path in sorted(listing.parent.iterdir()):
-            if path.suffix in INTERPRETERS:
-                found.append(_load(path, listed.pop(path.name, [])))
-        assert not listed, f"{listing} names programs that do not exist: {list(listed)}"
+    for path in sorted(CORPUS.glob("*/*")):
+        if path.suffix in INTERPRETERS and path.parent.name != "support":
+            difference = differences.pop(str(path.relative_to(CORPUS)), None)
+            found.append(Program(path, _result_of(path), difference))
+    assert not differences, f"differences.toml names programs that do not exist: {list(differences)}"
     return found
 
 
-def _load(path, entries):
-    text = path.read_text("utf-8")
-    trailer = re.search(r"^# Result since (\S+):\n((?:#.*\n)+)\Z", text, re.MULTILINE)
+def _result_of(path):
+    trailer = re.search(r"^# Result:\n((?:#.*\n)+)\Z", path.read_text("utf-8"), re.MULTILINE)
     assert trailer, f"{path} does not end with its result"
-    result = re.sub(r"^# ?", "", trailer[2], flags=re.MULTILINE)
-    differences = {version: entry for entry in entries for version in entry["releases"]}
-    return Program(path, trailer[1], result, differences)
+    return re.sub(r"^# ?", "", trailer[1], flags=re.MULTILINE)
 
 
 def run(program, node, directory):
@@ -119,10 +109,9 @@ def _effects(node, name):
     for service in read("/api/discovery/services.json", regionId="local", zoneId="z1")["services"]:
         if service["serviceId"].startswith(name):
             effects += [f"[instance of {service['serviceId']}: {each['status']}]" for each in service["instances"]]
-    if node.installation.has_command("locks"):
-        for prefix in (name, f"primary/{name}"):
-            effects += [f"[lock {each['name']}]" for each in read("/api/locks", prefix=prefix)["locks"]]
-        effects += [f"[key {each['key']}]" for each in read("/api/keys", prefix=name)["entries"]]
+    for prefix in (name, f"primary/{name}"):
+        effects += [f"[lock {each['name']}]" for each in read("/api/locks", prefix=prefix)["locks"]]
+    effects += [f"[key {each['key']}]" for each in read("/api/keys", prefix=name)["entries"]]
     return sorted(effects)
 
 

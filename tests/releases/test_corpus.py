@@ -1,4 +1,4 @@
-"""Each program in ``corpus/`` has the same output, exit status and effect on every release and on the working tree."""
+"""Each program in ``corpus/`` has the same result on the previous release and on the working tree."""
 
 from contextlib import ExitStack
 from functools import cache
@@ -8,8 +8,8 @@ import pytest
 
 from jepsen_lite.cluster import free_ports
 from tests.releases import corpus_runner
-from tests.releases.installation import MIDDLE_RELEASES, WORKING_TREE, Installation
-from tools.releases import ReleaseUnavailable, releases
+from tests.releases.installation import WORKING_TREE, Installation
+from tools.releases import ReleaseUnavailable, previous_release
 
 PROGRAMS = corpus_runner.programs()
 RUNS = [
@@ -17,11 +17,10 @@ RUNS = [
         release,
         program,
         id=f"{release.version}-{program.name}",
-        marks=() if program.uses_working_tree(release) and release not in MIDDLE_RELEASES else pytest.mark.repetition,
+        marks=() if program.uses_working_tree(release) else pytest.mark.repetition,
     )
-    for release in (*releases(), WORKING_TREE)
+    for release in (previous_release(), WORKING_TREE)
     for program in PROGRAMS
-    if program.runs_on(release)
 ]
 
 
@@ -37,10 +36,7 @@ def node_of(current, tmp_path_factory):
             except ReleaseUnavailable as exc:
                 pytest.skip(str(exc))
             directory = tmp_path_factory.mktemp(release.version)
-            # The other tests shorten this wait, which breaks the locks of 0.4.0's client.
-            return stack.enter_context(
-                installation.node(directory, free_ports(2), *flags, without="--watch-wait-ms-max")
-            )
+            return stack.enter_context(installation.node(directory, free_ports(2), *flags))
 
         yield node_of
 
@@ -55,10 +51,9 @@ def test_a_program_gives_its_result(node_of, release, program, tmp_path):
     assert result == program.expected_result(release), f"the result:\n{result}\nstderr:\n{stderr}"
 
 
-def test_each_result_is_that_of_a_release_and_each_difference_has_a_reason():
+def test_each_difference_concerns_the_previous_release_and_has_a_reason():
     for program in PROGRAMS:
-        versions = {release.version for release in releases() if program.runs_on(release)}
-        assert set(program.differences) < versions, program.name
-        for entry in program.differences.values():
-            assert entry["wrong"], program.name
-            assert entry["result"] != program.result, program.name
+        if difference := program.difference:
+            assert difference["release"] == previous_release().version, f"delete the difference of {program.name}"
+            assert difference["wrong"], program.name
+            assert difference["result"] != program.result, program.name

@@ -22,6 +22,6 @@ async def main():
 
 sys.exit(asyncio.run(main()))
 
-# Result since 0.4.0:
+# Result:
 # a 0
 # [exit 0]

@@ -22,7 +22,7 @@ with ArtemisClient(NODES) as client:
     with client.lock(NAME) as lock:
         print(lock.held)
 
-# Result since 0.4.0:
+# Result:
 # 1
 # True
 # [exit 0]

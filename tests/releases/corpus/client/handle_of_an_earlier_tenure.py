@@ -14,6 +14,6 @@ with ArtemisClient(NODES) as client:
         except LockLost:
             print("refused")
 
-# Result since 0.4.0:
+# Result:
 # refused
 # [exit 0]

@@ -24,7 +24,7 @@ with ArtemisClient(NODES) as client, ThreadPoolExecutor(1) as pool:
     print("pool:", is_taken(client))
     lock.release()
 
-# Result since 0.4.0:
+# Result:
 # task: False
 # pool: False
 # [exit 0]

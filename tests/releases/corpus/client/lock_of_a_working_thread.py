@@ -24,6 +24,6 @@ with ArtemisClient(NODES) as observer:
     print("taken:", is_taken(observer))
 finish.set()
 
-# Result since 0.4.0:
+# Result:
 # taken: True
 # [exit 0]

@@ -13,5 +13,5 @@ with ArtemisClient(NODES) as closed, ThreadPoolExecutor(1) as pool:
     pool.submit(closed.lock(f"{NAME}/closed", ttl_ms=60_000).acquire).result()
     pool.submit(forgotten.lock(f"{NAME}/forgotten", ttl_ms=60_000).acquire).result()
 
-# Result since 0.4.0:
+# Result:
 # [exit 0]

@@ -9,7 +9,7 @@ with ArtemisClient([os.environ["ARTEMIS_SERVERS"]]) as client:
         instance = Instance(service_id=os.environ["NAME"], instance_id="a", url="http://127.0.0.1/", status=status)
         print(status, client.register(instance, ttl_ms=120_000, wait=False).wait(60))
 
-# Result since 0.2.0:
+# Result:
 # starting True
 # up True
 # [exit 0]

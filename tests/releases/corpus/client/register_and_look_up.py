@@ -18,7 +18,7 @@ with ArtemisClient(NODES) as client:
     asyncio.run(main())
     print([each.url for each in client.lookup(NAME).instances])
 
-# Result since 0.1.0:
+# Result:
 # ['a', 'b']
 # ['http://a.test/']
 # [exit 0]

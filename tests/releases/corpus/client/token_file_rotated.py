@@ -19,6 +19,6 @@ with ArtemisClient(NODES, token_file="token") as client:
     until(lambda: registration.last_renewed > revoked_at)
     print(registration.state)
 
-# Result since 0.5.0:
+# Result:
 # active
 # [exit 0]

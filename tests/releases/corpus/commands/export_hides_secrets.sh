@@ -5,7 +5,7 @@ PASSWORD=s3cret artemis apply -f app.yaml --set "$NAME" >&2
 artemis export --keys "$NAME" > export.toml
 grep -o s3cret export.toml || echo hidden
 
-# Result since 0.4.0:
+# Result:
 # hidden
 # [exit 0]
 # [key NAME]

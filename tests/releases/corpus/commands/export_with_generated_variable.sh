@@ -7,6 +7,6 @@ artemis kv delete "exported/version" >&2
 KEY_EXPORTED_VERSION_74DC=1.3 artemis apply -f export.toml --set "$NAME" >&2
 artemis kv get "exported/version"
 
-# Result since 0.5.0:
+# Result:
 # 1.3
 # [exit 0]

@@ -7,7 +7,7 @@ artemis kv delete "$NAME" >&2
 APP_VERSION=1.2 artemis apply -f export.toml --set "$NAME" >&2
 artemis kv get "$NAME"
 
-# Result since 0.4.0:
+# Result:
 # 1.2
 # [exit 0]
 # [key NAME]

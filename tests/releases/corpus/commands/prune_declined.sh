@@ -7,7 +7,7 @@ artemis apply -f files --set "$NAME" >&2
 echo "keys: [{key: $NAME/a, value: a}]" > files/keys.yaml
 python "$SUPPORT/terminal.py" no artemis apply -f files --set "$NAME" --prune
 
-# Result since 0.5.0:
+# Result:
 # [exit 2]
 # [key NAME/a]
 # [key NAME/b]

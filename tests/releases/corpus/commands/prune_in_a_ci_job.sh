@@ -7,6 +7,6 @@ artemis apply -f files --set "$NAME" >&2
 echo "keys: [{key: $NAME/a, value: a}]" > files/keys.yaml
 python "$SUPPORT/terminal.py" "" artemis apply -f files --set "$NAME" --prune
 
-# Result since 0.4.0:
+# Result:
 # [exit 0]
 # [key NAME/a]

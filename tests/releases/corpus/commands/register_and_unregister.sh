@@ -4,6 +4,6 @@ artemis register "$NAME" a --url http://a.test/ --permanent >&2
 artemis register "$NAME" b --url http://b.test/ --permanent >&2
 artemis unregister "$NAME" a >&2
 
-# Result since 0.3.0:
+# Result:
 # [exit 0]
 # [instance of NAME: up]

@@ -23,6 +23,6 @@ with (
     time.sleep(3)  # more than the TTL
     print("listed:", bool(client.lookup(NAME).instances))
 
-# Result since 0.4.0:
+# Result:
 # listed: True
 # [exit 0]

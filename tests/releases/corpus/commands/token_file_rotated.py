@@ -24,6 +24,6 @@ with (
     time.sleep(3)  # more than the TTL
     print("listed:", bool(client.lookup(NAME).instances))
 
-# Result since 0.5.0:
+# Result:
 # listed: True
 # [exit 0]

@@ -35,10 +35,3 @@ has_primary() {
 
 # Options for an instance that is listed without waiting for a port.
 NO_PORT=(--url http://127.0.0.1/)
-
-# Remove the instances of primaries that have exited. 0.4.0 and 0.5.0 leave them listed for half a TTL (../client/register_again.py).
-remove_instances() {
-    for instance in "$@"; do
-        artemis unregister "$NAME" "$instance" > /dev/null || true
-    done
-}

@@ -9,6 +9,6 @@ if ignores_sigint job; then kill -USR1 $!; fi
 wait $!
 echo "ended by SIG$(kill -l $?)"
 
-# Result since 0.4.0:
+# Result:
 # ended by SIGINT
 # [exit 0]

@@ -5,6 +5,6 @@ echo 'cat "$1"' > job
 chmod +x job
 artemis lock "$NAME" -- ./job <(echo inherited)
 
-# Result since 0.4.0:
+# Result:
 # inherited
 # [exit 0]

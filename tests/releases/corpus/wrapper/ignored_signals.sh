@@ -4,6 +4,6 @@
 trap '' INT HUP
 artemis lock "$NAME" -- sh -c 'kill -HUP $$; kill -INT $$; echo migrated'
 
-# Result since 0.4.0:
+# Result:
 # migrated
 # [exit 0]

@@ -6,7 +6,7 @@ artemis lock "$NAME" -- bash -c 'trap "kill 0" EXIT; sleep 300 & echo $! > helpe
 echo "exit code $?"
 report helper
 
-# Result since 0.4.0:
+# Result:
 # exit code 143
 # helper has ended
 # [exit 0]

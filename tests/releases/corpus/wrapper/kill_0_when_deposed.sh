@@ -10,9 +10,8 @@ await "! is_running $! || test \$(wc -l < terms) = 2"
 cat terms
 kill $!
 wait
-remove_instances a
 
-# Result since 0.4.0:
+# Result:
 # elected
 # elected
 # [exit 0]

@@ -4,6 +4,6 @@
 artemis lock "$NAME" -- bash -c 'exec > >(sleep 2; cat > output); echo whole'
 cat output
 
-# Result since 0.4.0:
+# Result:
 # whole
 # [exit 0]

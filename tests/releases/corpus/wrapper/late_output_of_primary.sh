@@ -4,8 +4,7 @@
 artemis run "$NAME" --instance a "${NO_PORT[@]}" --primary --ttl 5s -- \
     bash -c '. "$SUPPORT/wrapper.sh"; await has_primary; exec > >(sleep 6; cat > output); echo whole'
 cat output
-remove_instances a
 
-# Result since 0.4.0:
+# Result:
 # whole
 # [exit 0]

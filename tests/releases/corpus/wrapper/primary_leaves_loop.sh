@@ -10,8 +10,7 @@ while has_primary && ((SECONDS < give_up)); do sleep 0.2; done
 if has_primary; then echo "still the primary"; else echo "unlisted"; fi
 kill $!
 wait
-remove_instances a
 
-# Result since 0.4.0:
+# Result:
 # unlisted
 # [exit 0]

@@ -12,7 +12,7 @@ wait $!
 echo "exit code $?"
 report daemon
 
-# Result since 0.4.0:
+# Result:
 # exit code 0
 # daemon runs
 # [exit 0]

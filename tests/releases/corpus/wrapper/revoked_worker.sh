@@ -8,7 +8,7 @@ wait $!
 echo "exit code $?"
 report worker
 
-# Result since 0.4.0:
+# Result:
 # exit code 75
 # worker has ended
 # [exit 0]

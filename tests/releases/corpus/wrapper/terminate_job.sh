@@ -7,6 +7,6 @@ await 'test -e ready'
 kill -TERM -$!
 wait $!
 
-# Result since 0.4.0:
+# Result:
 # clean
 # [exit 143]

@@ -6,7 +6,7 @@ artemis lock "$NAME" -- sh -c '
     artemis kv put "$NAME/done" yes > /dev/null
     exit 7'
 
-# Result since 0.4.0:
+# Result:
 # holds NAME
 # another contender exits with 1
 # [exit 7]

@@ -18,9 +18,10 @@ await 'test -s worker && has_primary'
 report worker
 kill -KILL $second
 artemis run "$NAME" --instance b "${NO_PORT[@]}" --primary -- bash -c '. "$SUPPORT/wrapper.sh"; report worker'
-remove_instances a b
+# The killed candidate could not unregister, so its instance would stay listed until its lease expires.
+artemis unregister "$NAME" b > /dev/null || true
 
-# Result since 0.4.0:
+# Result:
 # worker runs
 # worker has ended
 # [exit 0]
