@@ -15,9 +15,9 @@ import sys
 from importlib.metadata import entry_points
 
 DOCUMENTED_MODULES = {
-    "artemis.client.asgi": ["lifespan"],
-    "artemis.client.exits": ["exit_on_sigterm", "close_at_exit"],
-    "artemis.client.testing": ["registry"],
+    "artemis.client.asgi": ["register", "lifespan"],
+    "artemis.client.gunicorn": ["register"],
+    "artemis.client.testing": ["registry", "MemoryRegistry"],
 }
 CREATED_BY_THE_CLIENT = {"Registration", "AsyncRegistration", "ServiceView"}
 """Classes whose constructors are internal."""
@@ -74,12 +74,13 @@ def client_facts():
         except ModuleNotFoundError:
             continue
         for name in filter(lambda name: hasattr(module, name), names):
-            yield f"client {module_name}.{name}"
             value = getattr(module, name)
+            label = f"{module_name}.{name}".removeprefix("artemis.client.")
+            yield f"client {label}"
             if inspect.isclass(value):
-                yield from class_facts(name, value, client.__all__)
+                yield from class_facts(label, value, client.__all__)
             elif inspect.isfunction(value):
-                yield from signature_facts(name, value)
+                yield from signature_facts(label, value)
 
 
 def run(program, *arguments):
@@ -115,14 +116,10 @@ def command_facts(*command, inherited=()):
 
 
 def setting_facts():
-    """Yield the keys of the configuration file. 0.1.0 cannot print them, and names them like its variables."""
+    """Return the keys of the configuration file."""
     with contextlib.redirect_stderr(io.StringIO()):
-        code, text = run("artemis", "config", "print")
-    if code == 0:
-        keys = re.findall(r"^(?:# *)?\[?([a-z_0-9]+)\b", text, re.MULTILINE)
-    else:
-        keys = set(re.findall(r"\bARTEMIS_([A-Z_0-9]+)", run("artemis-node", "--help")[1])) - {"CONFIG"}
-    return [f"setting {key.lower()}" for key in keys]
+        _, text = run("artemis", "config", "print")
+    return [f"setting {key}" for key in re.findall(r"^(?:# *)?\[?([a-z_0-9]+)\b", text, re.MULTILINE)]
 
 
 if __name__ == "__main__":

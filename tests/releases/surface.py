@@ -62,8 +62,10 @@ def command_facts(results):
 def metric_facts(node):
     facts = set()
     for family in text_string_to_metric_families(node.http.get("/metrics").text):
-        facts.add(f"metric {family.name} is a {family.type}")
-        facts |= {f"metric {family.name} has the label {label}" for each in family.samples for label in each.labels}
+        # The parser strips the suffix of a counter, which the manual and every query have.
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        facts.add(f"metric {name} is a {family.type}")
+        facts |= {f"metric {name} has the label {label}" for each in family.samples for label in each.labels}
     return facts
 
 
@@ -121,15 +123,12 @@ def observe_writes(installation, directory, ports):
     path = ":".join(filter(None, (installation.environment.get("PYTHONPATH"), str(package.parent))))
     filtering = Installation(installation.bin, {"PYTHONPATH": path})
     filtering.declared = installation.declared
-    has_dns = "flag artemis-node --dns-listen" in installation.declared
-    flags = [f"--dns-listen=127.0.0.1:{free_ports(1)[0]}"] if has_dns else []
-    with filtering.node(directory, ports, *flags) as node:
+    with filtering.node(directory, ports, f"--dns-listen=127.0.0.1:{free_ports(1)[0]}") as node:
         writer = Writer(node)
         writer.register(instance("filtered", "shown"), instance("filtered", "hidden", metadata={"draining": "yes"}))
         facts = {"entry point artemis.discovery_filters"} if writer.listed("filtered") == {"shown"} else set()
         writer.changes("orders", 1)
-        if installation.has_command("checks"):
-            _wait_for_a_probe(node)
+        _wait_for_a_probe(node)
         return facts | response_facts(writer.responses) | metric_facts(node)
 
 

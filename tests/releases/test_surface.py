@@ -1,4 +1,4 @@
-"""Nothing that a release offered to programs is gone."""
+"""Nothing that the previous release documented is gone, unless the changelog has an upgrade step for it."""
 
 import re
 import shutil
@@ -7,26 +7,12 @@ import pytest
 
 from jepsen_lite.cluster import free_ports
 from tests.releases import surface
-from tests.releases.installation import Installation
+from tests.releases.installation import WORKING_TREE, Installation, as_cases
 from tests.releases.introspect import signature_facts
-from tools.releases import ROOT, releases
+from tests.releases.removals import name_of, unaccepted
+from tools.releases import ROOT, previous_release
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-ACCEPTED = {
-    "0.1.0": [
-        # Since 0.2.0 the OpenAPI document lists each operation once. The aliases are still compared as routes.
-        r"operation .*",
-        # Removed in 0.2.0, as its changelog says: these buckets were most of a node's series.
-        r"metric artemis_http_request_duration_seconds has the label outcome",
-    ],
-}
-"""By release, patterns of facts that a later release has already dropped. New removals do not belong here."""
-
-
-def unaccepted(release, facts):
-    patterns = ACCEPTED.get(release.version, [])
-    return [fact for fact in facts if not any(re.fullmatch(pattern, fact) for pattern in patterns)]
 
 
 @pytest.fixture(scope="module")
@@ -34,14 +20,15 @@ def current_writes(current, tmp_path_factory):
     return surface.observe_writes(current, tmp_path_factory.mktemp("writes"), free_ports(2))
 
 
-@pytest.mark.ci_sample(2)
 def test_nothing_public_was_removed(comparison, current_writes):
     now = comparison.new.declared | comparison.after.facts | current_writes
     broken = unaccepted(comparison.release, surface.breaks(comparison.old_surface, now))
-    assert not broken, f"{len(broken)} facts of {comparison.release.version} no longer hold:\n" + "\n".join(broken)
+    listing = "\n".join(f"`{name_of(fact)}`: {fact}" for fact in broken)
+    assert not broken, f"restore these, or give the names in backticks an upgrade step in CHANGELOG.md:\n{listing}"
 
 
 @pytest.mark.ci_sample(1)
+@pytest.mark.parametrize("any_comparison", as_cases([previous_release(), WORKING_TREE]), indirect=True)
 def test_every_operation_in_the_openapi_document_of_the_release_is_compared(any_comparison):
     facts = any_comparison.old_surface
     documented = {fact.removeprefix("operation ") for fact in facts if fact.startswith("operation ")}
@@ -52,7 +39,7 @@ def test_every_operation_in_the_openapi_document_of_the_release_is_compared(any_
 
 RENAMES = {
     # Each name is replaced throughout a copy of the product, which removes it wherever it is implemented.
-    "exit_on_sigterm": "client artemis.client.exit_on_sigterm",
+    "exit_on_sigterm": "client exit_on_sigterm",
     "register_all": "client ArtemisClient.register_all",
     "prefer_zone": "client ServiceView.pick takes prefer_zone=",
     "last_error": "client Registration.last_error",
@@ -71,7 +58,7 @@ RENAMES = {
 
 @pytest.fixture(scope="module")
 def planted_breaks(comparisons, tmp_path_factory):
-    directory, comparison = tmp_path_factory.mktemp("planted"), comparisons[releases()[-1]]
+    directory, comparison = tmp_path_factory.mktemp("planted"), comparisons[previous_release()]
     shutil.copytree(ROOT / "artemis", directory / "artemis", ignore=shutil.ignore_patterns("__pycache__"))
     for path in (directory / "artemis").rglob("*.py"):
         text = path.read_text("utf-8")
@@ -84,9 +71,9 @@ def planted_breaks(comparisons, tmp_path_factory):
     return surface.breaks(comparison.old_surface, facts)
 
 
-@pytest.mark.parametrize("fact", RENAMES.values(), ids=lambda fact: f"{releases()[-1].version}-{fact}")
+@pytest.mark.parametrize("fact", RENAMES.values(), ids=lambda fact: f"{previous_release().version}-{fact}")
 def test_a_planted_removal_is_reported(planted_breaks, fact):
-    assert fact in unaccepted(releases()[-1], planted_breaks)
+    assert fact in unaccepted(previous_release(), planted_breaks)
 
 
 @pytest.mark.parametrize(
