@@ -1,7 +1,6 @@
 """Real clusters of earlier releases: stopped members start on this version, and running ones are refused."""
 
 import contextlib
-from itertools import count
 
 import httpx
 import pytest
@@ -68,8 +67,7 @@ def write_everything(writer, service):
 
 def stop_with_tail(cluster, label):
     """Kill all members while only the leader has stored a registration. Return the leader and the instance's id."""
-    for attempt in count():  # on a busy machine, the leader may step down before it gets the request
-        assert attempt < 10
+    for attempt in range(10):  # on a busy machine, the leader may step down before it gets the request
         leader, instance_id = cluster.leader(), f"{label}-{attempt}"
         followers = [name for name in cluster.running() if name != leader]
         for name in followers:
@@ -82,6 +80,7 @@ def stop_with_tail(cluster, label):
             return leader, instance_id
         for name in followers:
             cluster.resume(name)
+    raise AssertionError("no leader has stored the registration")
 
 
 @pytest.mark.parametrize(

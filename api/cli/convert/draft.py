@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -43,14 +43,13 @@ class Draft:
 
     def __init__(self, source: str) -> None:
         self.source = source
-        self.inputs: dict[str, object] = {}
         self.settings: dict[str, ConvertedSetting] = {}
         self.skipped: dict[str, str] = {}
         """The input keys without a counterpart, each with the reason."""
         self.remarks: list[str] = []
         """Things for the operator to check before the first start."""
 
-    def set(self, setting: str, value: object, origin: str, keys: Iterable[str] = ()) -> None:
+    def set(self, setting: str, value: object, origin: str) -> None:
         """Add a setting. Raises ``ConvertError`` if the value is invalid."""
         text = format_value(value)
         try:
@@ -70,7 +69,7 @@ class Draft:
         self.remarks.append(f"advertise = {url} has the name of this machine: check that clients can reach it")
         return url
 
-    def set_membership(self, own: Url, others: Collection[Address], raft_port_offset: int, peers_key: str) -> None:
+    def set_membership(self, own: Url, others: Collection[Address], raft_port_offset: int) -> None:
         """Set this node's id, its addresses and its peers. ``listen`` must already be set.
 
         Files are converted one machine at a time and must all name the same members, so a member's id and Raft port are

@@ -67,7 +67,6 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
     keys = {key: value for key, value in {**given, **own}.items() if value and not key.endswith(f".{host}")}
     if not any(key == "region.id" or key.startswith(SERVICE) for key in keys):
         raise ConvertError(f"{draft.source}: is not a file of a Java server: it has neither region.id nor {SERVICE}…")
-    draft.inputs.update(keys)
     for key, value in keys.items():
         if not value.isascii():
             draft.remarks.append(f"check the value of {key}: it was read as ISO 8859-1, and not as UTF-8")
@@ -92,7 +91,7 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
     if "region" in draft.settings:
         draft.set("any_region", False, "the Java server refused other regions")
     if "zone" in draft.settings:
-        draft.set("any_zone", any(zones), "allow-from-other-zone", OTHER_ZONES)
+        draft.set("any_zone", any(zones), "allow-from-other-zone")
     for key in keys:
         draft.skipped[key] = next(
             (why for part, why in SKIP_REASONS.items() if part in key), "there is no such setting"
@@ -124,8 +123,7 @@ def _convert_rate_limits(draft: Draft, keys: dict[str, str]) -> None:
         if not _pop_boolean(draft, keys, prefix + "enabled", default=True):
             limits.update(dict.fromkeys(operations.values(), LIMIT_MAX))
     if limits:
-        used = [key for key in draft.inputs if ".rate-limiter." in key and key not in keys]
-        draft.set("rate_limits", limits, SERVICE + "….rate-limiter", used)
+        draft.set("rate_limits", limits, SERVICE + "….rate-limiter")
 
 
 def _convert_addresses(
@@ -159,8 +157,8 @@ def _convert_addresses(
         draft.set("zone", listed[own], NODES)
     path = keys.pop("app.path", "").strip("/") or urlsplit(own).path.strip("/")
     if path not in ("", "artemis"):  # /artemis/api/ is always served
-        draft.set("contexts", f"/{path}", "the context path", ["app.path"])
-    draft.set_membership(own, [url.address for url in listed], offset, NODES)
+        draft.set("contexts", f"/{path}", "the context path")
+    draft.set_membership(own, [url.address for url in listed], offset)
 
 
 def _parse_nodes(draft: Draft, nodes: str) -> dict[Url, str]:

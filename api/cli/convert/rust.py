@@ -97,7 +97,7 @@ def _convert_addresses(draft: Draft, keys: dict[str, object], advertise: Url | N
         raise ConvertError(f"{draft.source}: cluster.peers: {exc}") from exc
     if offset is None and peer_port is not None:
         offset = peer_port - listen.port
-    draft.set_membership(advertise or Url(f"http://{listen}"), others, offset or RAFT_PORT_OFFSET, "cluster.peers")
+    draft.set_membership(advertise or Url(f"http://{listen}"), others, offset or RAFT_PORT_OFFSET)
 
 
 def _pop_integer(draft: Draft, keys: dict[str, object], key: str) -> int | None:
