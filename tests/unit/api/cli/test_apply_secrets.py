@@ -134,7 +134,7 @@ def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_wit
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("distinction", [{}, {"name": "b"}, {"failures": 5}])
-def test_without_recorded_variables_a_check_is_recognized_or_refused(site, apply_with_variables, unrecorded, distinction):
+def test_without_its_variables_a_check_is_recognized_or_refused(site, apply_with_variables, unrecorded, distinction):
     write_checks(check("A"), check("B", **distinction))
     apply_with_variables()
     site.assert_matches("-f team")
