@@ -25,7 +25,6 @@ from artemis.api.service.access.read_limits import has_narrowed
 from artemis.api.service.coordination import sessions
 from artemis.api.service.operations import Operation
 from artemis.auth.scopes import ServiceScope
-from artemis.commands import LOG_FORMAT
 from artemis.regions.commands import Confirmation, ImportBatch
 from tests.releases import reads
 from tests.support.http import NOW_MS, snake_instance, snake_key
@@ -127,7 +126,7 @@ MORE_WRITES = [
 
 class World(Site):
     def __init__(self, *, has_twins):
-        super().__init__(LOG_FORMAT)
+        super().__init__()
         for write in MORE_SETUP:
             assert self.send(write).reported == "applied", write
         self._import(at("eu", "orders-remote"))

@@ -13,7 +13,7 @@ import pytest
 
 from artemis.client import ArtemisClient, RetryPolicy
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import RELEASE_FORMATS
+from artemis.upgrade_hold import PREVIOUS_FORMAT
 from jepsen_lite.cluster import HOST, READY_S, free_ports
 from jepsen_lite.waiting import until
 from tests.releases import reads
@@ -158,7 +158,7 @@ def check_history(operator):
 
 def round_trip(operator, load, exporter_port):
     cluster = operator.cluster
-    held_format = RELEASE_FORMATS[operator.version]
+    held_format = PREVIOUS_FORMAT
 
     def upgrade():
         for name in cluster.ids:

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import RELEASE_FORMATS
+from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.releases import reads
@@ -30,8 +30,9 @@ def settings_of(directory, ports):
 
 
 def test_a_hold_can_name_the_release_with_its_format(comparisons):
+    assert PREVIOUS.version == PREVIOUS_RELEASE
     code = "from artemis.commands import LOG_FORMAT; print(LOG_FORMAT)"
-    assert int(comparisons[PREVIOUS].old.run("python", "-c", code).stdout) == RELEASE_FORMATS[PREVIOUS.version]
+    assert int(comparisons[PREVIOUS].old.run("python", "-c", code).stdout) == PREVIOUS_FORMAT
 
 
 def test_the_release_opens_log_backup_and_restored_data(comparisons, current, exporter_port, tmp_path):

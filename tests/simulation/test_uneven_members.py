@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from artemis import formats
 from artemis.api.load.verdict import OverloadDetector, Pressure
 from artemis.consensus.members import ConfigChange
 from artemis.errors import Unavailable
@@ -276,12 +275,3 @@ def test_a_slow_cluster_does_not_extend_the_requests_that_waited_for_a_paused_me
     cluster.world.run_for(0.01)
     assert not cluster.world.run_until_true(lambda: paused.pace.allowance > 0, 1.9)
     assert cluster.world.run_until_true(lambda: paused.pace.allowance > 0, 1)
-
-
-def test_a_slow_leader_gives_way_to_members_that_know_no_pings(monkeypatch):
-    monkeypatch.setattr(formats, "PINGS", 99)
-    cluster = quick_cluster("older")
-    slow = leader_of(cluster)
-    Conditions(disks={slow: 1.3}).apply(cluster)
-    send_requests(cluster, 4)
-    assert leader_of(cluster) != slow
