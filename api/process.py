@@ -124,8 +124,6 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     _make_room_for_log(config)
     if warning := port_mapping_warning(config):
         logger.warning("%s", warning)
-    for warning in live.warnings:
-        logger.warning("%s", warning)
     for weakness in weaknesses(config):
         logger.warning("insecure: %s", weakness)
     for problem in (*secret_warnings(config, live.secrets), *(certificates.problems() if certificates else ())):

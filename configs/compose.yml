@@ -22,9 +22,11 @@ x-member: &member
 x-settings: &settings
   ARTEMIS_PEERS: n1=n1:9080,n2=n2:9080,n3=n3:9080
   ARTEMIS_RAFT_LISTEN: 0.0.0.0:9080
+  # No tokens: the ports are published only on this machine's loopback address.
+  ARTEMIS_ACCESS: warn
   # No secret: only containers of this project reach port 9080.
   ARTEMIS_INSECURE: "true"
-  # For an upgrade that can be rolled back: see docs/upgrading.md. Earlier versions ignore it while it is empty.
+  # For an upgrade that can be rolled back: see docs/upgrading.md.
   ARTEMIS_UPGRADE_HOLD: ${ARTEMIS_UPGRADE_HOLD:-}
 
 services:

@@ -16,17 +16,22 @@ import yaml
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"
 CHART = CONFIGS / "helm" / "artemis"
 FILES = ("members.yaml", "services.yaml")
+CHOOSE_ACCESS = "The members do not start without ARTEMIS_ACCESS. Uncomment both lines; warn requires no tokens."
 HEADER = "# Generated from configs/helm/artemis by `make manifests`.\n"
 
 
 def render(name: str) -> str:
     """Return the content of ``configs/kubernetes/<name>``."""
     command = ["helm", "template", "artemis", str(CHART), "--namespace=artemis", f"--show-only=templates/{name}"]
+    command.append("--set=tokens.access=enforce")
     environment = {**os.environ, "KUBECONFIG": os.devnull}
     text = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
     text = text.replace('  namespace: "artemis"\n', "")  # kustomization.yaml sets it
     # Only Helm reads this annotation. If kubectl owned it, upgrades would conflict after a move to Helm.
     text = re.sub(r"  annotations:\n    artemis/pod-template: .*\n", "", text)
+    # The user has to choose the access mode, so its lines become comments.
+    text = re.sub(r"(?m)^( +)(- \{name: ARTEMIS_TOKEN_FILE)", rf"\1# {CHOOSE_ACCESS}\n\1# \2", text)
+    text = re.sub(r"(?m)^( +)(- \{name: ARTEMIS_ACCESS)", r"\1# \2", text)
     documents = re.split(r"^---\n# Source: .*\n", text, flags=re.MULTILINE)
     return HEADER + "---\n".join(f"{document.strip()}\n" for document in documents if document.strip())
 

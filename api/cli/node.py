@@ -9,10 +9,9 @@ from importlib.metadata import version
 
 import click
 
-from artemis.api.config.sources import LiveSettings, environment_warnings, read
+from artemis.api.config.sources import LiveSettings, read
 from artemis.api.config.table import ConfigError, Setting, advanced_settings, common_settings, settings
 from artemis.api.process import run_node
-from artemis.api.server import logs
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, EXIT_START, EXIT_USAGE, StartError
 
 PROGRAM = "artemis-node"
@@ -66,18 +65,11 @@ def _options() -> list[click.Parameter]:
 
 
 def _run(config_file: str | None, rejoin: bool, **flags: str | bool | None) -> int:
-    warnings = environment_warnings(flags, os.environ, config_file)
-    try:
-        live = LiveSettings(lambda: read(flags, os.environ, config_file), warnings)
-        if rejoin and live.config.raft_listen is None:
-            problem = "without peers and raft_listen, there is no other member to copy the state from"
-            raise ConfigError(f"--rejoin: {problem}")
-        return run_node(live, rejoin=rejoin)
-    except (ConfigError, StartError):
-        if not logs.is_configured():  # otherwise the node has logged them
-            for warning in warnings:
-                print(f"{PROGRAM}: warning: {warning}", file=sys.stderr)  # noqa: T201
-        raise
+    live = LiveSettings(lambda: read(flags, os.environ, config_file))
+    if rejoin and live.config.raft_listen is None:
+        problem = "without peers and raft_listen, there is no other member to copy the state from"
+        raise ConfigError(f"--rejoin: {problem}")
+    return run_node(live, rejoin=rejoin)
 
 
 def command() -> click.Command:

@@ -36,6 +36,25 @@ def check(config: Config, given: Mapping[str, ExplicitValue]) -> None:
             raise ConfigError(f"{named}: {rule}")
 
 
+def check_data_dir(given: Mapping[str, ExplicitValue]) -> None:
+    """Raise ``ConfigError`` if a file names an empty ``data_dir``, although the image's directory has a member's data.
+
+    The node would otherwise start a new, empty cluster. A variable or a flag has always overridden the image.
+    """
+    chosen = given.get("data_dir")
+    if chosen is None or chosen.image_default is None:
+        return
+    if _has_journal(chosen.image_default) and not _has_journal(chosen.value):
+        raise ConfigError(
+            f"{chosen.source} = {chosen.text}: {chosen.value.absolute()} has no data, but the image's default directory"
+            f" {chosen.image_default} has. Set data_dir to that, or move its files. To start empty, remove them"
+        )
+
+
+def _has_journal(data_dir: Path) -> bool:
+    return any(data_dir.glob("journal-*"))
+
+
 def _membership_rules(config: Config, given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:
     node_id, peers, own = config.node_id, config.peers, config.raft_listen
     yield "node_id", node_id in peers, f"must be one of the peers: {', '.join(peers)}"

@@ -6,14 +6,14 @@ import difflib
 import json
 import re
 import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from artemis.api.config.addresses import Url
 from artemis.api.config.machine import this_machine
 from artemis.api.config.permissions import read_failure
-from artemis.api.config.rules import check, read_secrets
+from artemis.api.config.rules import check, check_data_dir, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
 from artemis.text_files import decode_text, env_file_warning
@@ -29,17 +29,29 @@ def read(
 ) -> dict[str, ExplicitValue]:
     """Return the explicitly set values by key. Raises ``ConfigError`` for the first invalid one.
 
-    Flags override the environment, which overrides the file. A flag whose value is None was not given. ``config_file``
-    overrides ``ARTEMIS_CONFIG``.
+    Flags override the environment, which overrides the file, which overrides the defaults of the container image. A
+    flag whose value is None was not given. ``config_file`` overrides ``ARTEMIS_CONFIG``.
     """
     path = config_file or environ.get(ENV_PREFIX + "CONFIG")
-    given = dict(_from_file(Path(path))) if path else {}
-    given.update(_from_environment(environ))
+    if path and not config_file:
+        _check_variable(ENV_PREFIX + "CONFIG", path)
+    in_file = dict(_from_file(Path(path))) if path else {}
+    of_image = dict(_from_environment(environ, IMAGE_PREFIX))
+    if "data_dir" in in_file and "data_dir" in of_image:
+        in_file["data_dir"] = in_file["data_dir"]._replace(image_default=of_image["data_dir"].value)
+    given = of_image | in_file
+    others = {name: value for name, value in environ.items() if not name.startswith(IMAGE_PREFIX)}
+    given.update(_from_environment(others, ENV_PREFIX))
     for key, value in flags.items():
         if value is None:
             continue
         text = str(value).lower() if isinstance(value, bool) else value
         given[key] = _parse(settings()[key].flag, key, text, quote(text), is_text=True)
+    if of_image and "access" not in given:
+        raise ConfigError(
+            "access is not set, and the image has no default: set ARTEMIS_ACCESS to enforce, which requires tokens, or"
+            " to warn, which lets anyone who can reach this node read and change everything"
+        )
     return given
 
 
@@ -70,32 +82,15 @@ def _derive_limits(chosen: dict[str, Any]) -> None:
     chosen.setdefault("held_bytes_max", machine.held_bytes_max(connections_max, readers=readers, tls=tls))
 
 
-def warnings_of(given: Mapping[str, ExplicitValue]) -> list[str]:
-    """The warnings about values that are valid, but may not be what was meant."""
-    return [warning for item in given.values() for warning in item.warnings]
-
-
-def environment_warnings(
-    flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None
-) -> list[str]:
-    """Return warnings about the environment variables that ``read`` uses with these arguments.
-
-    The warnings may also explain an error that ``read`` raises.
-    """
-    values = {} if config_file else {ENV_PREFIX + "CONFIG": environ.get(ENV_PREFIX + "CONFIG", "")}
-    for key, setting in settings().items():
-        if flags.get(key) is None:
-            value = environ.get(setting.env, "")
-            values[setting.env] = value.strip() if setting.is_list else value
-    return [warning for name, value in values.items() if (warning := env_file_warning(name, value))]
-
-
 def _parse(source: str, key: str, value: object, text: str, *, is_text: bool) -> ExplicitValue:
     try:
         return ExplicitValue(settings()[key].read(value, is_text=is_text), source, text)
     except ValueError as exc:
         raise ConfigError(f"{source} = {text}: {exc}") from exc
 
+
+IMAGE_PREFIX = ENV_PREFIX + "IMAGE_"
+"""Begins the variables in which the Dockerfile gives its defaults. Ordinary ones would override a mounted file."""
 
 DEFAULT_AUDIT_LINE = 'audit_file = "-"  # unless another line sets it'
 _NON_SETTINGS = frozenset(
@@ -109,19 +104,26 @@ _KUBERNETES_LINK = re.compile(
 """Kubernetes sets such variables in every pod if there is a service ``artemis`` or ``artemis-…``."""
 
 
-def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, ExplicitValue]]:
-    """Yield the non-empty ``ARTEMIS_`` variables.
+def _from_environment(environ: Mapping[str, str], prefix: str) -> Iterator[tuple[str, ExplicitValue]]:
+    """Yield the non-empty variables that begin with ``prefix``.
 
     An unknown name is an error: a misspelled ``ARTEMIS_PEERS`` would otherwise start several one-node clusters.
     """
-    keys = {setting.env: key for key, setting in settings().items()}
+    keys = {prefix + key.upper(): key for key in settings()}
     for name, value in sorted(environ.items()):
-        if not name.startswith(ENV_PREFIX) or name in _NON_SETTINGS or not value:
+        if not name.startswith(prefix) or name in _NON_SETTINGS or not value:
             continue
         if name in keys:
+            _check_variable(name, value.strip() if settings()[keys[name]].is_list else value)
             yield keys[name], _parse(name, keys[name], value, quote(value), is_text=True)
         elif not _KUBERNETES_LINK.fullmatch(name.removeprefix(ENV_PREFIX)):
             raise ConfigError(f"{name} = {quote(value)}: unknown setting{_suggestion(name, list(keys))}")
+
+
+def _check_variable(name: str, value: str) -> None:
+    """Refuse what an env file has left in a variable. It would name another directory, zone or cluster."""
+    if problem := env_file_warning(name, value):
+        raise ConfigError(f"{problem}. If you mean this value, give it as a flag or in a settings file")
 
 
 def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
@@ -134,13 +136,13 @@ def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
         raise ConfigError(f"{path}: is not TOML: {quote(str(exc))}{_duplicate_advice(exc)}") from exc
     except ValueError as exc:
         raise ConfigError(f"{path}: {quote(str(exc))}") from exc
-    warnings = _check_placement(path, content, document)
+    _check_placement(path, content, document)
     for key, value in _flatten_tables(document):
         source = f"{path}: {quote(key)}"
         text = quote(json.dumps(value, ensure_ascii=False, default=str))  # text keeps its quotes: "5" is not 5
         if key not in settings():
             raise ConfigError(f"{source} = {text}: unknown setting{_suggestion(key, list(settings()))}")
-        yield key, _parse(source, key, value, text, is_text=False)._replace(warnings=warnings.get(key, ()))
+        yield key, _parse(source, key, value, text, is_text=False)
 
 
 def _without_overridden_default(content: str) -> str:
@@ -162,14 +164,11 @@ _PLACES = ("region", "zone")
 """Settings whose names are also usual keys of metadata."""
 
 
-def _check_placement(path: Path, content: str, document: Mapping[str, object]) -> dict[str, tuple[str, ...]]:
-    """Find top-level settings that were appended below a ``[table]`` header, and so became part of that table.
+def _check_placement(path: Path, content: str, document: Mapping[str, object]) -> None:
+    """Raise ``ConfigError`` for a setting that was appended below a ``[table]`` header, and so is part of that table.
 
-    Raises ``ConfigError`` if the entry is invalid in that table. A valid entry may be intended (``[peers]`` can have a
-    member named ``probe_listen``), and such files must keep loading, so it only gets a warning. Returns the warnings by
-    table.
+    ``access = "enforce"`` would otherwise become metadata, and leave the node open.
     """
-    warnings: dict[str, tuple[str, ...]] = {}
     headers = _TABLE_HEADER.findall(content)
     for table in headers:
         entries = document.get(table)
@@ -189,11 +188,10 @@ def _check_placement(path: Path, content: str, document: Mapping[str, object]) -
                 continue
             problem = f"{path}: {quote(name)} is below the line [{table}], so it is part of that table"
             advice = f"move it above the line [{headers[0]}]"
-            if not fits_table:
-                suggestion = "" if name in settings() else _suggestion(name, list(settings()))
-                raise ConfigError(f"{problem}; {advice}{suggestion}")
-            warnings[table] = (*warnings.get(table, ()), f"{problem}; if you mean the setting, {advice}")
-    return warnings
+            if fits_table:
+                raise ConfigError(f"{problem}; {advice}. If you mean an entry, write the table with dotted keys")
+            suggestion = "" if name in settings() else _suggestion(name, list(settings()))
+            raise ConfigError(f"{problem}; {advice}{suggestion}")
 
 
 def _accepts(key: str, value: object) -> bool:
@@ -240,20 +238,13 @@ class ReloadResult(NamedTuple):
 class LiveSettings:
     """The settings in effect for a running node."""
 
-    def __init__(self, read: Callable[[], Mapping[str, ExplicitValue]], warnings: Sequence[str] = ()) -> None:
-        """``read`` reads all sources. Raises ``ConfigError``, also for an invalid secret file.
-
-        ``warnings`` concern the sources themselves, such as environment variables, rather than a setting's value.
-        """
-        self._source_warnings = warnings
+    def __init__(self, read: Callable[[], Mapping[str, ExplicitValue]]) -> None:
+        """``read`` reads all sources. Raises ``ConfigError``, also for an invalid secret file."""
         self._read = read
         self._given = read()
         self.config = complete(self._given)
+        check_data_dir(self._given)
         self.secrets = read_secrets(self.config)
-
-    @property
-    def warnings(self) -> list[str]:
-        return [*self._source_warnings, *warnings_of(self._given)]
 
     def reload(self, validate: Callable[[Config], None] = lambda _: None) -> ReloadResult:
         """Apply the settings that can change while the node runs.

@@ -92,8 +92,8 @@ class ExplicitValue(NamedTuple):
     source: str
     """The flag, the environment variable, or the file and key."""
     text: str
-    warnings: tuple[str, ...] = ()
-    """Why the value, although valid, may not be what was meant."""
+    image_default: Any = None
+    """The default of the container image that this value from a file has replaced."""
 
 
 class Setting(NamedTuple):

@@ -74,11 +74,6 @@ def _format_warning(formatter: logging.Formatter, message: str) -> str:
     return formatter.format(logging.makeLogRecord({"name": __name__, "levelname": "WARNING", "msg": message}))
 
 
-def is_configured() -> bool:
-    """Whether ``configure`` has been called."""
-    return any(isinstance(handler, _Recent) for handler in logging.getLogger().handlers)
-
-
 def configure(level: str, style: str) -> None:
     """Log to stderr, without blocking. ``level``: minimum log level. ``style``: ``text`` or ``json``."""
     formatter = JsonFormatter() if style == "json" else TextFormatter()

@@ -1,5 +1,5 @@
 # Three members, each on a machine of its own: the defaults of the Helm chart (docs/kubernetes.md).
-# Set your image below, then:
+# Set your image below, and choose ARTEMIS_ACCESS in members.yaml. Then:
 #
 #     kubectl create namespace artemis
 #     kubectl -n artemis create secret generic artemis --from-literal=secret="$(head -c 32 /dev/urandom | base64)"

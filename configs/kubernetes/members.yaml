@@ -49,6 +49,9 @@ spec:
             - {name: ARTEMIS_RAFT_LISTEN, value: "0.0.0.0:9080"}
             - {name: ARTEMIS_ADVERTISE, value: "http://$(ARTEMIS_NODE_ID).artemis-members.$(NAMESPACE).svc:8080"}
             - {name: ARTEMIS_SECRET_FILE, value: "/etc/artemis/secret"}
+            # The members do not start without ARTEMIS_ACCESS. Uncomment both lines; warn requires no tokens.
+            # - {name: ARTEMIS_TOKEN_FILE, value: /data/node/admin-token}
+            # - {name: ARTEMIS_ACCESS, value: "enforce"}
           ports:
             - {name: http, containerPort: 8080}
             - {name: probes, containerPort: 8081}

@@ -8,7 +8,9 @@ x-application: &application
 services:
   registry:
     build: {context: ../.., dockerfile: Dockerfile}
-    environment: {ARTEMIS_ADVERTISE: "http://registry:8080"}
+    environment:
+      ARTEMIS_ADVERTISE: http://registry:8080
+      ARTEMIS_ACCESS: warn  # no tokens: only the containers of this project reach it
   orders:
     <<: *application
     deploy: {replicas: 2}

@@ -41,10 +41,16 @@ EVERYTHING = {
 }
 
 
+def with_access(values):
+    """The chart has no default for ``tokens.access``. Most tests need no tokens."""
+    values = values or {}
+    return values | {"tokens": {"access": "warn", **(values.get("tokens") or {})}}
+
+
 def helm(namespace, verb, values=None, *flags, chart=CHART):
     """Run ``helm install``, ``upgrade`` or ``template`` for the release ``artemis``."""
     path = namespace.plane.directory / "values.json"
-    path.write_text(json.dumps(values or {}))
+    path.write_text(json.dumps((values or {}) if "--reuse-values" in flags else with_access(values)))
     return namespace.plane.run("helm", verb, "artemis", chart, f"--namespace={namespace}", f"--values={path}", *flags)
 
 
@@ -52,7 +58,7 @@ def template(values=None, *flags, chart=CHART):
     """Run ``helm template`` for the namespace ``registry``, without a cluster."""
     command = ["helm", "template", "artemis", chart, "--namespace=registry", "--values=-", *flags]
     environment = {"PATH": os.environ["PATH"], "KUBECONFIG": os.devnull, "HOME": "/nonexistent"}
-    text = yaml.safe_dump(values or {})
+    text = yaml.safe_dump(with_access(values))
     return subprocess.run(command, input=text, env=environment, capture_output=True, text=True, check=False)
 
 

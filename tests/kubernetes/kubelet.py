@@ -23,7 +23,7 @@ import httpx
 
 from jepsen_lite.process import NodeProcess
 from tests.kubernetes.workloads import NODE
-from tests.support.image import image_environment
+from tests.support.image import DOCKERFILE, image_environment
 
 BIN = Path(sys.executable).parent
 UNSHARE = ("unshare", "--user", "--map-root-user", "--mount")
@@ -44,14 +44,14 @@ def expand(text, variables):
     return re.sub(r"\$\$|\$\((\w+)\)", lambda match: variables.get(match[1], match[0]) if match[1] else "$", text)
 
 
-def environment_of(container, fields):
+def environment_of(container, fields, dockerfile=DOCKERFILE):
     """Return the variables of a container. ``fields`` has the values of the downward API."""
     variables = {}
     for each in container.get("env", ()):
         is_literal = "value" in each
         value = expand(each["value"], variables) if is_literal else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
         variables[each["name"]] = value
-    return image_environment() | variables
+    return image_environment(dockerfile) | variables
 
 
 @dataclass
@@ -152,7 +152,9 @@ class Kubelet:
             if mount["name"] in volumes
         }
         fields = {"metadata.name": name, "metadata.namespace": self.namespace.name, "status.podIP": ip}
-        variables = environment_of(container, fields)
+        release_programs = self.programs.get(container["image"])
+        dockerfile = DOCKERFILE if release_programs is None else release_programs.with_name("source") / "Dockerfile"
+        variables = environment_of(container, fields, dockerfile)
         del variables["PATH"]
         program, *arguments = [*container.get("command", ["artemis-node"]), *container.get("args", ())]
         arguments = [(replace or {}).get(each, expand(each, variables)) for each in arguments]

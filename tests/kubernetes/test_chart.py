@@ -31,9 +31,12 @@ def test_the_plain_manifests_are_those_of_the_chart(name):
     assert (manifests.CONFIGS / "kubernetes" / name).read_text("utf-8") == manifests.render(name), "make manifests"
 
 
-def test_the_plain_manifests_have_every_object_of_the_chart(anywhere):
-    built = succeeds(anywhere.plane.run("kubectl", "kustomize", manifests.CONFIGS / "kubernetes"))
-    rendered = succeeds(helm(anywhere, "template", {"image": {"repository": "registry.example/artemis"}}))
+def test_the_plain_manifests_have_every_object_of_the_chart(anywhere, tmp_path):
+    members = shutil.copytree(manifests.CONFIGS / "kubernetes", tmp_path / "manifests") / "members.yaml"
+    members.write_text(members.read_text().replace("# - {name", "- {name"))  # chooses the access mode
+    built = succeeds(anywhere.plane.run("kubectl", "kustomize", members.parent))
+    values = {"image": {"repository": "registry.example/artemis"}, "tokens": {"access": "enforce"}}
+    rendered = succeeds(helm(anywhere, "template", values))
     plain, chart = (list(yaml.safe_load_all(text)) for text in (built, rendered))
     for each in (*plain, *chart):
         del each["metadata"]["namespace"]
@@ -44,7 +47,7 @@ def test_the_plain_manifests_have_every_object_of_the_chart(anywhere):
 
 def test_the_chart_passes_lint(plane, tmp_path):
     (tmp_path / "values.json").write_text(json.dumps({**EVERYTHING, "serviceMonitor": {"enabled": True}}))
-    for flags in ((), (f"--values={tmp_path / 'values.json'}",)):
+    for flags in (("--set=tokens.access=warn",), (f"--values={tmp_path / 'values.json'}",)):
         succeeds(plane.run("helm", "lint", "--strict", manifests.CHART, *flags))
 
 

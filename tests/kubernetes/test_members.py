@@ -16,7 +16,7 @@ import pytest
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.protocols.admin.status import VERSION
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import RELEASE_FORMATS
+from artemis.upgrade_hold import PREVIOUS_FORMAT
 from jepsen_lite.waiting import until
 from tests.kubernetes import kubelet as pods
 from tests.kubernetes.helm import helm, refusal, released_configs, succeeds
@@ -174,7 +174,7 @@ def test_the_manual_upgrades_with_a_hold_rolls_back_and_finalizes(plane, namespa
         until(observed, equals={(version, log_format)})
 
     release = previous_release()
-    held_format = RELEASE_FORMATS[release.version]
+    held_format = PREVIOUS_FORMAT
     kubelet.programs[f"artemis:{release.version}"] = release.install()
     writes = Writes(kubelet)
     chart = released_configs(release, tmp_path / "released") / "helm" / "artemis"
@@ -295,7 +295,8 @@ def test_with_tls_and_tokens_a_pod_is_found_in_dns(plane, new_namespace, namespa
     }
     notes = succeeds(helm(namespace, "install", values))
     kubelet.settle(3)
-    _, token = run_printed_commands(kubelet, notes)
+    _members, operator_token, token = run_printed_commands(kubelet, notes)
+    assert operator_token.strip()
     namespace.secret("token", {"token": token.encode()})
     succeeds(helm(namespace, "upgrade", {**values, "sync": {**values["sync"], "tokenSecret": "token"}}))
     shop.service("orders")

@@ -51,7 +51,7 @@ def test_an_empty_section_or_value_means_its_defaults():
 
     expected = rendered()
     for depth in range(3):
-        assert rendered(emptied(DEFAULTS, depth)) == expected
+        assert rendered(emptied(DEFAULTS, depth), "--set=tokens.access=warn") == expected
     assert THE_SYNC in rendered({"sync": {**SYNC, "export": None, "resources": None}})
     assert "limits" not in pod_of(rendered({"resources": {"limits": None}}))["containers"][0]["resources"]
 
@@ -63,7 +63,7 @@ def test_the_chart_works_as_a_dependency(tmp_path):
     parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
     (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
     (tmp_path / "values.yaml").write_text("artemis: {enabled: true, dns: null}\nglobal: {team: shop}")
-    assert rendered({"artemis": {"tls": None}}, chart=tmp_path) == rendered()
+    assert rendered({"artemis": {"tls": None, "tokens": {"access": "warn"}}}, chart=tmp_path) == rendered()
     assert rendered({"artemis": {"enabled": False}}, chart=tmp_path) == {}
 
 
@@ -271,3 +271,13 @@ def test_workers_that_fit_the_memory_limit_are_accepted(limit):
 @pytest.mark.parametrize("settings", [{"backup_dir": "/data/backups", "audit_file": "-"}, {"backup_dir": "backups"}])
 def test_paths_on_the_data_volume_are_accepted(settings):
     succeeds(template({"settings": settings}))
+
+
+def test_the_chart_has_no_default_access_mode_and_passes_the_chosen_one():
+    assert "tokens.access has no default" in refusal(template({"tokens": {"access": ""}}))
+    assert "tokens.access has no default" in refusal(template({"tokens": {"access": None}}))
+    for mode in ("warn", "enforce"):
+        (container,) = pod_of(rendered({"tokens": {"access": mode}}))["containers"]
+        assert {"name": "ARTEMIS_ACCESS", "value": mode} in container["env"]
+    only_sync = {"sync": {**SYNC, "externalServers": ["http://registry:8080"]}, "tokens": {"access": ""}}
+    assert THE_SYNC in rendered(only_sync)

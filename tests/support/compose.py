@@ -53,6 +53,6 @@ class Compose:
         for number in range(len(self.replicas[name]) + 1, count + 1):
             host_name = name if count == 1 else f"{name}-{number}"
             environment = image_environment(dockerfile) | service["environment"]
-            if "ARTEMIS_DATA_DIR" in environment:
-                environment["ARTEMIS_DATA_DIR"] = str(self._network.directory / host_name / "data")
+            if "ARTEMIS_IMAGE_DATA_DIR" in environment:
+                environment["ARTEMIS_IMAGE_DATA_DIR"] = str(self._network.directory / host_name / "data")
             self.replicas[name].append(self._network.run(command, environment, name=host_name, directory=self._folder))

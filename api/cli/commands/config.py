@@ -44,13 +44,13 @@ def check(file: Path | None, config_file: Path | None) -> None:
     Example: artemis config check /etc/artemis/member.toml
     """
     require_extra("server", "config check")
-    from artemis.api.config.rules import port_mapping_warning, read_secrets, secret_warnings, weaknesses
-    from artemis.api.config.sources import warnings_of
+    from artemis.api.config.rules import check_data_dir, port_mapping_warning, read_secrets, secret_warnings, weaknesses
     from artemis.api.config.table import ConfigError
     from artemis.api.config.tls import load_certificates, read_check_cas
 
     found, given = _read(file, config_file)
     try:
+        check_data_dir(given)
         secrets = read_secrets(found)
         read_check_cas(found)
         certificates = load_certificates(found)
@@ -59,7 +59,6 @@ def check(file: Path | None, config_file: Path | None) -> None:
     others = [f"{name}={address}" for name, address in found.peers.items() if name != found.node_id]
     size = f"a member of {found.cluster_name} with {', '.join(others)}" if others else "a single-node cluster"
     open_to = [*weaknesses(found), *secret_warnings(found, secrets), *(certificates.problems() if certificates else ())]
-    open_to += warnings_of(given)
     if warning := port_mapping_warning(found):
         open_to.append(warning)
     lines = [
@@ -149,15 +148,13 @@ def _certificate_error(found: Mapping[str, Any]) -> CommandError | None:
 
 def _read(file: Path | None, config_file: Path | None) -> tuple[Config, Mapping[str, ExplicitValue]]:
     """Return the complete configuration and the settings that were set explicitly. Raises ``CommandError``."""
-    from artemis.api.config.sources import complete, environment_warnings, read
+    from artemis.api.config.sources import complete, read
     from artemis.api.config.table import ConfigError
 
     if file and config_file and file != config_file:
         raise click.UsageError("give either FILE or --config")
     file = file or config_file
     path = None if file is None else str(file)
-    for warning in environment_warnings({}, os.environ, path):
-        warn(warning)
     try:
         given = read({}, os.environ, path)
         return complete(given), given

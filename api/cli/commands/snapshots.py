@@ -115,13 +115,11 @@ def restore(file: str, replace: bool, settings: tuple[str, ...]) -> None:
 def load_node_config(settings: tuple[str, ...]) -> Config:
     """Load a member's configuration from ``artemis-node`` flags and the environment."""
     from artemis.api.cli import node
-    from artemis.api.config.sources import environment_warnings, load
+    from artemis.api.config.sources import load
     from artemis.api.config.table import ConfigError
 
     flags = node.command().make_context(node.PROGRAM, list(settings)).params
     file, _ = flags.pop("config_file"), flags.pop("rejoin")
-    for warning in environment_warnings(flags, os.environ, file):
-        warn(warning)
     try:
         return load(flags, os.environ, file)
     except ConfigError as exc:

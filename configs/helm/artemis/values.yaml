@@ -85,7 +85,7 @@ tls:
   clientCertificates: ignored  # ignored, accepted or required
 
 tokens:
-  access: warn  # "enforce" refuses clients without a token
+  access: ""  # required: enforce refuses clients without a token, and warn lets anyone read and change everything
   anonymousRead: []  # networks, such as 10.0.0.0/8
   anonymousRegister: []
 

@@ -76,7 +76,7 @@ def test_the_members_in_kubernetes_find_each_other() -> None:
     configs = []
     for pod in names:
         given = {"metadata.name": pod, "metadata.namespace": "artemis"}
-        environ = image_environment()
+        environ = image_environment() | {"ARTEMIS_ACCESS": "enforce"}
         for each in container["env"]:
             value = each["value"] if "value" in each else given[each["valueFrom"]["fieldRef"]["fieldPath"]]
             environ[each["name"]] = re.sub(r"\$\((\w+)\)", r"{\1}", value).format_map(environ)
@@ -201,7 +201,7 @@ def test_the_steps_of_the_dockerfile_make_a_node_that_passes_its_health_check(
 
     listen, probes = free_ports(2)
     environ = {key: inside(value).replace("$PATH", os.environ["PATH"]) for key, value in image_environment().items()}
-    environ["ARTEMIS_ADVERTISE"] = "http://localhost:8080"
+    environ |= {"ARTEMIS_ADVERTISE": "http://localhost:8080", "ARTEMIS_ACCESS": "enforce"}
     (start,) = (json.loads(rest) for name, rest in steps if name == "ENTRYPOINT")
     environ |= {"ARTEMIS_LISTEN": f"127.0.0.1:{listen}", "ARTEMIS_PROBE_LISTEN": f"127.0.0.1:{probes}"}
     program = shutil.which(start[0], path=environ["PATH"])

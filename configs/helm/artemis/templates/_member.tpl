@@ -89,9 +89,7 @@ spec:
         {{- if and .Values.backup.enabled (not $settings.backup_dir) }}
           {{- $_ := set $settings "backup_dir" "/backup" }}
         {{- end }}
-        {{- if ne .Values.tokens.access "warn" }}
-          {{- $_ := set $settings "access" .Values.tokens.access }}
-        {{- end }}
+        {{- $_ := set $settings "access" .Values.tokens.access }}
         {{- with .Values.tokens.anonymousRead }}{{ $_ := set $settings "anonymous_read" . }}{{ end }}
         {{- with .Values.tokens.anonymousRegister }}{{ $_ := set $settings "anonymous_register" . }}{{ end }}
         {{- if $tls.existingSecret }}

@@ -3,6 +3,9 @@
 {{- if not .Values.enabled -}}
   {{- fail "enabled=false works only in a chart that depends on this one, with `condition: artemis.enabled`" -}}
 {{- end -}}
+{{- if not (or .Values.tokens.access .Values.sync.externalServers) -}}
+  {{- fail "tokens.access has no default. Set it to enforce, which requires tokens, or to warn, which lets anyone who can reach the members read and change everything. If you upgrade and have never set it, the members use warn" -}}
+{{- end -}}
 {{- $owners := dict
   "node_id" "name" "peers" "replicas" "advertise" "advertise" "secret_file" "secretKeys" "data_dir" "storage"
   "listen" "service" "raft_listen" "service" "probe_listen" "service" "auto_rejoin" "storage" "read_replica" "replicas"

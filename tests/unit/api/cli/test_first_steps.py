@@ -104,21 +104,8 @@ def test_a_setting_below_any_table_is_reported_with_the_place_where_it_belongs(t
     path = tmp_path / "member.toml"
     assert settings_in(path, f"[{table}]  # a comment\n{TABLES[table]}\n")
     told = rf"{line.split()[0]} is below the line \[{table}\].* above the line \[{table}"
-    # These are valid entries too, so the file still loads.
-    if (table == "consul_node_meta" and '"' in line) or (table == "peers" and "listen" in line):
-        assert line.split()[0] in settings_in(path, line)[table]
-        (warning,) = sources.warnings_of(sources.read({}, {}, str(path)))
-        assert re.search(told, warning)
-    else:
-        with pytest.raises(ConfigError, match=told):
-            settings_in(path, line)
-
-
-def test_the_check_of_a_file_shows_the_warning_about_a_misplaced_setting(artemis, tmp_path):
-    path = tmp_path / "member.toml"
-    path.write_text('[consul_node_meta]\naccess = "enforce"\n')
-    done = artemis(f"config check {path}")
-    assert (done.code, f"warning: {path}: access is below the line" in done.out) == (0, True)
+    with pytest.raises(ConfigError, match=told):
+        settings_in(path, line)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +129,7 @@ def test_entries_of_a_table_may_have_the_names_of_settings(tmp_path):
     text = 'peers.listen = "127.0.0.1:1"\n[consul_node_meta]\nzone = "a"\nregion = "eu"\nreaders = "many"'
     found = settings_in(tmp_path / "member.toml", text)
     assert (list(found["peers"]), list(found["consul_node_meta"])) == (["listen"], ["zone", "region", "readers"])
-    assert not sources.warnings_of(sources.read({}, {}, str(tmp_path / "member.toml")))
+    assert "access" in settings_in(tmp_path / "dotted.toml", 'consul_node_meta.access = "enforce"')["consul_node_meta"]
 
 
 # Several servers

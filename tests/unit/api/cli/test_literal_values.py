@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from artemis.api.cli import node, tools
-from artemis.api.config.sources import environment_warnings
-from artemis.api.server import logs
+from artemis.api.config.sources import load
 from artemis.client import variables
 from artemis.client.environment import client_arguments
 from artemis.client.local_instances import local_instance
@@ -72,7 +71,6 @@ def test_apply_warns_once_for_each_variable(site, monkeypatch):
         ("ARTEMIS_ZONE", '"a"', "register orders o1 --port 80", 1),
         ("ARTEMIS_ZONE", '"a"', "register orders o1 --port 80 --zone b", 0),
         ("ARTEMIS_ZONE", '"a"', "register orders o1 --port 80 --quiet", 0),
-        ("ARTEMIS_ZONE", '"a"', "config check", 1),
         ("ARTEMIS_TOKEN_FILE", "token\r", "kv list", 1),
         ("ARTEMIS_TOKEN_FILE", "token\r", "checks", 1),
         ("ARTEMIS_TOKEN_FILE", "token\r", "kv list --token-file other", 0),
@@ -91,27 +89,18 @@ def test_the_bridge_warns_of_its_password(monkeypatch, capsys):
     assert "warning: ARTEMIS_OLD_PASSWORD has surrounding quotes" in capsys.readouterr().err
 
 
-def test_the_node_gets_warnings_only_for_what_enters_a_setting():
-    environ = {"ARTEMIS_DATA_DIR": "d\r", "ARTEMIS_SECRET_FILE": "s\r", "ARTEMIS_ZONE": '"a"', "ARTEMIS_REGION": "'r'"}
-    assert [each.split()[0] for each in environment_warnings({"zone": "b", "region": None}, environ)] == [
-        "ARTEMIS_DATA_DIR",
-        "ARTEMIS_REGION",
-    ]
-
-
-def test_the_node_has_the_warning_for_its_log(monkeypatch):
-    logged = []
-    monkeypatch.setattr(node, "run_node", lambda live, rejoin: logged.append((live.config.data_dir, *live.warnings)))
-    monkeypatch.setenv("ARTEMIS_DATA_DIR", "data\r")
-    assert node.main([]) == 0
-    assert logged == [(Path("data\r"), env_file_warning("ARTEMIS_DATA_DIR", "\r"))]
-
-
-def test_a_node_that_fails_before_it_logs_prints_the_warning(monkeypatch, capsys):
-    monkeypatch.setattr(logs, "is_configured", lambda: False)
-    monkeypatch.setenv("ARTEMIS_CONFIG", "node.toml\r")
+@pytest.mark.parametrize(
+    ("name", "value"), [("ARTEMIS_DATA_DIR", "data\r"), ("ARTEMIS_ZONE", '"a"'), ("ARTEMIS_CONFIG", "node.toml\r")]
+)
+def test_the_node_refuses_a_variable_with_the_syntax_of_an_env_file(monkeypatch, capsys, name, value):
+    monkeypatch.setenv(name, value)
     assert node.main([]) == 2
-    assert capsys.readouterr().err.startswith("artemis-node: warning: ARTEMIS_CONFIG has a carriage return")
+    assert env_file_warning(name, value) in capsys.readouterr().err
+
+
+def test_the_node_accepts_such_a_value_as_a_flag_and_after_a_list():
+    config = load({"zone": '"a"'}, {"ARTEMIS_SECRET_FILE": "secret\r"})
+    assert (config.http.zone_id, config.secret_file) == ('"a"', (Path("secret"),))
 
 
 def test_the_client_logs_each_variable_that_it_uses_once(monkeypatch, caplog):
