@@ -1,7 +1,7 @@
 """Which facts of the previous release (``surface.py``) this version may break.
 
 A name of the client that the release's manual does not show may go. Everything else is documented by the manual's
-generated pages, and may go only if its name stands in backticks in this version's upgrade steps in ``CHANGELOG.md``.
+generated pages, and may go only if this version's upgrade steps in ``CHANGELOG.md`` list it in a table of removals.
 """
 
 import re
@@ -53,10 +53,15 @@ def is_documented(fact, words):
 
 
 def names_in_upgrade_steps(changelog, version):
-    """Return the texts in backticks in the subsection "Upgrade steps" of a version."""
+    """Return the names in backticks in the column "removed" of the subsection "Upgrade steps" of a version.
+
+    The other steps name many things that stay, and must not excuse their removal.
+    """
     section = _section(changelog, "##", version)
     steps = _section(section, "###", "Upgrade steps")
-    return set(re.findall(r"`([^`\n]+)`", steps))
+    tables = re.findall(r"(?m)^\| removed \|.*\n((?:\|.*\n)*)", steps)
+    cells = [row.split("|")[1] for table in tables for row in table.splitlines()]
+    return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
 
 
 def _section(text, level, title):

@@ -14,21 +14,28 @@ Read about `intro`.
 
 ### Upgrade steps
 
-- `--old-flag` and `artemis old` are gone, and so is without_backticks.
+| change | what to do |
+|---|---|
+| `artemis stays` is stricter | nothing |
 
-#### Details
-
-| `old_setting` | remove it |
+| removed | use |
+|---|---|
+| `--old-flag` and `artemis old`, and without_backticks | `artemis new` |
+| `old_setting` | nothing |
 
 ### Removed
 
-- `elsewhere`
+| removed | use |
+|---|---|
+| `elsewhere` | nothing |
 
 ## 0.9.0 (2027-01-05)
 
 ### Upgrade steps
 
-- `earlier`
+| removed | use |
+|---|---|
+| `earlier` | nothing |
 
 ## 0.8.0 (2026-12-01)
 """
@@ -38,7 +45,7 @@ Read about `intro`.
     ("version", "names"),
     [("0.10.0", {"--old-flag", "artemis old", "old_setting"}), ("0.9.0", {"earlier"}), ("0.8.0", set())],
 )
-def test_only_backticks_in_the_upgrade_steps_of_the_version_count(version, names):
+def test_only_the_removals_in_the_upgrade_steps_of_the_version_count(version, names):
     assert names_in_upgrade_steps(CHANGELOG, version) == names
 
 

@@ -24,7 +24,7 @@ def test_nothing_public_was_removed(comparison, current_writes):
     now = comparison.new.declared | comparison.after.facts | current_writes
     broken = unaccepted(comparison.release, surface.breaks(comparison.old_surface, now))
     listing = "\n".join(f"`{name_of(fact)}`: {fact}" for fact in broken)
-    assert not broken, f"restore these, or give the names in backticks an upgrade step in CHANGELOG.md:\n{listing}"
+    assert not broken, f"restore these, or list them as removed in the upgrade steps of CHANGELOG.md:\n{listing}"
 
 
 @pytest.mark.ci_sample(1)
