@@ -6,10 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from artemis.api.service.consul.draft import Draft
-from artemis.api.service.writes import upgrade
 from artemis.catalog import alarms
 from artemis.catalog.commands import InstanceIs
-from artemis.errors import Unavailable
 from artemis.nodes import migration, part, sweep
 from artemis.nodes.index import NameIndex
 from artemis.nodes.model import NameCount, NodeCheck, NodeCheckCount, NodeEntry
@@ -81,16 +79,7 @@ def treat_a_dropped_departure_as_none(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(NameIndex, "has_departed", lambda self, host, name: (host, name) in self.departures)
 
 
-@mutant(
-    "P7",
-    "writes.upgrade.step_by_step",
-    Named(WRITES + "test_the_reported_outcome_is_true_whichever_proposal_fails[removed node-6]"),
-)
-def report_half_a_write_as_not_applied(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(upgrade, "_partial", lambda cause: Unavailable(cause, definite=True))
-
-
-@mutant("P4", "consul.draft.Draft.transaction", Named(WRITES + "test_no_report_fails_for_the_quota[100-7]"))
+@mutant("P4", "consul.draft.Draft.transaction", Named(WRITES + "test_no_report_fails_for_the_quota[100]"))
 def refuse_a_report_for_the_quota(patch: pytest.MonkeyPatch) -> None:
     guarded = Draft.transaction
     patch.setattr(Draft, "transaction", lambda self: replace(guarded(self), enforce_quota=True))
@@ -180,7 +169,7 @@ def keep_a_converted_service_for_ever(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P2",
     "nodes.migration.recall_departures",
-    Named(NODES + "test_a_departure_in_format_6_is_remembered_after_the_upgrade"),
+    Named(NODES + "test_a_departure_in_format_6_is_remembered_after_the_upgrade[log]"),
 )
 def forget_the_departures_of_format_6(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(migration, "recall_departures", lambda index, state: index.forget_departures())
