@@ -148,4 +148,7 @@ INTERRUPTIONS: Final = 12
 """The state records the services whose last serving instance has failed. A dismissal ends that too
 (``interruptions``)."""
 
-# Format 13, written by version 0.10.0, has the rules of format 12.
+# Format 13, written by version 0.10.0.
+
+KEY_GRANTS: Final = 13
+"""The state records the revision at which each token last gained key prefixes (``Auth.key_grants``)."""

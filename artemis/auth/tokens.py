@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import astuple, replace
 
+from artemis import formats
 from artemis.auth.actor import Actor
 from artemis.outcomes import Configured, RefusalReason, Refused, Stored
 from artemis.part import Command, Ledger, Part, Plan, Precondition, Section, SectionReader, State
@@ -249,6 +250,11 @@ class Auth(Part):
 
     def __init__(self, state: State) -> None:
         self.tokens = Tokens()
+        self.key_grants: dict[str, int] = {}
+        """By token id, the revision at which the token last gained key prefixes. A token without an entry counts as 0.
+
+        Read permission does not extend to the values that keys had before that revision.
+        """
 
     def execute(self, command: PutToken | DeleteToken | UseTokens, state: State) -> Configured | Refused:
         tokens = self.tokens
@@ -284,20 +290,50 @@ class Auth(Part):
             # Store the same class that loading a snapshot would produce, because the class affects the state digest.
             token = step.token.simplified() if isinstance(step, PutExtendedToken) else step.token
             self.tokens = Tokens((*former, token))
+            if state.log_format >= formats.KEY_GRANTS and _gains_keys(former.get(token.id), token):
+                self.key_grants[token.id] = state.revision
             _observe(former.get(token.id), token, state)
             return Stored(state.revision, len(self.tokens) == len(former))
         self.tokens = Tokens(token for token in former if token.id != step.token_id)
+        self.key_grants.pop(step.token_id, None)
         _observe(former.get(step.token_id), None, state)
         return Stored(state.revision, len(self.tokens) < len(former))
 
     def digest(self, state: State) -> Mapping[str, object]:
-        return {"tokens": self.tokens.digest}
+        if state.log_format < formats.KEY_GRANTS:
+            return {"tokens": self.tokens.digest}
+        return {"tokens": self.tokens.digest, "key_grants": sum(self.key_grants.values()) % 2**64}
 
     def freeze(self, state: State) -> Section:
-        return Section([list(self.tokens)])
+        if state.log_format < formats.KEY_GRANTS:
+            return Section([list(self.tokens)])
+        return Section([list(self.tokens), dict(self.key_grants)])
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self.tokens = Tokens(token.simplified() for token in reader.row(list[ExtendedToken]))
+        if state.log_format >= formats.KEY_GRANTS:
+            self.key_grants = reader.row(dict[str, int])
+
+
+def _gains_keys(former: Token | None, token: Token) -> bool:
+    """Whether ``token`` lets anyone read keys that they could not read with ``former``."""
+    known: tuple[str, ...] = ()
+    if former is not None and _has_no_new_holders(former.extended(), token.extended()):
+        known = _readable_keys(former)
+    return not all(prefix.startswith(known) for prefix in _readable_keys(token))
+
+
+def _readable_keys(token: Token) -> tuple[str, ...]:
+    return ("",) if token.right == "admin" else token.prefixes("read-keys")
+
+
+def _has_no_new_holders(former: ExtendedToken, token: ExtendedToken) -> bool:
+    """False if ``token`` was created in place of ``former``, or matches JWTs that ``former`` did not."""
+    if token.created_at_ms != former.created_at_ms:
+        return False
+    if token.digest != former.digest and token.rotated_by is None:
+        return False
+    return token.issuer == former.issuer and set(former.claims) <= set(token.claims)
 
 
 def _observe(former: Token | None, token: Token | None, state: State) -> None:

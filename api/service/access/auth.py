@@ -318,6 +318,22 @@ class Authorizer:
             text += f"; it has {_some_of(granted)}"
         return self._deny(principal, text)
 
+    def may_watch_from(self, principal: Principal | None, name: str, revision: int) -> bool:
+        """Whether ``principal`` may see the values that the key or prefix ``name`` has had since ``revision``.
+
+        Write permission includes all earlier values. Read permission begins when its token gained key prefixes.
+        """
+        if principal is None or self.mode != "enforce":
+            return True
+        grants = self._node.registry.auth.key_grants
+        for policy in principal.policies:
+            if name.startswith(policy.prefixes("write-keys")):
+                return True
+            may_read = name.startswith(policy.prefixes("read-keys"))
+            if may_read and policy.token is not None and revision >= grants.get(policy.token.id, 0):
+                return True
+        return False
+
     def visible_prefixes(self, principal: Principal | None, permission: PrefixPermission) -> tuple[str, ...]:
         """The prefixes to which a listing for ``principal`` is confined."""
         return ("",) if principal is None or self.mode != "enforce" else _granted(principal, permission)

@@ -224,6 +224,8 @@ class KeyService:
         """
         self._check_read(call.principal, topic)
         revision = await self._watches.wait_for_revision(since, call.deadline)
+        if revision >= 0 and not self._authorizer.may_watch_from(call.principal, topic.name, revision):
+            raise WatchCompacted("since: is from before the token gained its key prefixes; list the keys again")
         while True:
             registry = self._node.registry
             changes = registry.keys.changes.since(revision)
